@@ -1,8 +1,11 @@
 //! Reverse queries (who may do an action, what a subject may do, and in which scopes) and dry runs of
 //! changes.
 //!
-//! The indexes only narrow down the candidates: each result is confirmed by [`decide`]. Tests compare the
-//! results with a brute-force search.
+//! A [`World`] is a snapshot of all authorization data. A scope ([`Node`]) is the root, an organisation, a
+//! folder or a project, and its *chain* is the scope and its ancestors.
+//!
+//! Each search uses the bindings only to narrow down the candidates, and confirms each result with
+//! [`decide`]. Tests compare the results with a brute-force search.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,7 +90,8 @@ pub fn allowed_subjects(
     let Some(chain) = world.chain(resource.node()) else {
         return BTreeSet::new();
     };
-    let candidates = if action(action_name).is_some_and(|action| action.granted_to_everyone) {
+    let is_granted_to_everyone = action(action_name).is_some_and(|action| action.granted_to_everyone);
+    let candidates = if is_granted_to_everyone {
         all_subjects(world)
     } else {
         let granting_bindings = world
@@ -96,6 +100,7 @@ pub fn allowed_subjects(
         let mut candidates: BTreeSet<Subject> = granting_bindings
             .flat_map(|binding| world.members_of(&binding.subject))
             .collect();
+        // The root shell needs no binding.
         candidates.insert(Subject::Workload(ROOT_SHELL.to_owned()));
         candidates
     };
@@ -123,26 +128,24 @@ pub fn allowed_actions<'a>(
 /// Returns the scopes in which `subject` may perform the action.
 #[must_use]
 pub fn allowed_scopes(world: &World, subject: &Subject, action_name: &str, context: Context) -> Vec<Node> {
-    let Some(subjects) = world.subjects_of(subject) else {
+    let Some(subject_and_groups) = world.subjects_of(subject) else {
         return Vec::new();
     };
     let needs_no_binding = action(action_name).is_some_and(|action| action.granted_to_everyone)
         || *subject == Subject::Workload(ROOT_SHELL.to_owned());
     let bound_scopes: BTreeSet<Node> = world
-        .bindings_of(&subjects)
+        .bindings_of(&subject_and_groups)
         .filter(|binding| world.role_has(binding.role, action_name))
         .map(|binding| binding.node)
         .collect();
-    let is_candidate = |node: &Node| {
-        needs_no_binding
-            || world
-                .chain(*node)
-                .is_some_and(|chain| chain.iter().any(|ancestor| bound_scopes.contains(ancestor)))
+    let is_at_or_below_binding = |node: Node| {
+        let chain = world.chain(node).unwrap_or_default();
+        chain.iter().any(|scope| bound_scopes.contains(scope))
     };
     let attributes = Attributes::default();
     world
         .nodes()
-        .filter(is_candidate)
+        .filter(|node| needs_no_binding || is_at_or_below_binding(*node))
         .filter(|node| {
             is_allowed(
                 world,
@@ -165,18 +168,23 @@ pub fn access_changes(
     changes: &[Change],
     context: Context,
 ) -> (Vec<AccessChange>, bool) {
+    // A change can affect both the old and the new members or subtree, so consult both worlds.
     let mut affected = AffectedPairs::default();
     for change in changes {
         affected.add_change(before, change);
         affected.add_change(after, change);
     }
+
+    // Decide every action for each affected pair in both worlds.
     let mut differences = Vec::new();
     let mut evaluated_count = 0;
     for (node, subjects) in &affected.subjects_by_scope {
         let resource = node.as_resource();
         for subject in subjects {
             for action in after.action_names() {
-                if evaluated_count == MAX_DRY_RUN_DECISIONS || differences.len() == MAX_DIFFERENCES {
+                let is_limit_reached =
+                    evaluated_count == MAX_DRY_RUN_DECISIONS || differences.len() == MAX_DIFFERENCES;
+                if is_limit_reached {
                     differences.sort();
                     return (differences, false);
                 }
@@ -216,6 +224,7 @@ impl AffectedPairs {
         }
     }
 
+    /// Marks the scopes and subjects that depend on the changed record, as that record is in `world`.
     fn add_change(&mut self, world: &World, change: &Change) {
         match change {
             Change::PutBinding(Binding { id, .. }) | Change::RemoveBinding(id) => {

@@ -14,17 +14,22 @@ pub(crate) fn verdict(
     slice: &Slice<'_>,
 ) -> Option<Verdict> {
     let has_forbids = caller.disabled || slice.boundary.is_some() || !slice.denies.is_empty();
-    if has_forbids || slice.bindings.iter().any(|entry| entry.policy.is_some()) {
+    // Only a binding with a condition has a compiled policy of its own.
+    let has_conditions = slice.bindings.iter().any(|entry| entry.policy.is_some());
+    if has_forbids || has_conditions {
         return None;
     }
     let bindings = slice.bindings.iter().map(|entry| entry.binding.id);
     let mut determining: Vec<PolicyRef> = bindings.map(PolicyRef::Binding).collect();
+
+    // Add the two built-in permits that need no binding: for everyone, and for a node's root shell.
     if action(target.action).is_some_and(|action| action.granted_to_everyone) {
         determining.push(PolicyRef::Platform(EVERYONE_SIGNED_IN));
     }
-    let is_operator =
-        matches!(caller.subjects.first()?, Subject::Workload(path) if path == crate::search::ROOT_SHELL);
-    if is_operator && context.authenticated_by == AuthenticatedBy::Certificate {
+    // The subjects are the caller itself, followed by its groups.
+    let subject = caller.subjects.first()?;
+    let is_root_shell = matches!(subject, Subject::Workload(path) if path == crate::search::ROOT_SHELL);
+    if is_root_shell && context.authenticated_by == AuthenticatedBy::Certificate {
         determining.push(PolicyRef::Platform(BREAK_GLASS));
     }
     determining.sort();

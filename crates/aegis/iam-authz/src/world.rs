@@ -1,6 +1,9 @@
 //! The entity graph: principals, groups and the scope hierarchy. Roles, bindings and deny policies are in
 //! `policies.rs`.
 //!
+//! A scope ([`Node`]) is the root, an organisation, a folder or a project. Its *chain* is the scope followed
+//! by its ancestors.
+//!
 //! Records are shared through `Arc`, so cloning a [`World`] for the next snapshot only copies pointers. The
 //! maps that grow with the number of users are persistent data structures and are not copied at all.
 
@@ -57,7 +60,8 @@ pub struct World {
     folders: BTreeMap<FolderId, Arc<Folder>>,
     projects: BTreeMap<ProjectId, Arc<Project>>,
     project_names: HashMap<Name, ProjectId>,
-    /// The compiled permission boundary of each principal that has one.
+    /// The compiled permission boundary of each principal that has one. A boundary limits the principal to
+    /// one role on one scope, whatever its bindings grant.
     boundaries: HashMap<PrincipalId, Arc<Policy>>,
     pub(crate) policies: Policies,
 }
@@ -126,29 +130,27 @@ impl World {
     pub fn check_group(&self, id: PrincipalId, group: &Group) -> Result<(), GraphError> {
         let mut updated = self.clone();
         updated.put_group(id, group.clone());
-        if updated
+        let contains_itself = updated
             .ancestor_groups(&Subject::Group(id))
-            .is_some_and(|ancestors| ancestors.contains(&id))
-        {
+            .is_some_and(|ancestors| ancestors.contains(&id));
+        if contains_itself {
             return Err(GraphError::Cycle(group.name.clone()));
         }
+
         // Only the new members and their transitive members gain groups, so only they need checking.
         let is_new = |member: &&Subject| self.direct_groups(member).all(|parent| parent != id);
         let mut pending: Vec<&Subject> = group.members.iter().filter(is_new).collect();
         let mut visited = BTreeSet::new();
         while let Some(member) = pending.pop() {
-            if updated.ancestor_groups(member).is_none() {
+            let exceeds_limit = updated.ancestor_groups(member).is_none();
+            if exceeds_limit {
                 return Err(GraphError::TooDeep(group.name.clone()));
             }
-            if let Subject::Group(subgroup) = member
-                && visited.insert(subgroup)
+            if let Subject::Group(subgroup_id) = member
+                && visited.insert(subgroup_id)
+                && let Some(subgroup) = updated.group(*subgroup_id)
             {
-                pending.extend(
-                    updated
-                        .group(*subgroup)
-                        .into_iter()
-                        .flat_map(|subgroup| &subgroup.members),
-                );
+                pending.extend(&subgroup.members);
             }
         }
         Ok(())
@@ -157,20 +159,14 @@ impl World {
     /// Returns the groups that `subject` belongs to, directly or transitively, or `None` if their depth or
     /// number exceeds the limit.
     fn ancestor_groups(&self, subject: &Subject) -> Option<BTreeSet<PrincipalId>> {
+        // Search breadth first, one level of nesting per iteration.
         let mut ancestors = BTreeSet::new();
-        let mut layer: BTreeSet<PrincipalId> =
-            self.groups_by_member.get(subject).cloned().unwrap_or_default();
+        let mut layer: BTreeSet<PrincipalId> = self.direct_groups(subject).collect();
         for _ in 0..MAX_GROUP_DEPTH {
             let mut next_layer = BTreeSet::new();
             for id in layer {
                 if ancestors.insert(id) {
-                    next_layer.extend(
-                        self.groups_by_member
-                            .get(&Subject::Group(id))
-                            .into_iter()
-                            .flatten()
-                            .copied(),
-                    );
+                    next_layer.extend(self.direct_groups(&Subject::Group(id)));
                 }
             }
             if ancestors.len() > MAX_GROUPS_PER_PRINCIPAL {
@@ -182,23 +178,21 @@ impl World {
             layer = next_layer;
         }
 
-        // At the depth limit, the search is complete only if the next layer has no new group.
-        layer.is_subset(&ancestors).then_some(ancestors)
+        // The depth limit is reached. Any group in the remaining layer that is still unseen is too deep.
+        let is_complete = layer.is_subset(&ancestors);
+        if is_complete { Some(ancestors) } else { None }
     }
 
     /// Returns `subject` followed by all groups that it belongs to, or `None` if it does not exist or exceeds
     /// a group limit.
     #[must_use]
     pub fn subjects_of(&self, subject: &Subject) -> Option<Vec<Subject>> {
+        let has_kind = |id: PrincipalId, kind: PrincipalKind| {
+            self.principal(id).is_some_and(|principal| principal.kind == kind)
+        };
         let exists = match subject {
-            Subject::User(id) => self
-                .principals
-                .get(id)
-                .is_some_and(|p| p.kind == PrincipalKind::User),
-            Subject::ServiceAccount(id) => self
-                .principals
-                .get(id)
-                .is_some_and(|p| p.kind == PrincipalKind::ServiceAccount),
+            Subject::User(id) => has_kind(*id, PrincipalKind::User),
+            Subject::ServiceAccount(id) => has_kind(*id, PrincipalKind::ServiceAccount),
             Subject::Group(id) => self.groups.contains_key(id),
             Subject::Workload(_) => true,
         };
@@ -237,30 +231,37 @@ impl World {
         if !matches!(folder.parent, Node::Organisation(_) | Node::Folder(_)) {
             return Err(invalid_parent());
         }
-        let chain = self.chain(folder.parent).ok_or_else(invalid_parent)?;
-        if chain.contains(&Node::Folder(id)) {
+        let parent_chain = self.chain(folder.parent).ok_or_else(invalid_parent)?;
+        if parent_chain.contains(&Node::Folder(id)) {
             return Err(invalid_parent());
         }
         if let Some(old_chain) = self.chain(Node::Folder(id))
-            && organisation_in(&old_chain) != organisation_in(&chain)
+            && organisation_in(&old_chain) != organisation_in(&parent_chain)
         {
             return Err(invalid_parent());
         }
+
         // Subfolders move with the folder and must stay within the depth limit too.
-        let parent_depth = chain
+        let parent_depth = parent_chain
             .iter()
             .filter(|node| matches!(node, Node::Folder(_)))
             .count();
-        let subfolder_depths = self.folders.keys().filter_map(|other| {
-            let chain = self.chain(Node::Folder(*other))?;
-            chain.iter().position(|node| *node == Node::Folder(id))
-        });
         let folder_depth = parent_depth + 1;
-        let levels_below = subfolder_depths.max().unwrap_or(0);
-        if folder_depth + levels_below > MAX_FOLDER_DEPTH {
+        if folder_depth + self.folder_levels_below(id) > MAX_FOLDER_DEPTH {
             return Err(GraphError::FolderDepth(folder.name.clone()));
         }
         Ok(())
+    }
+
+    /// Returns how many levels of subfolders the folder `id` has.
+    fn folder_levels_below(&self, id: FolderId) -> usize {
+        self.folders
+            .keys()
+            .filter_map(|other| self.chain(Node::Folder(*other)))
+            // The position of `id` in another folder's chain is that folder's distance below `id`.
+            .filter_map(|chain| chain.iter().position(|node| *node == Node::Folder(id)))
+            .max()
+            .unwrap_or(0)
     }
 
     pub fn remove_folder(&mut self, id: FolderId) {
@@ -275,6 +276,7 @@ impl World {
     }
 
     pub fn remove_project(&mut self, id: ProjectId) {
+        // Keep the entry in the name index if another project has taken over the name.
         if let Some(old) = self.projects.remove(&id)
             && self.project_names.get(&old.name) == Some(&id)
         {

@@ -15,11 +15,17 @@ use uuid::Uuid;
 
 const ORGANISATION: OrganisationId = OrganisationId::from_uuid(Uuid::from_u128(1));
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(2));
+/// A sibling of `PROJECT`. No request targets it.
 const OTHER_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(3));
+/// Users and their bindings get consecutive UUIDs from this value on.
+const FIRST_USER_UUID: u128 = 100;
+/// The width of the matrix's first column, which holds the action names.
+const ACTION_WIDTH: usize = 26;
 
 /// The user whose access one column of the matrix shows.
 struct Column {
     name: String,
+    /// The role and scope of the user's only binding.
     grant: Option<(Role, Node)>,
     disabled: bool,
 }
@@ -79,7 +85,7 @@ fn world() -> (World, Vec<(String, Subject)>) {
         );
     }
     let mut users = Vec::new();
-    for (n, column) in (100_u128..).zip(columns()) {
+    for (n, column) in (FIRST_USER_UUID..).zip(columns()) {
         let Column {
             name,
             grant,
@@ -128,9 +134,13 @@ fn access_matrix_matches_snapshot() {
     let mut matrix = String::new();
     for (title, resource) in targets {
         writeln!(matrix, "{title}").unwrap();
+        // The header has one line per user, indented so that the name starts above the user's column.
         for (column, (name, _)) in users.iter().enumerate() {
-            writeln!(matrix, "{:26}{}{name}", "", "| ".repeat(column)).unwrap();
+            let indent = " ".repeat(ACTION_WIDTH);
+            let earlier_columns = "| ".repeat(column);
+            writeln!(matrix, "{indent}{earlier_columns}{name}").unwrap();
         }
+        // Each action has one row, with `x` for allowed and `.` for denied.
         for action in ACTIONS {
             let marks: Vec<&str> = users
                 .iter()
@@ -144,13 +154,15 @@ fn access_matrix_matches_snapshot() {
                     }
                 })
                 .collect();
-            writeln!(matrix, "{:26}{}", action.name, marks.join(" ")).unwrap();
+            writeln!(matrix, "{:ACTION_WIDTH$}{}", action.name, marks.join(" ")).unwrap();
         }
         matrix.push('\n');
     }
     expect_file!["roles.txt"].assert_eq(&matrix);
 }
 
+/// The workload `operator/root` is a root shell on a cluster node. No other workload has access without a
+/// binding.
 #[test]
 fn root_shell_must_authenticate_with_a_certificate() {
     let (world, _) = world();

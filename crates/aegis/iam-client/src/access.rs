@@ -1,5 +1,8 @@
 //! Tracks the caller of the current request and the permission checks that it passed. The REST middleware
 //! builds the request's audit record from this, and repeats the checks for as long as the request is open.
+//!
+//! The state is task-local, so the authorizer can record into it without an extra argument. Checks are
+//! decided against the *snapshot*, which is this process's copy of the cluster's authorization policy.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,8 +33,9 @@ pub struct RequestAccess(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     caller: Option<Caller>,
-    /// The authorizer that rejected the credential as unknown or revoked. The two cases must be
-    /// indistinguishable to the caller.
+    /// Set if the credential was rejected as unknown or revoked. The credential may simply be newer than this
+    /// authorizer's snapshot, so the snapshot is then refreshed. Both cases are treated alike, so that the
+    /// caller cannot tell them apart.
     rejected_by: Option<Authorizer>,
     passed: Vec<Check>,
     last_denied: Option<Check>,
@@ -108,24 +112,26 @@ pub(crate) fn record_caller(actor: &Actor, authorizer: &Authorizer) {
 }
 
 pub(crate) fn record_rejection(error: &AuthnError, authorizer: &Authorizer) {
-    if matches!(error, AuthnError::Key | AuthnError::Revoked) {
+    let is_unknown_or_revoked = matches!(error, AuthnError::Key | AuthnError::Revoked);
+    if is_unknown_or_revoked {
         with_current(|state| state.rejected_by = Some(authorizer.clone()));
     }
 }
 
 /// Returns the current request's caller if it was authenticated less than `AUTHENTICATION_REUSE` ago.
 pub(crate) fn recently_authenticated_actor() -> Option<Actor> {
-    with_current(|state| {
+    let recent_actor = |state: &mut State| {
         let caller = state.caller.as_ref()?;
         if caller.authenticated_at.elapsed() >= AUTHENTICATION_REUSE {
             return None;
         }
         Some(caller.actor.clone())
-    })?
+    };
+    with_current(recent_actor).flatten()
 }
 
-/// Records the result of a permission check for the current request. Checks for other subjects are ignored,
-/// as are repeats among the latest checks on the same project.
+/// Records the result of a permission check for the current request. Checks for subjects other than the
+/// request's caller are ignored.
 pub(crate) fn record_check(
     actor: &Actor,
     action: &'static str,
@@ -149,6 +155,8 @@ pub(crate) fn record_check(
             return;
         }
 
+        // Look for a repeat only among the latest checks on the same project. A check that returns to an
+        // earlier project is recorded again, because `RequestAccess::granted` reports the last project.
         let is_repeat = state
             .passed
             .iter()
@@ -156,6 +164,7 @@ pub(crate) fn record_check(
             .take_while(|earlier| earlier.project() == check.project())
             .any(|earlier| *earlier == check);
         if !is_repeat {
+            // If the list is full, drop its last entry to make room.
             state.passed.truncate(MAX_CHECKS - 1);
             state.passed.push(check);
         }
@@ -174,18 +183,22 @@ pub fn describe(action: &'static str, target: String, project: Option<ProjectId>
     });
 }
 
-/// Returns the tenant whose limits apply to a subject such as `user/ID`. A project's service accounts count
-/// as one tenant, because the project could otherwise evade the limits by creating more.
+/// Returns the tenant, the unit to which limits apply, of a subject such as `user/ID`. All service accounts
+/// of a project count as one tenant, because the project could otherwise evade the limits by creating more.
+/// Any other subject is a tenant of its own.
 #[must_use]
 pub fn tenant_of(snapshot: &Snapshot, subject: &str) -> String {
-    let id = subject
-        .rsplit('/')
-        .next()
-        .and_then(|id| id.parse::<PrincipalId>().ok());
-    match id.and_then(|id| snapshot.world().principal(id)?.project) {
+    match service_account_project(snapshot, subject) {
         Some(project) => format!("project-{project}"),
         None => subject.replace('/', "-"),
     }
+}
+
+/// Returns the project of `subject`, or `None` unless the subject is an existing service account.
+fn service_account_project(snapshot: &Snapshot, subject: &str) -> Option<ProjectId> {
+    let last_segment = subject.rsplit('/').next()?;
+    let id: PrincipalId = last_segment.parse().ok()?;
+    snapshot.world().principal(id)?.project
 }
 
 impl RequestAccess {
@@ -234,7 +247,8 @@ impl RequestAccess {
             &ResourceRef::Root,
             actor.context(),
         );
-        actor.workload().is_some() || decide(authorizer.snapshot().world(), &request).allowed
+        let is_cluster_process = actor.workload().is_some();
+        is_cluster_process || decide(authorizer.snapshot().world(), &request).allowed
     }
 
     /// Looks up a project by name. Returns `None` until the caller is authenticated.
@@ -260,9 +274,12 @@ impl RequestAccess {
         )
     }
 
-    /// Refreshes the policy snapshot if it lacks the credential or the caller's access to `project`, because
-    /// either may be newer than the snapshot. A hidden project also triggers a refresh, so that timing does
-    /// not distinguish it from a missing one. Returns whether the snapshot was refreshed.
+    /// Refreshes the policy snapshot if the request would fail on something that may be newer than the
+    /// snapshot: its credential, `project`, or the caller's access to that project. Returns whether the
+    /// snapshot was refreshed.
+    ///
+    /// A project that the caller may not see triggers a refresh just as a missing project does. The response
+    /// time would otherwise reveal which projects exist.
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
         let is_unknown = |name: &str| {
             self.project_named(name)
@@ -287,14 +304,17 @@ impl RequestAccess {
         self.state().description.clone()
     }
 
-    /// Returns the write permission that the request used, with its project. A handler may first probe other
-    /// projects, and may check the root at any time, so the first write check on the last project is chosen.
+    /// Returns the write permission that the request used, with its project.
+    ///
+    /// A handler may check other projects before it finds its target, so the project of the last write check
+    /// counts. Checks outside any project, such as on the root, count only if no project was checked. Of the
+    /// write checks on that project, the first is returned.
     #[must_use]
     pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
         let state = self.state();
-        let mut write_checks = state.passed.iter().filter(|check| check.mutates());
-        let last_project = write_checks.clone().rev().find_map(Check::project);
-        let first_check = write_checks.find(|check| check.project() == last_project)?;
+        let write_checks = || state.passed.iter().filter(|check| check.mutates());
+        let last_project = write_checks().rev().find_map(Check::project);
+        let first_check = write_checks().find(|check| check.project() == last_project)?;
         Some((first_check.action, last_project))
     }
 
@@ -309,8 +329,8 @@ impl RequestAccess {
 
     /// Completes when the credential is revoked, or when a check that passed earlier would now fail.
     ///
-    /// It does not complete when an access token expires. Nor does it complete when the policy is stale,
-    /// because an open console is needed most during an outage.
+    /// It does not complete when an access token expires. Nor does it complete when the snapshot is stale,
+    /// because a long-lived request such as a VM's console is needed most during an outage.
     #[hearth_service::boxed]
     pub async fn revoked(&self) -> ApiError {
         loop {
@@ -331,6 +351,7 @@ impl RequestAccess {
                 let message = format!("you no longer have the permission `{}`", failed_check.action);
                 return ApiError::new(ErrorKind::PermissionDenied, message);
             }
+            // Check again after the next policy change, or after `RECHECK_PERIOD` if there is none.
             let policy_changed = authorizer.changed_since(snapshot.revision());
             let _ = tokio::time::timeout(RECHECK_PERIOD, policy_changed).await;
         }

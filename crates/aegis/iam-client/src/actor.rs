@@ -19,18 +19,18 @@ pub struct Actor {
     pub(crate) name: Arc<str>,
     pub(crate) authenticated_by: AuthenticatedBy,
     pub(crate) workload: Option<WorkloadPath>,
-    /// The restriction of the caller's token or API key, if it has one.
+    /// The role and scope to which the caller's token or API key is limited, if it is limited.
     pub(crate) cap: Option<Cap>,
     /// The API key that the caller authenticated with.
     pub(crate) api_key: Option<Uuid>,
-    /// Whether the token's audience allows it to create long-lived credentials.
-    pub(crate) for_credentials: bool,
+    /// Whether the token was issued for one of the audiences that may create long-lived credentials.
+    pub(crate) has_credentials_audience: bool,
     /// When the caller presented a second factor, in Unix seconds.
     pub(crate) mfa_at: Option<u64>,
     /// When the token expires, in Unix seconds.
     pub(crate) expires_s: Option<u64>,
     /// The peer address of the connection.
-    pub(crate) source: Option<IpAddr>,
+    pub(crate) source_address: Option<IpAddr>,
     pub(crate) credential: Credential,
 }
 
@@ -60,7 +60,7 @@ impl Actor {
         self.authenticated_by
     }
 
-    /// The workload identity, if the caller authenticated with a certificate.
+    /// The identity of a service, node or operator, if the caller authenticated with a certificate.
     #[must_use]
     pub const fn workload(&self) -> Option<&WorkloadPath> {
         self.workload.as_ref()
@@ -87,11 +87,11 @@ impl Actor {
     /// connection, never from a header.
     #[must_use]
     pub const fn with_source_address(mut self, source: IpAddr) -> Self {
-        self.source = Some(source);
+        self.source_address = Some(source);
         self
     }
 
-    /// The restriction of the caller's token or API key, if it has one.
+    /// The role and scope to which the caller's token or API key is limited, if it is limited.
     #[must_use]
     pub const fn cap(&self) -> Option<Cap> {
         self.cap
@@ -109,18 +109,20 @@ impl Actor {
         self.api_key
     }
 
-    /// Returns whether the caller may create credentials that outlive its token. This requires a token with a
-    /// dedicated audience, which other servers never see, or a credential that is itself long-lived: an API
-    /// key or a certificate.
+    /// Returns whether the caller may create long-lived credentials.
+    ///
+    /// An ordinary token may not, because every server that receives it could turn it into lasting access.
+    /// The caller needs a token that was issued for this purpose, or a credential that is itself long-lived:
+    /// an API key or a certificate.
     #[must_use]
     pub const fn can_create_credentials(&self) -> bool {
-        self.for_credentials || self.api_key.is_some() || self.workload.is_some()
+        self.has_credentials_audience || self.api_key.is_some() || self.workload.is_some()
     }
 
     /// The peer address of the connection.
     #[must_use]
     pub const fn source(&self) -> Option<IpAddr> {
-        self.source
+        self.source_address
     }
 
     /// When the caller presented a second factor, in Unix seconds.
@@ -142,7 +144,7 @@ impl Actor {
         Context {
             authenticated_by: self.authenticated_by,
             time_s,
-            source: self.source,
+            source: self.source_address,
             mfa_age_s,
             cap: self.cap,
         }

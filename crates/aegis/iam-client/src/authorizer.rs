@@ -1,5 +1,9 @@
-//! In-process authentication and authorization against the policy snapshot, which is the local copy of
-//! Aegis's records in Chainfire. The tasks in `watch.rs` keep it current.
+//! In-process authentication and authorization against the policy snapshot. The snapshot is the local copy
+//! of the records that Aegis, the identity service, keeps in Chainfire, the cluster's key-value store.
+//!
+//! The tasks in `watch.rs` apply changes to the snapshot. They also run a periodic *freshness check*, which
+//! asks Chainfire whether any change is missing. The snapshot's age, or *staleness*, is the time since the
+//! last successful check.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +31,8 @@ pub const DEFAULT_AUDIENCE: &str = "hearth";
 /// The audience of tokens that can create long-lived credentials. Only Aegis accepts them. Other servers
 /// therefore never receive such a token, and cannot turn a caller's token into a lasting credential.
 pub const CREDENTIALS_AUDIENCE: &str = "hearth-credentials";
-/// The audience of tokens that create TSIG keys. Aegis does not accept them, so FlashDNS cannot turn one into an API key.
+/// The audience of tokens that can create TSIG keys in FlashDNS, the DNS service. Aegis does not accept these
+/// tokens, so FlashDNS cannot use a caller's token to create an API key.
 pub const DNS_KEYS_AUDIENCE: &str = "hearth-dns-keys";
 /// Maximum age of the snapshot for authorizing a write.
 pub const MAX_STALE_MUTATION: Duration = Duration::from_secs(5);
@@ -68,6 +73,17 @@ impl AuthorizerConfig {
             ..self
         }
     }
+
+    /// Returns the second audience that this service accepts, whose tokens may create long-lived credentials.
+    fn credentials_audience(&self) -> Option<&'static str> {
+        if self.takes_credentials_tokens {
+            Some(CREDENTIALS_AUDIENCE)
+        } else if self.audience == DEFAULT_AUDIENCE {
+            Some(DNS_KEYS_AUDIENCE)
+        } else {
+            None
+        }
+    }
 }
 
 /// An error from [`Authorizer::start`].
@@ -81,13 +97,19 @@ pub enum StartError {
 /// How up to date the snapshot is, in Chainfire revisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SyncProgress {
-    /// Revision of the last change applied.
+    /// Revision of the last change that was applied.
     pub(crate) applied: i64,
-    /// The snapshot is confirmed to contain every policy change up to this revision.
+    /// Chainfire's revision at the last load or successful freshness check. The snapshot has every policy
+    /// change up to it. Unrelated writes also raise the revision, so it can be higher than `applied`.
     pub(crate) verified: i64,
 }
 
 impl SyncProgress {
+    /// Whether the first load has completed.
+    pub(crate) const fn is_loaded(self) -> bool {
+        self.verified > 0
+    }
+
     /// The newest revision that the snapshot is known to reflect.
     fn revision(self) -> i64 {
         self.applied.max(self.verified)
@@ -141,7 +163,7 @@ pub struct ProjectRef {
 pub struct Allowed {
     action: &'static str,
     revision: i64,
-    by: Vec<PolicyRef>,
+    policies: Vec<PolicyRef>,
 }
 
 impl Allowed {
@@ -160,7 +182,7 @@ impl Allowed {
     /// The bindings and platform policies that allowed the action.
     #[must_use]
     pub fn policies(&self) -> &[PolicyRef] {
-        &self.by
+        &self.policies
     }
 }
 
@@ -230,7 +252,7 @@ impl Authorizer {
         let authorizer = Self::build(config, Snapshot::empty(), Freshness::NotLoaded);
         crate::watch::spawn(chainfire, authorizer.clone(), tasks);
         let mut progress = authorizer.inner.progress.subscribe();
-        let loaded = progress.wait_for(|progress| progress.verified > 0);
+        let loaded = progress.wait_for(|progress| progress.is_loaded());
         if tokio::time::timeout(crate::watch::FIRST_LOAD_TIMEOUT, loaded)
             .await
             .is_err()
@@ -379,28 +401,25 @@ impl Authorizer {
         if !self.is_fresh(MAX_STALE_READ) {
             return Err(AuthnError::Stale);
         }
-        let now_s = now
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .map_err(|_| ClockBeforeEpoch)?
-            .as_secs();
+        let Ok(since_epoch) = now.duration_since(SystemTime::UNIX_EPOCH) else {
+            return Err(AuthnError::Token(token::TokenError::Times));
+        };
+        let now_s = since_epoch.as_secs();
         let snapshot = self.inner.snapshot.load();
         if let Ok(secret) = Secret::parse(SecretKind::ApiKey, bearer) {
             return authenticate_api_key(&snapshot, &secret, now_s);
         }
 
-        // Besides its normal audience, a service accepts one whose tokens may create credentials.
         let config = &self.inner.config;
         let issuer = snapshot.expected_issuer(bearer, &config.issuer, now_s);
         let verify =
             |audience: &str| token::verify(bearer, snapshot.keys(), Expectation { issuer, audience }, now_s);
-        let (claims, for_credentials) = match verify(&config.audience) {
-            Err(token::TokenError::Audience) if config.takes_credentials_tokens => {
-                (verify(CREDENTIALS_AUDIENCE)?, true)
-            }
-            Err(token::TokenError::Audience) if config.audience == DEFAULT_AUDIENCE => {
-                (verify(DNS_KEYS_AUDIENCE)?, true)
-            }
-            verified => (verified?, false),
+        // Try the normal audience first. If the token is for another one, try the credentials audience.
+        let verified = verify(&config.audience);
+        let is_other_audience = matches!(verified, Err(token::TokenError::Audience));
+        let (claims, has_credentials_audience) = match config.credentials_audience() {
+            Some(audience) if is_other_audience => (verify(audience)?, true),
+            _ => (verified?, false),
         };
 
         // The signature is valid, but the token may have been revoked since it was issued.
@@ -411,8 +430,9 @@ impl Authorizer {
             issued_s: claims.iat,
         };
         let principal = credential.owner(&snapshot, now_s)?;
-        let subject = subject(principal.kind, claims.sub);
-        // Reject a scope that cannot be parsed. Ignoring it would leave the token unrestricted.
+        let subject = subject_of(principal.kind, claims.sub);
+        // The `scope` claim holds the token's cap: the role and scope to which the token is limited. Reject a
+        // claim that cannot be parsed, because ignoring it would leave the token unrestricted.
         let cap = claims.scope.as_deref().map(str::parse).transpose();
         let cap = cap.map_err(|_| token::TokenError::Malformed)?;
         let name = principal.name.as_str().into();
@@ -423,11 +443,11 @@ impl Authorizer {
             workload: None,
             cap,
             api_key: None,
-            for_credentials,
+            has_credentials_audience,
             mfa_at: claims.mfa_at,
             expires_s: Some(claims.exp),
             credential,
-            source: None,
+            source_address: None,
         })
     }
 
@@ -448,11 +468,11 @@ impl Authorizer {
             workload: Some(workload),
             cap: None,
             api_key: None,
-            for_credentials: false,
+            has_credentials_audience: false,
             mfa_at: None,
             expires_s: None,
             credential: Credential::default(),
-            source: None,
+            source_address: None,
         })
     }
 
@@ -465,8 +485,8 @@ impl Authorizer {
         self.check_credential(&actor.credential)
     }
 
-    /// Like [`Self::revalidate`], for a stored credential. An ended session is listed for only 15 minutes, so
-    /// call this at every policy change or at least that often.
+    /// Like [`Self::revalidate`], for a stored credential. Aegis publishes the end of a session for only 15
+    /// minutes. To be sure of noticing it, call this at every policy change, or at least that often.
     ///
     /// # Errors
     /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
@@ -571,7 +591,7 @@ impl Authorizer {
             return Ok(Allowed {
                 action,
                 revision: snapshot.revision(),
-                by: decision.determining,
+                policies: decision.determining,
             });
         }
         if is_scope_visible(world, &actor.subject, resource, context) {
@@ -602,7 +622,7 @@ impl Authorizer {
         Ok(())
     }
 
-    /// Looks up a project by name and checks `action` on it, or on one of its resources.
+    /// Looks up a project by name and checks `action` on the project.
     ///
     /// # Errors
     /// 404 if the project does not exist or the actor may not see it, 403 if the actor lacks the permission,
@@ -614,7 +634,8 @@ impl Authorizer {
         name: &Name,
     ) -> Result<(ProjectRef, Allowed), ApiError> {
         // Before the first load, every project would be reported as missing.
-        if self.staleness().is_none() {
+        let is_loaded = self.staleness().is_some();
+        if !is_loaded {
             return Err(Denied::Stale.into());
         }
         let missing = || {
@@ -671,7 +692,7 @@ impl Authorizer {
     }
 }
 
-const fn subject(kind: PrincipalKind, id: PrincipalId) -> Subject {
+const fn subject_of(kind: PrincipalKind, id: PrincipalId) -> Subject {
     match kind {
         PrincipalKind::User => Subject::User(id),
         PrincipalKind::ServiceAccount => Subject::ServiceAccount(id),
@@ -680,6 +701,7 @@ const fn subject(kind: PrincipalKind, id: PrincipalId) -> Subject {
 
 /// Authenticates an API key. The secret is compared in constant time.
 fn authenticate_api_key(snapshot: &Snapshot, secret: &Secret, now_s: u64) -> Result<Actor, AuthnError> {
+    // The handle is the public part of the secret, and holds the key's ID.
     let id = secret.handle().parse().map_err(|_| AuthnError::Key)?;
     let key = snapshot
         .api_key(id)
@@ -687,13 +709,13 @@ fn authenticate_api_key(snapshot: &Snapshot, secret: &Secret, now_s: u64) -> Res
         .ok_or(AuthnError::Key)?;
     let owner = snapshot.api_key_owner(key, now_s).ok_or(AuthnError::Key)?;
     Ok(Actor {
-        subject: subject(owner.kind, key.principal),
+        subject: subject_of(owner.kind, key.principal),
         name: owner.name.as_str().into(),
         authenticated_by: AuthenticatedBy::Token,
         workload: None,
         cap: key.cap,
         api_key: Some(id),
-        for_credentials: false,
+        has_credentials_audience: false,
         mfa_at: None,
         expires_s: Some(key.expires_s),
         credential: Credential {
@@ -702,15 +724,6 @@ fn authenticate_api_key(snapshot: &Snapshot, secret: &Secret, now_s: u64) -> Res
             source: Some(TokenSource::ApiKey(id)),
             issued_s: key.created_ms / 1000,
         },
-        source: None,
+        source_address: None,
     })
-}
-
-/// The system clock is set to before the Unix epoch.
-struct ClockBeforeEpoch;
-
-impl From<ClockBeforeEpoch> for AuthnError {
-    fn from(_: ClockBeforeEpoch) -> Self {
-        Self::Token(token::TokenError::Times)
-    }
 }

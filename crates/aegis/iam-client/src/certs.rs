@@ -1,5 +1,5 @@
-//! Renews a server's certificate with Aegis, authenticating with the current certificate, and keeps the
-//! server's CA file in sync with Aegis.
+//! Renews a server's certificate with Aegis, the identity service, and keeps the server's CA file in sync
+//! with Aegis. The server authenticates with its current certificate.
 //!
 //! The private key is generated locally and never leaves the host. A renewal stages the new key and
 //! certificate next to the old files, renames the key into place, and then renames the certificate.
@@ -68,10 +68,10 @@ enum CaRotation {
 }
 
 async fn renew_forever(identity: &Identity, process: &str, url: &str) {
-    let mut has_failed = false;
+    let mut was_failing = false;
     loop {
-        // The list of trusted CAs also carries this build's feature level (the formats that it supports),
-        // which tells Aegis whether this process has been upgraded.
+        // The list of trusted CAs also carries one entry that is not a CA: a label with this build's feature
+        // level, the version of the formats that it supports. It tells Aegis whether the process is upgraded.
         let mut trusted = identity.trusted_ca_names();
         trusted.push(feature_tables::FeatureLevel::NEWEST.label());
         let status = CertificateStatus {
@@ -79,19 +79,21 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
             issuer: identity.issuer(),
             trusted,
         };
-        // Aegis advances a CA rotation based on this report, so wait until every other user of the TLS files
-        // in this process has reloaded them too.
+        // Aegis advances a CA rotation based on this report. Other parts of this process notice new TLS files
+        // only at their next reload check, so wait that long before reporting the files as in use.
         tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
         let outcome = sync_with_aegis(identity, &status, url).await;
-        match &outcome {
-            Ok(CaRotation::Idle) => tokio::time::sleep(POLL_INTERVAL).await,
-            Err(error) if !has_failed => {
-                tracing::warn!(error = %chain(error), "cannot check or renew the certificate; retrying")
-            }
-            // Poll again soon: the only pause is the wait for the reload above.
-            Ok(CaRotation::InProgress) | Err(_) => {}
+        // During a rotation or after a failure, poll again soon: the only pause is the one above.
+        if matches!(outcome, Ok(CaRotation::Idle)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        has_failed = outcome.is_err();
+        // Log only the first of consecutive failures.
+        if let Err(error) = &outcome
+            && !was_failing
+        {
+            tracing::warn!(error = %chain(error), "cannot check or renew the certificate; retrying");
+        }
+        was_failing = outcome.is_err();
     }
 }
 
@@ -105,6 +107,7 @@ async fn sync_with_aegis(
     let bundle = AegisClient::with_identity(url, identity)?
         .report_certificate_status(status)
         .await?;
+    // During a CA rotation, the bundle names the next or the previous CA besides the one that signs.
     let issuer = identity.issuer();
     let is_known_issuer = issuer == bundle.signing || Some(&issuer) == bundle.previous.as_ref();
     if !is_known_issuer {
@@ -170,20 +173,24 @@ pub async fn renew(identity: &Identity, aegis_url: &str) -> Result<(), RenewErro
 /// # Errors
 /// [`RenewError::Rename`] if the staged certificate cannot be moved into place.
 pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
-    let cert = staged_path(&files.cert);
-    let key = staged_path(&files.key);
-    match (cert.exists(), key.exists()) {
-        // The new key is in place, but its certificate is still staged.
-        (true, false) => rename(&cert, &files.cert),
-        // Neither file was renamed, so the old pair is intact.
-        (_, true) => {
-            // Remove the staged certificate first. If it remained alone, the next recovery would install it
-            // without its key.
-            let _unused = durable::remove_file(&cert).and_then(|()| durable::remove_file(&key));
-            Ok(())
+    let staged_cert = staged_path(&files.cert);
+    let staged_key = staged_path(&files.key);
+    let is_cert_staged = staged_cert.exists();
+    let is_key_staged = staged_key.exists();
+    if is_key_staged {
+        // Neither file was renamed, so the old pair is intact and a failed cleanup does no harm. The staged
+        // key is removed only after the staged certificate: the next recovery would install a certificate
+        // that remained alone, without its key.
+        if durable::remove_file(&staged_cert).is_ok() {
+            let _unused = durable::remove_file(&staged_key);
         }
-        (false, false) => Ok(()),
+        return Ok(());
     }
+    if is_cert_staged {
+        // The new key is in place, but its certificate is still staged.
+        return rename(&staged_cert, &files.cert);
+    }
+    Ok(())
 }
 
 fn staged_path(path: &Path) -> PathBuf {
@@ -242,6 +249,8 @@ mod tests {
         assert!(!path("cert.next").exists());
     }
 
+    /// The harness reruns this test under `strace`. At each `acknowledge`, it checks that all changes so far
+    /// have been synced to disk. `begin` returns a scenario only in the traced run.
     #[test]
     fn trusted_cas_and_a_recovered_renewal_survive_a_power_cut() {
         let Some(scenario) = test_env::power_cut::begin() else {
@@ -256,6 +265,7 @@ mod tests {
         write_trusted_cas(&files, "authorities").unwrap();
         scenario.acknowledge("trust");
 
+        // Set up a renewal that crashed after renaming the key. The harness does not check this write.
         std::fs::write(path("cert.next"), "new").unwrap();
         scenario.assume_durable();
         recover(&files).unwrap();

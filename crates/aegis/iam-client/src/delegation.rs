@@ -1,5 +1,8 @@
 //! Credentials that another service issues on behalf of a principal, such as TSIG keys. Like API keys, they
 //! never have more permissions than the credential that created them, and are revoked with it.
+//!
+//! The service stores a [`Delegation`] with each such credential. When the credential is used, the service
+//! verifies the secret itself and calls [`Authorizer::delegate`] to get the caller.
 
 use std::net::IpAddr;
 
@@ -13,11 +16,12 @@ use crate::{Actor, AuthnError, Authorizer, Credential, Denied, MAX_STALE_READ, T
 /// What a credential inherits from its creator. The default sets no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegation {
-    /// The owner's credential epoch, which is incremented when its credentials are revoked.
+    /// The owner's epoch at the time of creation. Revoking the owner's credentials raises the owner's epoch,
+    /// which invalidates this credential. With `None`, the credential survives such a revocation.
     pub epoch: Option<u64>,
     /// The API key that created the credential.
     pub api_key: Option<Uuid>,
-    /// The restriction of the token or API key that created the credential.
+    /// The role and scope to which the creating token or API key was limited.
     pub cap: Option<Cap>,
 }
 
@@ -53,7 +57,8 @@ impl Creator {
 }
 
 impl Authorizer {
-    /// Captures the caller as a creator. Returns `None` for a workload, which the policy cannot revoke.
+    /// Captures the caller as a creator. Returns `None` for a workload, that is, a caller with a certificate,
+    /// because the policy cannot revoke certificates.
     #[must_use]
     pub fn creator_of(&self, actor: &Actor) -> Option<Creator> {
         if actor.workload.is_some() {
@@ -62,12 +67,12 @@ impl Authorizer {
         Some(Creator {
             subject: actor.subject.clone(),
             delegation: self.delegation_of(actor),
-            address: actor.source,
+            address: actor.source_address,
             mfa_age_s: actor.context().mfa_age_s,
         })
     }
 
-    /// Returns whether the creator's credential is still valid and allows `action` on the root.
+    /// Returns whether the creator's credential is still valid and allows `action` on the whole cluster.
     ///
     /// # Errors
     /// [`Denied::Stale`] if the snapshot is too old.
@@ -79,17 +84,20 @@ impl Authorizer {
         if !decision.allowed {
             return Ok(false);
         }
-        let actor = self.last_known_delegate(&creator.subject, &creator.delegation);
-        Ok(actor.is_ok())
+        let is_credential_valid = self
+            .last_known_delegate(&creator.subject, &creator.delegation)
+            .is_ok();
+        Ok(is_credential_valid)
     }
 
     /// What a credential inherits if this caller creates it now.
     #[must_use]
     pub fn delegation_of(&self, actor: &Actor) -> Delegation {
         let credential = actor.credential;
+        // A certificate has no principal, and therefore no epoch.
+        let has_epoch = credential.principal.is_some();
         Delegation {
-            // A certificate has no principal, and therefore no epoch.
-            epoch: credential.principal.map(|_| credential.epoch),
+            epoch: if has_epoch { Some(credential.epoch) } else { None },
             api_key: match credential.source {
                 Some(TokenSource::ApiKey(id)) => Some(id),
                 Some(TokenSource::Session(_)) | None => None,
@@ -98,8 +106,8 @@ impl Authorizer {
         }
     }
 
-    /// Returns an actor for a principal that the calling server has authenticated itself, with a credential
-    /// that it stores, such as a TSIG key.
+    /// Like [`Self::delegate`], for a credential that has no [`Delegation`]. The actor has all permissions of
+    /// `subject`. The calling server must have verified the credential's secret.
     ///
     /// # Errors
     /// [`AuthnError`] if the principal is deleted or disabled, or the snapshot is too old.
@@ -129,18 +137,19 @@ impl Authorizer {
             return Err(AuthnError::Stale);
         }
         let snapshot = self.snapshot();
+        // Only users and service accounts can own a credential.
         let (Subject::User(id) | Subject::ServiceAccount(id)) = owner else {
             return Err(AuthnError::Peer);
         };
-        let current = snapshot.world().principal(*id).ok_or(AuthnError::Revoked)?;
+        let current_epoch = snapshot.world().principal(*id).ok_or(AuthnError::Revoked)?.epoch;
         let credential = Credential {
             principal: Some(*id),
-            // A delegation without an epoch survives the revocation of its owner's credentials.
-            epoch: delegation.epoch.unwrap_or(current.epoch),
+            epoch: delegation.epoch.unwrap_or(current_epoch),
             source: delegation.api_key.map(TokenSource::ApiKey),
             // The issue time matters only for tokens that come from a session.
             issued_s: 0,
         };
+        // This fails if the owner is disabled, its epoch has been raised, or the API key is no longer valid.
         let principal = credential.owner(&snapshot, now_s())?;
         Ok(Actor {
             subject: owner.clone(),
@@ -149,11 +158,11 @@ impl Authorizer {
             workload: None,
             cap: delegation.cap,
             api_key: delegation.api_key,
-            for_credentials: false,
+            has_credentials_audience: false,
             mfa_at: None,
             expires_s: None,
             credential,
-            source: None,
+            source_address: None,
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Extractors for axum handlers.
+//! Extractors that authenticate the caller of an axum handler. They also report the caller to the `access`
+//! module, which collects what the request's audit record needs.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -108,27 +109,31 @@ impl OpContext {
 
 impl Authorizer {
     /// Authenticates a request and returns a stable identifier of its caller, which scopes idempotency keys.
-    /// A restricted token or an API key gets its own scope, so it cannot replay a response that was sent to
-    /// its owner.
+    ///
+    /// A repeated idempotency key replays the stored response, but only to a caller with the same identifier.
+    /// The identifier includes the API key and the token's restriction, so that a restricted credential
+    /// cannot read a response that was sent to its unrestricted owner.
     ///
     /// # Errors
     /// 401 if authentication fails, or 503 while the policy is stale.
     pub fn caller_scope(&self, parts: &Parts) -> Result<String, ApiError> {
         let actor = authenticate(parts, self)?;
-        // Include the token's strength, so that a weaker token cannot replay a response that contains a new
-        // credential.
-        let strength = (actor.for_credentials, actor.mfa_at().is_some());
+        // A response may contain a new credential. A token that lacks the audience for creating credentials,
+        // or the second factor, must not be able to replay it.
+        let strength = (actor.has_credentials_audience, actor.mfa_at().is_some());
         let scope = (actor.subject(), actor.api_key(), actor.cap(), strength);
         serde_json::to_string(&scope).map_err(|error| ApiError::internal("identifying the caller", error))
     }
 }
 
+/// Returns the request's caller with its source address, and reports the outcome to the `access` module.
 fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
+    // The middleware may have authenticated this request a moment ago.
     if let Some(actor) = access::recently_authenticated_actor() {
         return Ok(actor);
     }
-    let actor =
-        identify(parts, authorizer).inspect_err(|error| access::record_rejection(error, authorizer))?;
+    let actor = verify_credential(parts, authorizer)
+        .inspect_err(|error| access::record_rejection(error, authorizer))?;
     // Use the connection's peer address. Forwarding headers are not trusted.
     let actor = match parts.extensions.get::<ConnectInfo<SocketAddr>>() {
         Some(peer) => actor.with_source_address(peer.0.ip()),
@@ -138,28 +143,29 @@ fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnEr
     Ok(actor)
 }
 
-fn identify(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
+/// Verifies the bearer token or, if there is none, the client certificate. A token wins over a certificate,
+/// so that a service that forwards a user's request acts as that user.
+fn verify_credential(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
     let mut headers = parts.headers.get_all(AUTHORIZATION).iter();
-    match (headers.next(), headers.next()) {
-        (None, _) => {
-            let peer = parts
-                .extensions
-                .get::<PeerIdentity>()
-                .ok_or(AuthnError::Missing)?;
-            authorizer.authenticate_peer(peer)
-        }
-        // A token wins over a certificate: a service that forwards a user's request acts as that user.
-        (Some(header), None) => {
-            let text = header.to_str().map_err(|_| AuthnError::Malformed)?;
-            let (scheme, token) = text.split_once(' ').ok_or(AuthnError::Malformed)?;
-            let is_well_formed = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-            if !scheme.eq_ignore_ascii_case("bearer") || !is_well_formed {
-                return Err(AuthnError::Malformed);
-            }
-            authorizer.authenticate(token, SystemTime::now())
-        }
-        (Some(_), Some(_)) => Err(AuthnError::Malformed),
+    let Some(header) = headers.next() else {
+        let peer = parts
+            .extensions
+            .get::<PeerIdentity>()
+            .ok_or(AuthnError::Missing)?;
+        return authorizer.authenticate_peer(peer);
+    };
+    let has_second_header = headers.next().is_some();
+    if has_second_header {
+        return Err(AuthnError::Malformed);
     }
+
+    let text = header.to_str().map_err(|_| AuthnError::Malformed)?;
+    let (scheme, token) = text.split_once(' ').ok_or(AuthnError::Malformed)?;
+    let is_well_formed = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    if !scheme.eq_ignore_ascii_case("bearer") || !is_well_formed {
+        return Err(AuthnError::Malformed);
+    }
+    authorizer.authenticate(token, SystemTime::now())
 }
 
 impl<S> FromRequestParts<S> for Authenticated

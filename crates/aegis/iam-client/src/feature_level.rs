@@ -10,12 +10,14 @@ use utoipa::ToSchema;
 use crate::records::VERSION;
 use crate::{AegisClient, ClientError};
 
-/// The key of the [`FeatureLevelRecord`]. It is absent until a cluster of an earlier release is finalized.
+/// The key of the [`FeatureLevelRecord`]. A cluster that an earlier release created has no record until its
+/// upgrade is finalized.
 pub const KEY: &str = "/aegis/v1/public/settings/feature-level";
 
 /// The stored level. Every later build must be able to read it, so fields are only added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeatureLevelRecord {
+    /// The format version.
     v: u32,
     level: u32,
 }

@@ -1,4 +1,5 @@
-//! The typed client for Aegis's REST API, used by the CLI and by servers that renew their certificates.
+//! The typed client for the REST API of Aegis, the identity service. The CLI uses it, and so do servers that
+//! renew their certificates.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -27,15 +28,14 @@ const SERVER: Server = Server {
     hint: "`hearth status` shows what runs",
 };
 /// Path prefixes of POST requests that never carry an idempotency key.
-///
-/// Aegis does not deduplicate OAuth requests, sign-ins or the bootstrap. A key would make the client retry
-/// them, although a one-time code, for example, works only once. The other requests change nothing, and would
-/// only use up the key.
 const PATHS_WITHOUT_IDEMPOTENCY_KEY: [&str; 8] = [
-    "/v1/user-exports",
+    // The client retries a request that has a key, but Aegis does not deduplicate these requests. A retry
+    // could then fail, for example because a one-time code works only once.
     "/oauth2/",
     "/v1/sessions",
     "/v1/bootstrap",
+    // These requests change nothing. They would only use up the key that a later mutation needs.
+    "/v1/user-exports",
     "/v1/check",
     "/v1/search/",
     "/v1/simulate",
@@ -151,8 +151,9 @@ impl Session {
 impl ClientError {
     /// Returns the `reason` code of the server's error, such as `etag_mismatch`. Earlier releases send none.
     ///
-    /// Adding a field to this type would break its public API, so the code is looked up among the last 1024
-    /// errors that the process received.
+    /// The code is not stored in the error, because another field would break this type's public API.
+    /// Instead, the REST layer remembers the codes of the last 1024 errors by request ID. An older error
+    /// therefore has no code.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match self {
@@ -213,8 +214,11 @@ impl AegisClient {
     }
 
     fn with_tls(url: &str, tls: rustls::ClientConfig) -> Result<Self> {
+        let no_token = None;
+        let rest = RestClient::new(SERVER, url, tls, no_token, REQUEST_TIMEOUT)?;
         Ok(Self {
-            rest: RestClient::new(SERVER, url, tls, None, REQUEST_TIMEOUT)?.with_tolerance(crate::TOLERANCE),
+            // With the tolerance, responses of newer servers decode despite unknown fields and enum values.
+            rest: rest.with_tolerance(crate::TOLERANCE),
             idempotency_key: None,
         })
     }
@@ -245,17 +249,19 @@ impl AegisClient {
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let is_keyed = !method.is_safe()
+        let takes_idempotency_key = !method.is_safe()
             && !PATHS_WITHOUT_IDEMPOTENCY_KEY
                 .iter()
                 .any(|prefix| path.starts_with(prefix));
         let request = self.rest.request(method, path);
         match &self.idempotency_key {
-            Some(key) if is_keyed => request.header(IDEMPOTENCY_KEY, key),
+            Some(key) if takes_idempotency_key => request.header(IDEMPOTENCY_KEY, key),
             _ => request,
         }
     }
 
+    /// Sends `request` and decodes its JSON response. `T` must also be `Serialize`, because the decoder finds
+    /// the response's unknown fields by serializing the result again.
     pub(crate) async fn json<T: DeserializeOwned + Serialize>(&self, request: RequestBuilder) -> Result<T> {
         let response = self.rest.send(request).await?;
         let status = response.status();
@@ -273,6 +279,7 @@ impl AegisClient {
         self.json(self.request(Method::GET, path)).await
     }
 
+    /// Gets all pages of a listing.
     pub(crate) async fn list<T: DeserializeOwned + Serialize>(&self, path: &str) -> Result<Vec<T>> {
         let mut items = Vec::new();
         let mut next_page: Option<String> = None;
@@ -328,11 +335,8 @@ impl AegisClient {
             scope: None,
             max_age,
         };
-        self.json(
-            self.request(Method::POST, "/oauth2/device_authorization")
-                .form(&form),
-        )
-        .await
+        let request = self.request(Method::POST, "/oauth2/device_authorization");
+        self.json(request.form(&form)).await
     }
 
     /// Polls once for the user's approval. `interval` is the current polling interval.
@@ -474,11 +478,8 @@ impl AegisClient {
 
     /// Disables or enables a user.
     pub async fn change_user(&self, name: &str, change: &UserChange) -> Result<UserView> {
-        self.json(
-            self.request(Method::PATCH, &format!("/v1/users/{}", segment(name)))
-                .json(change),
-        )
-        .await
+        let path = format!("/v1/users/{}", segment(name));
+        self.json(self.request(Method::PATCH, &path).json(change)).await
     }
 
     /// Lists the service accounts of a project.
@@ -505,11 +506,8 @@ impl AegisClient {
 
     /// Creates a secret for a service account.
     pub async fn create_secret(&self, project: &str, account: &str) -> Result<NewSecret> {
-        self.json(self.request(
-            Method::POST,
-            &format!("/v1/projects/{project}/service-accounts/{account}/secrets"),
-        ))
-        .await
+        let path = format!("/v1/projects/{project}/service-accounts/{account}/secrets");
+        self.json(self.request(Method::POST, &path)).await
     }
 
     /// Lists the groups.
@@ -519,11 +517,8 @@ impl AegisClient {
 
     /// Creates a group or replaces its members.
     pub async fn put_group(&self, name: &str, members: &GroupMembers) -> Result<GroupView> {
-        self.json(
-            self.request(Method::PUT, &format!("/v1/groups/{}", segment(name)))
-                .json(members),
-        )
-        .await
+        let path = format!("/v1/groups/{}", segment(name));
+        self.json(self.request(Method::PUT, &path).json(members)).await
     }
 
     /// Deletes a group.
@@ -556,7 +551,8 @@ impl AegisClient {
         self.post("/v1/certificates/renew", request).await
     }
 
-    /// Issues a certificate for a process on a joining node. Only Kindling may call this.
+    /// Issues a certificate for a process on a joining node. Only Kindling, the service that joins nodes to
+    /// the cluster, may call this.
     pub async fn issue_certificate(&self, request: &IssueRequest) -> Result<CertificateResponse> {
         self.post("/v1/certificates", request).await
     }

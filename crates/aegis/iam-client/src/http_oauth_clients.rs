@@ -1,5 +1,7 @@
-//! [`AegisClient`] methods for OAuth clients without their settings, public keys and users' sessions.
-//! The methods that include a client's settings are in `http_applications.rs`.
+//! [`AegisClient`] methods for OAuth clients, public keys and users' sessions.
+//!
+//! The `basic_*` methods use types that omit a client's settings. The methods that include the settings are
+//! in `http_applications.rs`.
 
 use hearth_service::rest::segment;
 use reqwest::Method;

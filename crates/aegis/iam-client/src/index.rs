@@ -1,5 +1,5 @@
-//! A secondary index of users and groups by name, email address and external ID. It is built on first use, so
-//! only Aegis pays for it.
+//! A secondary index of users and groups by name, email address and external ID. Every service has a policy
+//! snapshot, but only Aegis, the identity service, searches it. The index is therefore built on first use.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -37,15 +37,18 @@ impl Index {
     pub(crate) fn build(snapshot: &Snapshot) -> Self {
         let mut index = Self::default();
         let world = snapshot.world();
-        let groups = world.groups().map(|(id, _)| id);
-        for id in world.principals().map(|(id, _)| id).chain(groups) {
-            index.update(snapshot, id, &[]);
+        let principal_ids = world.principals().map(|(id, _)| id);
+        let group_ids = world.groups().map(|(id, _)| id);
+        let no_old_hashes = &[];
+        for id in principal_ids.chain(group_ids) {
+            index.update(snapshot, id, no_old_hashes);
         }
         index
     }
 
     /// Returns the hashes of all keys of a principal or group; none if it does not exist.
     pub(crate) fn hashes(&self, snapshot: &Snapshot, id: PrincipalId) -> Vec<u64> {
+        // The label is the DNS-safe form of the name.
         let (Some(label), Some(name)) = (snapshot.label_of(id), snapshot.name_of(id)) else {
             return Vec::new();
         };
@@ -72,19 +75,20 @@ impl Index {
         key_hashes
     }
 
-    /// Updates the entries of `id` after a change. `old` holds its hashes from before the change.
-    pub(crate) fn update(&mut self, snapshot: &Snapshot, id: PrincipalId, old: &[u64]) {
-        let new = self.hashes(snapshot, id);
-        for hash in old.iter().filter(|hash| !new.contains(hash)) {
+    /// Updates the entries of `id` after a change. `old_hashes` holds its hashes from before the change.
+    pub(crate) fn update(&mut self, snapshot: &Snapshot, id: PrincipalId, old_hashes: &[u64]) {
+        let new_hashes = self.hashes(snapshot, id);
+        for hash in old_hashes.iter().filter(|hash| !new_hashes.contains(hash)) {
             self.entries.remove(&(*hash, id));
         }
-        for hash in new.iter().filter(|hash| !old.contains(hash)) {
+        for hash in new_hashes.iter().filter(|hash| !old_hashes.contains(hash)) {
             self.entries.insert((*hash, id));
         }
     }
 
     pub(crate) fn find(&self, key: IndexKey<'_>) -> Vec<PrincipalId> {
         let hash = self.hasher.hash_one(key);
+        // Entries are sorted by hash and then by ID, so this range covers all IDs with the hash.
         let first = (hash, PrincipalId::from_uuid(Uuid::nil()));
         let last = (hash, PrincipalId::from_uuid(Uuid::max()));
         self.entries.range(first..=last).map(|(_, id)| *id).collect()

@@ -1,5 +1,7 @@
-//! The published records for user and group profiles and for the sign-in settings. They are stored under
-//! separate keys, which older builds ignore, so those builds cannot drop their fields by rewriting them.
+//! The published records for user and group profiles and for the sign-in settings.
+//!
+//! A profile has its own key instead of being part of the user's or group's record. An older build that
+//! rewrote that record would drop the fields that it does not know, but it never touches the separate key.
 
 use hearth_types::PrincipalId;
 use serde::{Deserialize, Serialize};
@@ -36,7 +38,8 @@ pub struct ProfileRecord {
     /// The email address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub email: Option<String>,
-    /// Whether the user, an administrator or a directory has confirmed the address. No two users share a verified one.
+    /// Whether the user, an administrator or a directory has confirmed `email`. No two users have the same
+    /// verified address.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub email_verified: bool,
     /// An address that a directory or an import confirmed, but that was already another user's verified
@@ -88,13 +91,16 @@ pub struct SignInSettingsRecord {
     pub sends_email: bool,
 }
 
-// The placeholders for unreadable records fail closed: the real record may require a second factor, so they
-// do too. Their version of `u32::MAX` keeps Aegis from overwriting the real record.
+/// The version of a placeholder for an unreadable record. It is newer than any real version, which keeps
+/// Aegis from overwriting the stored record.
+const UNREADABLE_VERSION: u32 = u32::MAX;
 
 impl ProfileRecord {
+    /// The placeholder for a profile that cannot be read. The stored profile may require a second factor, so
+    /// the placeholder does too.
     pub(crate) fn unreadable() -> Self {
         Self {
-            v: u32::MAX,
+            v: UNREADABLE_VERSION,
             require_mfa: true,
             ..Self::default()
         }
@@ -102,9 +108,10 @@ impl ProfileRecord {
 }
 
 impl SignInSettingsRecord {
+    /// The placeholder for settings that cannot be read. It fails closed by requiring a second factor.
     pub(crate) fn unreadable() -> Self {
         Self {
-            v: u32::MAX,
+            v: UNREADABLE_VERSION,
             require_mfa: true,
             ..Self::default()
         }

@@ -1,8 +1,8 @@
 //! Checks whether a credential has been revoked since it was accepted.
 //!
-//! An access token carries its source (a session or an API key) inside the `jti` claim, because older servers
-//! reject tokens with unknown claims. Aegis publishes each ended session for as long as its tokens could
-//! still be valid.
+//! Aegis, the identity service, publishes each ended session for as long as the session's tokens could still
+//! be valid. A token must therefore name its source, a session or an API key. The source is appended to the
+//! `jti` claim, because older servers would reject a token with a new claim.
 //!
 //! Each principal also has an *epoch*. Raising it revokes all credentials that were issued before.
 
@@ -15,25 +15,27 @@ use uuid::Uuid;
 use crate::records::VERSION;
 use crate::{AuthnError, Snapshot};
 
-/// One [`RevocationList`] for each principal with recently ended sessions. Older builds ignore this prefix.
+/// The key prefix of the [`RevocationList`]s, one for each principal with recently ended sessions. Older
+/// builds ignore this prefix.
 pub const REVOCATIONS: &str = "/aegis/v1/public/revocations/";
 /// How long an ended session is listed: a token's lifetime, plus 50% for clock skew.
 const RETENTION_S: u64 = MAX_LIFETIME_S * 3 / 2;
+/// Maximum number of sessions in one [`RevocationList`].
 const MAX_ENTRIES: usize = 100;
 
 /// What an access token was obtained with. An exchanged token inherits the source of the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenSource {
-    /// A session, or a service account's public key or federated identity. Its revocation is published in a
-    /// [`RevocationList`].
+    /// A user's session. A service account's public key or federated identity also counts as a session,
+    /// because its removal is published in the same [`RevocationList`].
     Session(Uuid),
     /// An API key.
     ApiKey(Uuid),
 }
 
 impl TokenSource {
-    /// The `jti` claim of a token from this source.
+    /// Returns the `jti` claim for a token from `source`. `unique` distinguishes the token from all others.
     #[must_use]
     pub fn token_id(source: Option<Self>, unique: Uuid) -> String {
         match source {
@@ -43,6 +45,7 @@ impl TokenSource {
         }
     }
 
+    /// Parses the source from a claim that [`Self::token_id`] built.
     pub(crate) fn from_token_id(jti: &str) -> Option<Self> {
         let (_unique, source) = jti.split_once('.')?;
         match source.split_once('.')? {
@@ -53,7 +56,8 @@ impl TokenSource {
     }
 }
 
-/// Identifies an accepted token or API key without its secret. The default is a certificate, which the policy does not revoke.
+/// Identifies an accepted token or API key without its secret. The default value has no principal and stands
+/// for a certificate, which the policy does not revoke.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
     pub(crate) principal: Option<PrincipalId>,
@@ -77,6 +81,7 @@ impl Credential {
 
     /// Returns the credential's owner, or an error if the credential is revoked.
     pub(crate) fn owner<'a>(&self, snapshot: &'a Snapshot, now_s: u64) -> Result<&'a Principal, AuthnError> {
+        // A certificate has no owner.
         let id = self.principal.ok_or(AuthnError::Peer)?;
         let owner = snapshot.world().principal(id).ok_or(AuthnError::Revoked)?;
         if owner.disabled || self.epoch < owner.epoch {
@@ -102,8 +107,8 @@ pub struct RevocationList {
     v: u32,
     /// Session IDs with the time at which each ended, oldest first.
     sessions: Vec<(Uuid, u64)>,
-    /// Replaces the entries that did not fit into the list: tokens of any session are rejected if they were
-    /// issued before this time.
+    /// A cut-off: the tokens of all the principal's sessions are rejected if they were issued before this
+    /// time. When the list overflows, the cut-off is raised to cover the sessions that are dropped.
     not_before_s: u64,
 }
 
@@ -130,13 +135,15 @@ impl RevocationList {
     pub fn add(&mut self, session: Uuid, now_s: u64) {
         self.sessions.retain(|(_, ended_s)| now_s < ended_s + RETENTION_S);
         self.sessions.push((session, now_s));
+        // Drop the oldest entries. The cut-off keeps their tokens revoked.
         let excess = self.sessions.len().saturating_sub(MAX_ENTRIES);
         for (_, ended_s) in self.sessions.drain(..excess) {
             self.not_before_s = self.not_before_s.max(ended_s + 1);
         }
     }
 
-    /// Removes an entry, when a public key or a federated identity is added again.
+    /// Lifts the revocation of `session`. This is needed when a removed public key or federated identity is
+    /// added again, because it then has the same ID as before.
     pub fn remove(&mut self, session: Uuid) {
         self.sessions.retain(|(id, _)| *id != session);
     }
@@ -162,6 +169,7 @@ mod tests {
     fn a_full_list_stays_bounded_and_loses_no_revocation() {
         let mut list = RevocationList::default();
         let session = |number: u64| Uuid::from_u64_pair(0, number);
+        // End one session per second, three times as many as the list holds. Session 0 never ends.
         for second in 1..=300 {
             list.add(session(second), second);
         }
@@ -175,6 +183,8 @@ mod tests {
     fn an_overflowed_list_refuses_tokens_up_to_the_end_of_the_dropped_session() {
         let dropped = Uuid::from_u128(1);
         let unlisted = Uuid::from_u128(2);
+
+        // Fill the list. Its oldest entry ends at 1000 s.
         let mut list = RevocationList::default();
         list.add(dropped, 1000);
         for _ in 1..MAX_ENTRIES {
@@ -185,6 +195,7 @@ mod tests {
             "the list is full, and has dropped nothing"
         );
 
+        // One more entry pushes out the oldest. All tokens issued up to 1000 s are now refused.
         list.add(Uuid::now_v7(), 1010);
         for (issued_s, is_revoked) in [(0, true), (999, true), (1000, true), (1001, false)] {
             assert_eq!(list.revokes(dropped, issued_s), is_revoked, "{issued_s}");
@@ -196,6 +207,7 @@ mod tests {
     fn a_clock_that_is_behind_does_not_lower_the_cut_off() {
         let mut list = RevocationList::default();
         list.add(Uuid::nil(), 1000);
+        // This drops the entry from 1000 s, and then one entry from 900 s.
         for _ in 0..=MAX_ENTRIES {
             list.add(Uuid::now_v7(), 900);
         }
@@ -219,14 +231,17 @@ mod tests {
     fn an_entry_lasts_for_the_retention_period_unless_removed() {
         let first = Uuid::from_u128(1);
         let second = Uuid::from_u128(2);
-        let last_s = 1000 + RETENTION_S - 1;
+        let last_listed_s = 1000 + RETENTION_S - 1;
         let mut list = RevocationList::default();
         list.add(first, 1000);
-        assert!(!list.is_expired(last_s));
-        list.add(second, last_s);
+        assert!(!list.is_expired(last_listed_s));
+        list.add(second, last_listed_s);
         assert!(list.revokes(first, 1000));
         assert!(list.revokes(first, 2000), "the issuer's clock may be ahead");
-        assert!(!list.is_expired(last_s + 1), "only the first entry has expired");
+        assert!(
+            !list.is_expired(last_listed_s + 1),
+            "only the first entry has expired"
+        );
 
         list.remove(first);
         assert!(!list.revokes(first, 1000));

@@ -1,4 +1,5 @@
-//! An in-memory view of Aegis's published records at one Chainfire revision.
+//! An in-memory view of the records that Aegis, the identity service, publishes in Chainfire, the cluster's
+//! key-value store. A snapshot reflects one Chainfire revision.
 //!
 //! Unreadable records fail closed: a record that grants access is dropped, and a record that may restrict
 //! access is replaced by its most restrictive form.
@@ -26,6 +27,8 @@ use crate::records::{
 };
 
 const FORMAT: Format = Format::new("the Aegis record", VERSION);
+/// The JSON field that holds a record's format version.
+const VERSION_FIELD: &str = "v";
 
 /// Policy, principals and signing keys at one revision.
 #[derive(Clone, Debug, Default)]
@@ -78,18 +81,18 @@ impl Snapshot {
     #[must_use]
     pub fn expected_issuer<'a>(&'a self, token: &str, configured: &'a str, now_s: u64) -> &'a str {
         let published = self.issuers(now_s).map(|record| record.url.as_str());
-        let mut others = published.filter(|url| *url != configured).peekable();
+        let mut other_issuers = published.filter(|url| *url != configured).peekable();
         // Usually there is no other issuer, so avoid parsing the token twice.
-        if others.peek().is_none() {
+        if other_issuers.peek().is_none() {
             return configured;
         }
         let claimed = claimed_issuer(token);
-        others
+        other_issuers
             .find(|url| Some(*url) == claimed.as_deref())
             .unwrap_or(configured)
     }
 
-    /// The profile of a user or a group, unless it is empty.
+    /// The profile of a user or a group. An empty profile is not stored, and gives `None`.
     #[must_use]
     pub fn profile(&self, id: PrincipalId) -> Option<&ProfileRecord> {
         self.profiles.get(&id).map(Arc::as_ref)
@@ -173,39 +176,43 @@ impl Snapshot {
         else {
             return;
         };
-        // This only selects the log message below. `read` enforces the version.
-        let version_check = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
-        // If the index is built, note the entry's old hashes, so that it can be updated after the change.
-        let mut index_entry = None;
+        // If the index has been built, remember the hashes under which it lists the principal or group now.
+        let mut old_index_entry = None;
         if matches!(kind, "principals" | "groups" | "profiles")
             && let Ok(id) = parse_id(id)
             && let Some(index) = self.index.get()
         {
-            index_entry = Some((id, index.hashes(self, id)));
+            old_index_entry = Some((id, index.hashes(self, id)));
         }
 
-        let applied = self.apply_record(kind, id, value);
-        // Deny policies apply to principals through groups, and to projects through folders and
-        // organisations. Dropping an unreadable one could lift a deny policy, so deny everything until the
-        // record is fixed. The deny policy that does so borrows the record's ID.
+        let is_readable = self.apply_record(kind, id, value).is_ok();
+
+        // Deny policies reach principals through groups, and projects through folders and organisations.
+        // Dropping such a record could lift a deny policy, so everything is denied while the record is
+        // unreadable. The stand-in deny policy gets the record's ID, so the record's next change removes it.
         if matches!(kind, "groups" | "folders" | "organisations")
-            && let Ok(id) = parse_id::<DenyId>(id)
+            && let Ok(stand_in_id) = parse_id::<DenyId>(id)
         {
-            self.world.remove_deny(id);
-            if applied.is_err() {
-                self.deny_everything(id);
+            self.world.remove_deny(stand_in_id);
+            if !is_readable {
+                self.deny_everything(stand_in_id);
             }
         }
+
         // The index is taken out during the update, which needs to borrow the whole snapshot.
-        if let Some((id, old)) = index_entry
+        if let Some((id, old_hashes)) = old_index_entry
             && let Some(mut index) = self.index.take()
         {
-            index.update(self, id, &old);
-            self.index = index.into();
+            index.update(self, id, &old_hashes);
+            self.index = OnceLock::from(index);
         }
-        if let Err(error) = version_check {
+
+        // `read` has already enforced the format version. It is checked again only for a better log message.
+        if let Some(value) = value
+            && let Err(error) = FORMAT.check_json(key, VERSION_FIELD, value)
+        {
             tracing::error!(%error, "an Aegis record was rejected and grants nothing");
-        } else if applied.is_err() {
+        } else if !is_readable {
             tracing::error!(
                 key,
                 "an Aegis record cannot be read and grants nothing; is this server too old?"
@@ -223,8 +230,8 @@ impl Snapshot {
             "folders" => self.apply_folder(id, value),
             "roles" => self.apply_role(id, value),
             "bindings" | "conditional-bindings" => {
-                let conditional = kind == "conditional-bindings";
-                self.apply_binding(id, value, conditional)
+                let has_conditional_key = kind == "conditional-bindings";
+                self.apply_binding(id, value, has_conditional_key)
             }
             "denies" => self.apply_deny(id, value),
             "keys" => self.apply_signing_key(id, value),
@@ -356,20 +363,24 @@ impl Snapshot {
         let RoleRecord {
             name, owner, actions, ..
         } = read(value)?;
-        let application_names = actions
+        // The record has one list for applications' actions, which carry a prefix, and for built-in actions.
+        // Built-in actions that this build does not know are dropped.
+        let application_actions = actions
             .iter()
-            .filter_map(|name| name.strip_prefix(APPLICATION_ACTION_PREFIX));
-        let application_actions = application_names.map(str::to_owned).collect();
-        let actions = actions
+            .filter_map(|name| name.strip_prefix(APPLICATION_ACTION_PREFIX))
+            .map(str::to_owned)
+            .collect();
+        let builtin_actions = actions
             .iter()
-            .filter_map(|name| action(name).map(|action| action.name))
+            .filter_map(|name| action(name))
+            .map(|action| action.name)
             .collect();
         self.world.put_role(
             id,
             CustomRole {
                 name,
                 owner,
-                actions,
+                actions: builtin_actions,
                 application_actions,
             },
         );
@@ -380,7 +391,7 @@ impl Snapshot {
         &mut self,
         id: &str,
         value: Option<&[u8]>,
-        conditional: bool,
+        has_conditional_key: bool,
     ) -> Result<(), UnreadableRecord> {
         let id = parse_id(id)?;
         self.world.remove_binding(id);
@@ -393,7 +404,7 @@ impl Snapshot {
             ..
         } = read(value)?;
         // The record must match its key: only `conditional-bindings` have a condition, and all of them do.
-        if conditional != condition.is_some() {
+        if has_conditional_key != condition.is_some() {
             return Err(UnreadableRecord);
         }
         self.world.put_binding(Binding {
@@ -416,10 +427,11 @@ impl Snapshot {
             self.deny_everything(id);
             return Err(UnreadableRecord);
         };
-        let is_unconditional = record.unless.is_none();
-        // An exemption that cannot be parsed is dropped, so the policy applies unconditionally.
+        // `unless` is a condition that exempts a request. If it cannot be parsed, it is dropped, and the
+        // policy applies without the exemption.
+        let has_exemption = record.unless.is_some();
         let unless = record.unless.and_then(|json| serde_json::from_value(json).ok());
-        let is_readable = is_unconditional || unless.is_some();
+        let is_exemption_dropped = has_exemption && unless.is_none();
         self.world.put_deny(Deny {
             id,
             node: record.node,
@@ -428,11 +440,10 @@ impl Snapshot {
             except: record.except,
             unless,
         });
-        if is_readable {
-            Ok(())
-        } else {
-            Err(UnreadableRecord)
+        if is_exemption_dropped {
+            return Err(UnreadableRecord);
         }
+        Ok(())
     }
 
     fn deny_everything(&mut self, id: DenyId) {
@@ -491,9 +502,10 @@ fn parse_id<T: FromStr>(text: &str) -> Result<T, UnreadableRecord> {
 }
 
 fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnreadableRecord> {
+    // The error is discarded, so its message needs no location.
     let no_location = "";
     FORMAT
-        .check_json(no_location, "v", value)
+        .check_json(no_location, VERSION_FIELD, value)
         .map_err(|_| UnreadableRecord)?;
     serde_json::from_slice(value).map_err(|_| UnreadableRecord)
 }
@@ -502,6 +514,7 @@ fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnreadableRecord> {
 mod tests {
     use super::*;
 
+    /// The ID of every record in these tests. Records of different kinds may share an ID.
     const ID: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
     #[test]
@@ -553,21 +566,22 @@ mod tests {
     fn an_unreadable_deny_policy_fails_closed() {
         let mut snapshot = Snapshot::empty();
         let key = format!("{PUBLIC_PREFIX}denies/{ID}");
-        let newer = br#"{"v":1,"node":{"kind":"root"},"actions":["vmc.*"],"unless":{"moon":"full"}}"#;
-        snapshot.apply(&key, Some(newer));
+
+        // A policy with an unknown kind of condition stays in force, without its exemption.
+        let unknown_condition =
+            br#"{"v":1,"node":{"kind":"root"},"actions":["vmc.*"],"unless":{"moon":"full"}}"#;
+        snapshot.apply(&key, Some(unknown_condition));
         let deny = snapshot.world().deny(ID.parse().unwrap()).unwrap();
         assert_eq!(deny.unless, None);
         assert!(deny.covers("vmc.vm.get"));
+
+        // A policy that cannot be read at all denies everything, until it is deleted.
         snapshot.apply(&key, Some(b"junk"));
-        assert!(
-            snapshot
-                .world()
-                .deny(ID.parse().unwrap())
-                .unwrap()
-                .covers("dns.zone.get")
-        );
+        let deny = snapshot.world().deny(ID.parse().unwrap()).unwrap();
+        assert!(deny.covers("dns.zone.get"));
         snapshot.apply(&key, None);
         assert_eq!(snapshot.world().denies().count(), 0);
+
         // A conditional binding grants nothing if it is stored under the prefix of unconditional bindings.
         let binding = format!(
             r#"{{"v":1,"subject":{{"kind":"user","id":"{ID}"}},"role":"admin","node":{{"kind":"root"}},"condition":{{"mfa_within_s":60}}}}"#
@@ -606,25 +620,23 @@ mod tests {
         snapshot.apply(&format!("{PUBLIC_PREFIX}principals/{ID}"), Some(user));
         assert!(snapshot.world().principal(ID.parse().unwrap()).is_none());
 
+        // A group in a newer format causes a deny policy with the group's ID, until the group is readable.
         let key = format!("{PUBLIC_PREFIX}groups/{ID}");
         snapshot.apply(&key, Some(br#"{"v":2,"name":"staff","members":[]}"#));
-        assert!(
-            snapshot
-                .world()
-                .deny(ID.parse().unwrap())
-                .unwrap()
-                .covers("vmc.vm.get")
-        );
+        let deny = snapshot.world().deny(ID.parse().unwrap()).unwrap();
+        assert!(deny.covers("vmc.vm.get"));
         snapshot.apply(&key, Some(br#"{"v":1,"name":"staff","members":[]}"#));
         assert_eq!(snapshot.world().denies().count(), 0);
     }
 
     #[test]
     fn a_malformed_group_folder_or_organisation_lifts_no_deny_policy() {
+        // This value has the fields of all three kinds, so it is valid as each of them.
         let valid = br#"{"v":1,"name":"staff","members":[],"parent":{"kind":"root"}}"#;
         for kind in ["groups", "folders", "organisations"] {
             let mut snapshot = Snapshot::empty();
             let key = format!("{PUBLIC_PREFIX}{kind}/{ID}");
+            // Either a valid value or a deletion removes the stand-in deny policy.
             for repair in [Some(valid.as_slice()), None] {
                 snapshot.apply(&key, Some(br#"{"v":1,"name":7}"#));
                 let deny = snapshot.world().deny(ID.parse().unwrap()).unwrap();

@@ -7,11 +7,13 @@ use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 /// its unknown fields. Public only for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    // An unknown value is decoded as the first of these that its enum has. `resealing` keeps an unknown phase of
-    // a key rotation from being read as `idle`.
+    // An unknown value is decoded as the first of these that its enum has, or else as the enum's first
+    // variant. For the phase of a key rotation that would be `idle`, which wrongly claims that the rotation
+    // is over, so `resealing` is listed.
     fallback_values: &["unknown", "resealing"],
-    // Each entry has a route and a JSON pointer into its response (`""` is all of it). A request sends that
-    // part back, either in the same `field` or as its whole `body`.
+    // Callers read these parts of a resource, modify them and send them back. Each entry has a route and a
+    // JSON pointer to the part in the route's GET response; `""` is the whole response. With `field`, the
+    // request has the part at the same pointer. With `body`, the part is the request's whole body.
     write_backs: &[
         WriteBack::field("/v1/applications/{application}", "/resources"),
         WriteBack::field("/v1/clients/{client}", "/settings"),

@@ -1,8 +1,10 @@
-//! Background tasks that keep the policy snapshot current.
+//! Background tasks that keep the policy snapshot current. The snapshot is this process's copy of the
+//! authorization records in Chainfire, the cluster's key-value store.
 //!
-//! One task lists and watches the published records. Another checks once a second that no change is missing.
-//! Every policy change writes [`POLICY_KEY`], so a linearizable read of that key gives the revision that the
-//! snapshot must have reached. This detects a watch that has silently stalled, and triggers a reload.
+//! One task lists and watches those records. Another runs a *freshness check* once a second, to prove that no
+//! change is missing. Every policy change writes [`POLICY_KEY`], so a linearizable read of that key gives the
+//! revision that the snapshot must have reached. If the snapshot does not reach it, the watch has silently
+//! stalled, and the records are reloaded.
 //!
 //! An idle service checks only every other second. The limits on the snapshot's age stay the same.
 
@@ -16,7 +18,7 @@ use hearth_service::tasks::{Kind, Tasks};
 use crate::records::{POLICY_KEY, PUBLIC_PREFIX};
 use crate::{Authorizer, MAX_STALE_MUTATION, Snapshot};
 
-/// How long `start` waits for the first snapshot.
+/// How long [`Authorizer::start`] waits for the first snapshot.
 pub(crate) const FIRST_LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_CHECK_PERIOD: Duration = Duration::from_secs(2);
@@ -24,6 +26,8 @@ const IDLE_CHECK_PERIOD: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The minimum pause between two scheduled freshness checks.
 const MIN_CHECK_PAUSE: Duration = Duration::from_millis(250);
+/// A snapshot that is older than this at the end of a check shows that the check was slow or failed.
+const SLOW_CHECK_AGE: Duration = MIN_CHECK_PAUSE;
 /// The minimum interval between the checks that [`refresh`] triggers.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
 /// The timeout of the read in a freshness check.
@@ -51,13 +55,14 @@ pub(crate) fn spawn(client: Client, authorizer: Authorizer, tasks: &Tasks) {
     let stop = tasks.clone();
     tasks.spawn("aegis-freshness", Kind::Critical, async move {
         tokio::select! {
-            () = check_freshness(&client, &authorizer) => {}
+            () = check_freshness_forever(&client, &authorizer) => {}
             () = stop.stopping() => {}
         }
         Ok(())
     });
 }
 
+/// Loads the snapshot and applies every later change. Loads it again when a freshness check asks for that.
 async fn watch_policy(client: &Client, authorizer: &Authorizer) {
     let mut updates = client.list_watch(PUBLIC_PREFIX);
     let mut is_loaded = false;
@@ -73,6 +78,7 @@ async fn watch_policy(client: &Client, authorizer: &Authorizer) {
                 continue;
             }
         };
+        // After an error, the next update is a new load.
         is_loaded = update.is_ok();
         match update {
             Ok(ListWatchUpdate::Snapshot(listing)) => {
@@ -85,7 +91,7 @@ async fn watch_policy(client: &Client, authorizer: &Authorizer) {
                 authorizer.mark_verified(sent_at, listing.revision);
                 tracing::debug!(revision = listing.revision, "the policy snapshot is loaded");
             }
-            Ok(ListWatchUpdate::Events { revision, events }) => apply(authorizer, revision, &events),
+            Ok(ListWatchUpdate::Events { revision, events }) => apply_events(authorizer, revision, &events),
             Err(error) => {
                 tracing::warn!(%error, "cannot load the policy snapshot; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -94,7 +100,7 @@ async fn watch_policy(client: &Client, authorizer: &Authorizer) {
     }
 }
 
-fn apply(authorizer: &Authorizer, revision: i64, events: &[WatchEvent]) {
+fn apply_events(authorizer: &Authorizer, revision: i64, events: &[WatchEvent]) {
     if events.is_empty() {
         return;
     }
@@ -111,7 +117,7 @@ fn apply(authorizer: &Authorizer, revision: i64, events: &[WatchEvent]) {
     );
 }
 
-async fn check_freshness(client: &Client, authorizer: &Authorizer) {
+async fn check_freshness_forever(client: &Client, authorizer: &Authorizer) {
     let client = client.with_deadline(CHECK_TIMEOUT);
     let mut progress = authorizer.inner.progress.subscribe();
     let mut schedule = CheckSchedule {
@@ -121,26 +127,28 @@ async fn check_freshness(client: &Client, authorizer: &Authorizer) {
         let sent_at = Instant::now();
         match client.get_at(POLICY_KEY, LATEST_REVISION).await {
             Ok(outcome) => {
-                let required_revision = outcome.kv.map_or(0, |kv| kv.mod_revision);
-                // `verified > 0` means that the first load has completed.
+                let last_change_revision = outcome.kv.map_or(0, |kv| kv.mod_revision);
                 let caught_up = progress
-                    .wait_for(|progress| progress.applied >= required_revision && progress.verified > 0);
-                let in_time = tokio::time::timeout(MAX_LAG, caught_up).await.is_ok();
-                if in_time {
+                    .wait_for(|progress| progress.applied >= last_change_revision && progress.is_loaded());
+                let has_caught_up = tokio::time::timeout(MAX_LAG, caught_up).await.is_ok();
+                if has_caught_up {
                     authorizer.mark_verified(sent_at, outcome.revision);
                 } else if authorizer.staleness().is_some() {
-                    // A snapshot was loaded, so the watch has stalled.
+                    // The snapshot has an age, so the first load is over and the watch must have stalled.
                     authorizer.inner.reload.notify_one();
                 }
             }
             Err(error) => tracing::debug!(%error, "the freshness of the policy cannot be proven now"),
         }
-        let used = authorizer.inner.used.swap(false, Ordering::Relaxed);
+
+        // Wait until the next check is due, or until a request asks for one.
+        let was_used = authorizer.inner.used.swap(false, Ordering::Relaxed);
         let age = authorizer.staleness().unwrap_or(Duration::MAX);
-        let pause = schedule.next_pause(Instant::now(), since_epoch(), used, age);
+        let pause = schedule.next_pause(Instant::now(), since_epoch(), was_used, age);
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = authorizer.inner.check_now.notified() => {}
+            // Unauthenticated clients can trigger a refresh, so its rate is limited.
             () = authorizer.inner.refresh.notified() => {
                 tokio::time::sleep(MIN_REFRESH_INTERVAL.saturating_sub(sent_at.elapsed())).await;
             }
@@ -148,9 +156,11 @@ async fn check_freshness(client: &Client, authorizer: &Authorizer) {
     }
 }
 
-/// Waits until the snapshot has every change that was committed before this call, and returns whether it has.
-/// Concurrent calls share one freshness check. Returns `false` immediately once a Chainfire outage has made
-/// the snapshot stale.
+/// Waits until the snapshot has every change that was committed before this call. Concurrent calls share one
+/// freshness check.
+///
+/// Returns `false` if that takes longer than `MAX_LAG`. If the snapshot is already stale, as in a Chainfire
+/// outage, returns `false` without waiting.
 pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     let called_at = Instant::now();
     let is_stale = authorizer
@@ -161,7 +171,8 @@ pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     }
     let mut progress = authorizer.inner.progress.subscribe();
     authorizer.inner.refresh.notify_one();
-    let verified = progress.wait_for(|_| authorizer.verified_at() >= Some(called_at));
+    // Only a check that was sent after this call proves anything. Each successful check updates `progress`.
+    let verified = progress.wait_for(|_| authorizer.verified_at().is_some_and(|at| at >= called_at));
     tokio::time::timeout(MAX_LAG, verified).await.is_ok()
 }
 
@@ -172,22 +183,25 @@ struct CheckSchedule {
 }
 
 impl CheckSchedule {
-    /// Returns the pause before the next check. `age` is the age of the snapshot. All services check on the
-    /// full second, so that their reads share one round of Raft messages.
-    fn next_pause(&mut self, now: Instant, wall_clock: Duration, used: bool, age: Duration) -> Duration {
+    /// Returns the pause between the check that has just ended and the next one. `was_used` says whether a
+    /// request has used the snapshot since the previous check, and `age` is the age of the snapshot.
+    ///
+    /// All services check on the full second of the wall clock, so that their reads share one round of Raft
+    /// messages.
+    fn next_pause(&mut self, now: Instant, wall_clock: Duration, was_used: bool, age: Duration) -> Duration {
         let was_idle = now - self.busy_at >= IDLE_AFTER;
-        // A check has just ended, so the snapshot is this old only if that check was slow or failed.
-        let is_late = age > MIN_CHECK_PAUSE;
-        if used || is_late {
+        let was_slow_or_failed = age > SLOW_CHECK_AGE;
+        if was_used || was_slow_or_failed {
             self.busy_at = now;
         }
-        if was_idle && is_late {
-            // Retry immediately to make up for the skipped second, so that the retry is no later than a busy
-            // service's.
+        if was_idle && was_slow_or_failed {
+            // An idle service skips every other check, so its snapshot is a second older than a busy
+            // service's would be. Retry immediately to make up for that.
             Duration::ZERO
-        } else if was_idle && !used {
+        } else if was_idle && !was_used {
             until_tick(wall_clock, IDLE_CHECK_PERIOD)
         } else {
+            // Wait for the first full second after the minimum pause.
             MIN_CHECK_PAUSE + until_tick(wall_clock + MIN_CHECK_PAUSE, CHECK_PERIOD)
         }
     }
@@ -199,21 +213,20 @@ mod tests {
 
     #[test]
     fn checks_align_to_full_seconds_after_a_minimum_pause() {
-        for (now_ms, pause_ms) in [
+        for (wall_clock_ms, pause_ms) in [
             (7_000, 1000),
             (7_003, 997),
             (7_749, 251),
+            // From here on, the minimum pause of 250 ms reaches second 8, so the check waits for second 9.
             (7_750, 1250),
             (7_999, 1001),
         ] {
             let now = Instant::now();
-            let pause = CheckSchedule { busy_at: now }.next_pause(
-                now,
-                Duration::from_millis(now_ms),
-                false,
-                Duration::ZERO,
-            );
-            assert_eq!(pause, Duration::from_millis(pause_ms), "{now_ms}");
+            let mut schedule = CheckSchedule { busy_at: now };
+            let was_used = false;
+            let age = Duration::ZERO;
+            let pause = schedule.next_pause(now, Duration::from_millis(wall_clock_ms), was_used, age);
+            assert_eq!(pause, Duration::from_millis(pause_ms), "{wall_clock_ms}");
         }
     }
 
@@ -222,7 +235,7 @@ mod tests {
         let start = Instant::now();
         let seconds = Duration::from_secs;
         let mut schedule = CheckSchedule { busy_at: start };
-        for (at_s, used, age_s, pause_s) in [
+        for (at_s, was_used, age_s, pause_s) in [
             (8, false, 0, 1),
             // Idle after ten seconds.
             (10, false, 0, 2),
@@ -235,7 +248,7 @@ mod tests {
             (26, false, 4, 1),
             (28, false, 0, 1),
         ] {
-            let pause = schedule.next_pause(start + seconds(at_s), seconds(at_s), used, seconds(age_s));
+            let pause = schedule.next_pause(start + seconds(at_s), seconds(at_s), was_used, seconds(age_s));
             assert_eq!(pause, seconds(pause_s), "at {at_s} s");
         }
     }

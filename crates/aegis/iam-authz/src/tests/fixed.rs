@@ -1,4 +1,7 @@
 //! Example-based tests of schema validation, decisions and the limits of the entity graph.
+//!
+//! A `World` holds the entity graph and its policies. Helpers such as `group_id(n)` return a fixed ID for
+//! each number.
 
 use cedar_policy::{Schema, ValidationMode, Validator};
 
@@ -13,19 +16,21 @@ fn condition_with_all_clauses() -> Condition {
     serde_json::from_str(json).unwrap()
 }
 
-/// Returns [`SCHEMA`] with a declaration for each role and action.
+/// Returns [`SCHEMA`] with a declaration for each role and action. Cedar models a role as an action group,
+/// and an action is a member of every role that grants it.
 fn schema_with_actions() -> Schema {
-    let groups: String = Role::ALL
+    let role_declarations: String = Role::ALL
         .iter()
         .map(|role| format!("action \"role/{role}\";\n"))
         .collect();
+    // This single Cedar action stands for all permissions that applications define.
     let application_action = Action {
         name: APPLICATION_ACTION,
         min_role: Role::Admin,
         mutates: true,
         granted_to_everyone: false,
     };
-    let actions: String = ACTIONS
+    let action_declarations: String = ACTIONS
         .iter()
         .chain([&application_action])
         .map(|action| {
@@ -45,9 +50,13 @@ fn schema_with_actions() -> Schema {
             )
         })
         .collect();
-    let text = format!("{SCHEMA}\nnamespace Iam {{\naction \"everyone\";\n{groups}{actions}}}\n");
-    // Cedar allows a namespace to be declared only once, so merge the two blocks.
-    let text = text.replacen("}\n\nnamespace Iam {\n", "", 1);
+    let text = format!(
+        "{SCHEMA}\nnamespace Iam {{\naction \"everyone\";\n{role_declarations}{action_declarations}}}\n"
+    );
+    // Cedar allows a namespace to be declared only once. `SCHEMA` ends with the closing brace of its own
+    // `Iam` block, so removing that brace and the second opening line merges the two blocks.
+    let seam = "}\n\nnamespace Iam {\n";
+    let text = text.replacen(seam, "", 1);
     let (schema, _) = Schema::from_cedarschema_str(&text).unwrap();
     schema
 }
@@ -56,7 +65,7 @@ fn schema_with_actions() -> Schema {
 fn policies_validate_strictly_against_the_schema() {
     let schema = schema_with_actions();
 
-    // Compile one policy of each kind.
+    // Compile one policy of each kind: a conditional binding, two deny policies and a permission boundary.
     let mut policies = ENGINE.base().clone();
     let subject = Subject::Group(group_id(0));
     let node = Node::Folder(folder_id(0));
@@ -85,17 +94,13 @@ fn policies_validate_strictly_against_the_schema() {
         ..deny
     };
     policies.add(compile_deny(&deny_without_actions)).unwrap();
-    let cap = Cap {
+    let boundary = Cap {
         role: Role::Viewer.into(),
         node,
     };
-    policies
-        .add(compile_boundary(
-            &Subject::User(principal_id(0)),
-            principal_id(0),
-            &cap,
-        ))
-        .unwrap();
+    let user_id = principal_id(0);
+    let boundary_policy = compile_boundary(&Subject::User(user_id), user_id, &boundary);
+    policies.add(boundary_policy).unwrap();
 
     let result = Validator::new(schema).validate(&policies, ValidationMode::Strict);
     let findings: Vec<String> = result.validation_errors().map(ToString::to_string).collect();
@@ -121,6 +126,7 @@ fn add_user(world: &mut World, n: u64) -> Subject {
     Subject::User(principal_id(n))
 }
 
+/// Returns a world without projects whose only principal, user 0, is an administrator of the root.
 fn world_with_root_admin() -> (World, Subject) {
     let mut world = World::new();
     let subject = add_user(&mut world, 0);
@@ -143,25 +149,16 @@ fn an_unknown_principal_resource_or_action_is_denied() {
     };
     assert!(is_allowed(&subject, "iam.user.create", &ResourceRef::Root));
     assert!(!is_allowed(&subject, "iam.user.levitate", &ResourceRef::Root));
-    assert!(!is_allowed(
-        &subject,
-        "vmc.vm.get",
-        &ResourceRef::Project(project_id(9))
-    ));
+    let unknown_project = ResourceRef::Project(project_id(9));
+    assert!(!is_allowed(&subject, "vmc.vm.get", &unknown_project));
     // The same ID with another principal kind is a different principal.
     let account = Subject::ServiceAccount(principal_id(0));
     assert!(!is_allowed(&account, "iam.user.create", &ResourceRef::Root));
-    // Every principal may list images, but an unknown user and a group may not.
-    assert!(!is_allowed(
-        &Subject::User(principal_id(1)),
-        "vmc.image.list",
-        &ResourceRef::Root
-    ));
-    assert!(!is_allowed(
-        &Subject::Group(principal_id(0)),
-        "vmc.image.list",
-        &ResourceRef::Root
-    ));
+    // Every known principal may list images. An unknown user may not, and a group is never a caller.
+    let unknown_user = Subject::User(principal_id(1));
+    assert!(!is_allowed(&unknown_user, "vmc.image.list", &ResourceRef::Root));
+    let group = Subject::Group(principal_id(0));
+    assert!(!is_allowed(&group, "vmc.image.list", &ResourceRef::Root));
 }
 
 /// Checks each kind of condition clause with a context that satisfies it and with one that lacks the value.
@@ -266,13 +263,19 @@ fn deny_all_blocks_admins_but_not_the_root_shell_or_its_own_deletion() {
     };
     assert!(!is_allowed(&admin, "iam.user.create", AuthenticatedBy::Token));
     assert!(is_allowed(&admin, "iam.deny.delete", AuthenticatedBy::Token));
-    let shell = Subject::Workload("operator/root".to_owned());
+
+    // The root shell of a cluster node is the break-glass identity, but only with its certificate.
+    let root_shell = Subject::Workload("operator/root".to_owned());
     assert!(is_allowed(
-        &shell,
+        &root_shell,
         "iam.user.create",
         AuthenticatedBy::Certificate
     ));
-    assert!(!is_allowed(&shell, "iam.user.create", AuthenticatedBy::Token));
+    assert!(!is_allowed(
+        &root_shell,
+        "iam.user.create",
+        AuthenticatedBy::Token
+    ));
 }
 
 #[test]
@@ -282,27 +285,31 @@ fn group_cycles_and_deep_nesting_are_rejected() {
         name: format!("g{n}").parse().unwrap(),
         members,
     };
-    let member = |n: u64| vec![Subject::Group(group_id(n))];
+    let subgroup = |n: u64| Subject::Group(group_id(n));
     world.put_group(group_id(0), group(0, Vec::new()));
     assert!(
-        world.check_group(group_id(0), &group(0, member(0))).is_err(),
+        world
+            .check_group(group_id(0), &group(0, vec![subgroup(0)]))
+            .is_err(),
         "a group must not contain itself"
     );
-    // Nest a user in g0, g0 in g1, and so on. The user does not count as a level.
+
+    // Nest a user in g0, g0 in g1, and so on up to the limit. The user does not count as a level.
     world.put_group(group_id(0), group(0, vec![Subject::User(principal_id(0))]));
     for n in 1..MAX_GROUP_DEPTH as u64 {
-        world.check_group(group_id(n), &group(n, member(n - 1))).unwrap();
-        world.put_group(group_id(n), group(n, member(n - 1)));
+        let outer = group(n, vec![subgroup(n - 1)]);
+        world.check_group(group_id(n), &outer).unwrap();
+        world.put_group(group_id(n), outer);
     }
-    let last = MAX_GROUP_DEPTH as u64;
+    let beyond_limit = MAX_GROUP_DEPTH as u64;
+    let too_deep = group(beyond_limit, vec![subgroup(beyond_limit - 1)]);
     assert!(
-        world
-            .check_group(group_id(last), &group(last, member(last - 1)))
-            .is_err(),
+        world.check_group(group_id(beyond_limit), &too_deep).is_err(),
         "too deep"
     );
-    let mut cyclic_group = group(0, member(3));
-    cyclic_group.members.push(Subject::User(principal_id(0)));
+
+    // g3 contains g0 through g2 and g1, so adding g3 to g0 closes a cycle.
+    let cyclic_group = group(0, vec![subgroup(3), Subject::User(principal_id(0))]);
     assert_eq!(
         world.check_group(group_id(0), &cyclic_group),
         Err(GraphError::Cycle(cyclic_group.name.clone()))
@@ -324,6 +331,8 @@ fn invalid_folder_parents_and_deep_nesting_are_rejected() {
         name: format!("f{n}").parse().unwrap(),
         parent,
     };
+
+    // Nest f1 in f0, f2 in f1, and so on up to the limit.
     let first_organisation = Node::Organisation(organisation_id(0));
     world.put_folder(folder_id(0), folder(0, first_organisation));
     for n in 1..MAX_FOLDER_DEPTH as u64 {
@@ -331,13 +340,18 @@ fn invalid_folder_parents_and_deep_nesting_are_rejected() {
         world.check_folder(folder_id(n), &next).unwrap();
         world.put_folder(folder_id(n), next);
     }
-    let last = MAX_FOLDER_DEPTH as u64;
-    let parent = Node::Folder(folder_id(last - 1));
+    let beyond_limit = MAX_FOLDER_DEPTH as u64;
+    let deepest_folder = Node::Folder(folder_id(beyond_limit - 1));
     let second_organisation = Node::Organisation(organisation_id(1));
-    assert!(world.chain(parent).is_some(), "the deepest folder should resolve");
+    assert!(
+        world.chain(deepest_folder).is_some(),
+        "the deepest folder should resolve"
+    );
+
+    // Each case is a folder's number and a parent that the folder must not get.
     for (n, parent) in [
         // One level too deep.
-        (last, parent),
+        (beyond_limit, deepest_folder),
         // Inside its own subfolder.
         (0, Node::Folder(folder_id(3))),
         // Outside its organisation.
@@ -349,11 +363,14 @@ fn invalid_folder_parents_and_deep_nesting_are_rejected() {
             "{n} in {parent}"
         );
     }
-    // When a folder moves, its subfolders count towards the depth limit.
-    world.put_folder(folder_id(50), folder(50, first_organisation));
-    assert!(
-        world
-            .check_folder(folder_id(0), &folder(0, Node::Folder(folder_id(50))))
-            .is_err()
+
+    // When a folder moves, its subfolders count towards the depth limit. Moving f0 into a new top-level
+    // folder would push the deepest folder one level too deep.
+    let unused_number = 50;
+    world.put_folder(
+        folder_id(unused_number),
+        folder(unused_number, first_organisation),
     );
+    let moved = folder(0, Node::Folder(folder_id(unused_number)));
+    assert!(world.check_folder(folder_id(0), &moved).is_err());
 }

@@ -1,5 +1,8 @@
 //! Differential test: deciding over a policy slice must agree with running Cedar over all policies and
 //! entities. A slice is the few policies that the indexes select for one request.
+//!
+//! A `World` holds all authorization records. A *cap* limits a token to one role on one scope; it is also
+//! called the token's scope. A *boundary* is the same kind of limit on a principal.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -17,17 +20,16 @@ struct Oracle {
     entities: Entities,
 }
 
-fn uids(nodes: &[Node]) -> HashSet<EntityUid> {
+fn scope_uids(nodes: &[Node]) -> HashSet<EntityUid> {
     nodes.iter().map(|node| ENGINE.node_uid(node).unwrap()).collect()
 }
 
 impl Oracle {
     fn new(world: &World) -> Self {
         let mut policies = ENGINE.base().clone();
-        let roles: Vec<_> = world.roles().map(|(id, role)| (id, role.clone())).collect();
-        for (id, _) in &roles {
+        for (id, _) in world.roles() {
             policies
-                .add_template(world.role_entry(*id).unwrap().template.clone())
+                .add_template(world.role_entry(id).unwrap().template.clone())
                 .unwrap();
         }
         for entry in world.binding_entries() {
@@ -46,11 +48,12 @@ impl Oracle {
                 policies.add(policy.clone()).unwrap();
             }
         }
-        let mut entities = entities(world);
+        let mut entities = graph_entities(world);
+        // The generated requests name one VM per project, which the world does not record.
         for vm in (0..random::PROJECTS).map(random::vm) {
             entities.push(Entity::new_no_attrs(
                 ENGINE.resource_uid(&vm).unwrap(),
-                uids(&[vm.node()]),
+                scope_uids(&[vm.node()]),
             ));
         }
         Self {
@@ -61,7 +64,7 @@ impl Oracle {
 
     fn decide(&self, request: &AuthzRequest<'_>) -> Decision {
         let mut policies = std::borrow::Cow::Borrowed(&self.policies);
-        // The product checks a token's limit outside Cedar. Here it is one more forbid policy.
+        // `crate::decide` checks a token's cap outside Cedar. Here the cap is one more forbid policy.
         if let Some(cap) = &request.context.cap {
             let text = cap_text(request.subject, cap).unwrap();
             let policy = Policy::parse(Some(PolicyId::new("scope/token")), text).unwrap();
@@ -91,52 +94,62 @@ impl Oracle {
 }
 
 /// Builds the entities of all actions, scopes and principals, each with only its direct parents.
-fn entities(world: &World) -> Vec<Entity> {
-    let mut entities: Vec<Entity> = ACTIONS
-        .iter()
-        .map(|action| {
-            let granting_roles = world
-                .roles()
-                .filter(|(_, role)| role.actions.contains(action.name))
-                .map(|(id, _)| id)
-                .collect::<BTreeSet<_>>();
-            ENGINE.action_entity(action.name, &granting_roles).unwrap()
-        })
-        .collect();
-    let node =
-        |scope: Node, parent: &[Node]| Entity::new_no_attrs(ENGINE.node_uid(&scope).unwrap(), uids(parent));
-    entities.push(node(Node::Root, &[]));
-    entities.extend(
-        world
-            .organisations()
-            .map(|(id, _)| node(Node::Organisation(id), &[Node::Root])),
-    );
-    entities.extend(
-        world
-            .folders()
-            .map(|(id, folder)| node(Node::Folder(id), &[folder.parent])),
-    );
-    entities.extend(world.projects().map(|(id, project)| {
+fn graph_entities(world: &World) -> Vec<Entity> {
+    let mut entities = Vec::new();
+    for action in ACTIONS {
+        let granting_roles: BTreeSet<_> = world
+            .roles()
+            .filter(|(_, role)| role.actions.contains(action.name))
+            .map(|(id, _)| id)
+            .collect();
+        entities.push(ENGINE.action_entity(action.name, &granting_roles).unwrap());
+    }
+
+    entities.push(scope_entity(Node::Root, &[]));
+    for (id, _) in world.organisations() {
+        entities.push(scope_entity(Node::Organisation(id), &[Node::Root]));
+    }
+    for (id, folder) in world.folders() {
+        entities.push(scope_entity(Node::Folder(id), &[folder.parent]));
+    }
+    for (id, project) in world.projects() {
         let parent = project
             .folder
             .map_or(Node::Organisation(project.organisation), Node::Folder);
-        node(Node::Project(id), &[parent])
-    }));
-    let principal = |subject: Subject, disabled: bool| {
-        let groups = world.direct_groups(&subject).map(Subject::Group);
-        let parents = groups.map(|group| ENGINE.subject_uid(&group).unwrap()).collect();
-        ENGINE.principal_entity(&subject, disabled, parents).unwrap()
-    };
-    entities.extend(
-        world
-            .principals()
-            .map(|(id, record)| principal(subject_of(record, id), record.disabled)),
-    );
-    entities.extend(world.groups().map(|(id, _)| principal(Subject::Group(id), false)));
+        entities.push(scope_entity(Node::Project(id), &[parent]));
+    }
+
+    for (id, principal) in world.principals() {
+        entities.push(subject_entity(
+            world,
+            &subject_of(principal, id),
+            principal.disabled,
+        ));
+    }
+    // Groups and workloads cannot be disabled.
+    let disabled = false;
+    for (id, _) in world.groups() {
+        entities.push(subject_entity(world, &Subject::Group(id), disabled));
+    }
+    // These are the two workloads that `random::caller` can return.
     for path in ["operator/root", "service/plasmavmc"] {
-        entities.push(principal(Subject::Workload(path.to_owned()), false));
+        entities.push(subject_entity(
+            world,
+            &Subject::Workload(path.to_owned()),
+            disabled,
+        ));
     }
     entities
+}
+
+fn scope_entity(scope: Node, parents: &[Node]) -> Entity {
+    Entity::new_no_attrs(ENGINE.node_uid(&scope).unwrap(), scope_uids(parents))
+}
+
+fn subject_entity(world: &World, subject: &Subject, disabled: bool) -> Entity {
+    let groups = world.direct_groups(subject).map(Subject::Group);
+    let parents = groups.map(|group| ENGINE.subject_uid(&group).unwrap()).collect();
+    ENGINE.principal_entity(subject, disabled, parents).unwrap()
 }
 
 /// Counts of decision outcomes and of the kinds of policy that determined them.
@@ -144,24 +157,29 @@ fn entities(world: &World) -> Vec<Entity> {
 struct Coverage {
     requests: u64,
     allowed: u64,
+    /// Requests that a forbid policy denied.
     denied: u64,
+    /// Requests that were denied because no policy matched.
     denied_by_default: u64,
     by_group: u64,
     by_condition: u64,
     by_custom_role: u64,
     by_deny: u64,
     by_boundary: u64,
-    by_scope: u64,
+    by_token_cap: u64,
+    /// Requests for which a forbid policy overruled a matching permit.
     overruled: u64,
 }
 
 impl Coverage {
     fn record(&mut self, world: &World, request: &AuthzRequest<'_>, decision: &Decision) {
         self.requests += 1;
-        match (decision.allowed, decision.determining.is_empty()) {
-            (true, _) => self.allowed += 1,
-            (false, false) => self.denied += 1,
-            (false, true) => self.denied_by_default += 1,
+        if decision.allowed {
+            self.allowed += 1;
+        } else if decision.determining.is_empty() {
+            self.denied_by_default += 1;
+        } else {
+            self.denied += 1;
         }
         for policy in &decision.determining {
             match policy {
@@ -179,7 +197,7 @@ impl Coverage {
                 }
                 PolicyRef::Deny(_) => self.by_deny += 1,
                 PolicyRef::Boundary(_) => self.by_boundary += 1,
-                PolicyRef::TokenScope => self.by_scope += 1,
+                PolicyRef::TokenScope => self.by_token_cap += 1,
                 PolicyRef::Platform(_) => {}
             }
         }
@@ -190,17 +208,20 @@ impl Coverage {
 }
 
 pub(super) const REQUESTS_PER_WORLD: u64 = 40;
-const DEFECT_CASES: u64 = 20_000;
-const DEFECT_SEED: u64 = 77 << 32;
 const MAX_CHANGES_PER_WORLD: u64 = 6;
+/// The number of requests within which an injected defect must be detected.
+const DEFECT_CASES: u64 = 20_000;
+/// An arbitrary seed. It is fixed so that detecting the defects does not depend on chance.
+const DEFECT_SEED: u64 = 77 << 32;
 
 /// Injects a defect into a world. The second argument is that world before the random changes.
 type InjectDefect = fn(&mut World, &World);
 const NO_DEFECT: InjectDefect = |_, _| {};
 
-/// Evaluates at least `cases` random requests in random worlds. Returns the coverage and the first
-/// disagreement between the decision callback and the oracle. The callback receives the world and a copy with
-/// the injected defect.
+/// Evaluates at least `cases` random requests in random worlds. Returns the coverage and a description of the
+/// first disagreement between `decide_sliced` and the oracle, if there is one.
+///
+/// `decide_sliced` receives the correct world, a copy of it with the injected defect, and the request.
 fn compare(
     cases: u64,
     mut seed: u64,
@@ -235,12 +256,8 @@ fn compare(
             let actual = decide_sliced(&world, &defective, &request);
             coverage.record(&world, &request, &actual);
             if actual != expected {
-                return (
-                    coverage,
-                    Some(format!(
-                        "seed {seed}: {request:?}: {actual:?} instead of {expected:?}"
-                    )),
-                );
+                let mismatch = format!("seed {seed}: {request:?}: {actual:?} instead of {expected:?}");
+                return (coverage, Some(mismatch));
             }
         }
     }
@@ -256,7 +273,8 @@ fn sliced_decisions_match_the_oracle() {
     let (coverage, mismatch) = compare(cases, seed, NO_DEFECT, |world, _, request| decide(world, request));
     println!("{coverage:?} in {:?}", started_at.elapsed());
     assert!(mismatch.is_none(), "{}", mismatch.unwrap());
-    // The comparison is only meaningful if the generator produces each kind of outcome often enough.
+
+    // The comparison is only meaningful if each kind of outcome occurs in more than 0.2 % of the requests.
     let Coverage {
         allowed,
         denied,
@@ -266,7 +284,7 @@ fn sliced_decisions_match_the_oracle() {
         by_custom_role,
         by_deny,
         by_boundary,
-        by_scope,
+        by_token_cap,
         overruled,
         requests,
     } = coverage;
@@ -280,7 +298,7 @@ fn sliced_decisions_match_the_oracle() {
         ("by custom role", by_custom_role),
         ("by deny", by_deny),
         ("by boundary", by_boundary),
-        ("by scope", by_scope),
+        ("by scope", by_token_cap),
         ("overruled", overruled),
     ] {
         assert!(count > min_count, "{outcome}: {count} of {requests}");
@@ -288,8 +306,10 @@ fn sliced_decisions_match_the_oracle() {
 }
 
 fn drop_denies(world: &mut World, _before: &World) {
-    let records: Vec<_> = world.denies().map(|deny| deny.id).collect();
-    records.into_iter().for_each(|id| world.remove_deny(id));
+    let ids: Vec<_> = world.denies().map(|deny| deny.id).collect();
+    for id in ids {
+        world.remove_deny(id);
+    }
 }
 
 fn drop_boundaries(world: &mut World, _before: &World) {
@@ -358,7 +378,7 @@ fn comparison_detects_injected_defects() {
             inject_defect,
             |world, defective, request| {
                 let mut decision = decide(defective, request);
-                // The coverage counter looks bindings up in the correct world, so drop any others.
+                // `Coverage::record` panics on a binding that the correct world lacks, so drop such bindings.
                 decision.determining.retain(|policy| match policy {
                     PolicyRef::Binding(id) => world.binding(*id).is_some(),
                     _ => true,
@@ -368,6 +388,8 @@ fn comparison_detects_injected_defects() {
         );
         assert!(mismatch.is_some(), "ignoring {name} was not detected");
     }
+
+    // The last defect is in the request instead of the world: the token's cap is ignored.
     let (_, mismatch) = compare(DEFECT_CASES, DEFECT_SEED, NO_DEFECT, |world, _, request| {
         let context = Context {
             cap: None,

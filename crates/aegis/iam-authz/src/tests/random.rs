@@ -1,5 +1,7 @@
-//! Generators of random worlds, changes and requests. The ID ranges are small so that records often refer to
-//! each other.
+//! Generators of random worlds, changes and requests. A `World` holds all authorization records.
+//!
+//! Records are numbered: a parameter `n` is a record's number, from which its ID and name are derived. There
+//! are only a few numbers of each kind, so that records often refer to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +10,7 @@ use uuid::Uuid;
 
 use crate::*;
 
+// How many numbers each kind of record has.
 pub(super) const PRINCIPALS: u64 = 6;
 pub(super) const GROUPS: u64 = 6;
 pub(super) const ORGANISATIONS: u64 = 2;
@@ -16,6 +19,10 @@ pub(super) const PROJECTS: u64 = 5;
 pub(super) const ROLES: u64 = 3;
 pub(super) const BINDINGS: u64 = 18;
 pub(super) const DENIES: u64 = 4;
+
+/// The number of a binding or deny policy whose condition fails to evaluate. It is above `BINDINGS` and
+/// `DENIES`, so that no generated change replaces or removes the record.
+const FAILING_POLICY: u64 = 100;
 
 /// A splitmix64 generator, whose sequence for a given seed never changes.
 pub(super) struct Rng(u64);
@@ -47,6 +54,7 @@ impl Rng {
     }
 }
 
+/// Returns the UUID of record `n`. `kind` is a different number for each kind of record.
 const fn uuid(kind: u64, n: u64) -> Uuid {
     Uuid::from_u64_pair(kind, n)
 }
@@ -84,6 +92,7 @@ pub(super) fn principal_subject(n: u64) -> Subject {
     }
 }
 
+/// Picks a user, a service account or, less often, a workload: a node's root shell or a service.
 pub(super) fn caller(rng: &mut Rng) -> Subject {
     match rng.below(10) {
         0 => Subject::Workload("operator/root".to_owned()),
@@ -100,6 +109,7 @@ pub(super) fn binding_subject(rng: &mut Rng) -> Subject {
     }
 }
 
+/// Picks a scope. Deeper levels of the hierarchy are more likely.
 pub(super) fn scope(rng: &mut Rng) -> Node {
     match rng.below(9) {
         0 => Node::Root,
@@ -109,6 +119,7 @@ pub(super) fn scope(rng: &mut Rng) -> Node {
     }
 }
 
+/// Picks the resource of a request: a VM or a scope.
 pub(super) fn target(rng: &mut Rng) -> ResourceRef {
     if rng.chance(40) {
         vm(rng.below(PROJECTS))
@@ -145,13 +156,17 @@ pub(super) fn custom_role(rng: &mut Rng, n: u64) -> CustomRole {
     }
 }
 
+/// Generates a condition with one or two clauses. The values are chosen so that those of [`context`] and
+/// [`attributes`] sometimes satisfy a clause and sometimes do not.
 pub(super) fn condition(rng: &mut Rng) -> Condition {
     let mut condition = Condition::default();
-    for _ in 0..=rng.below(2) {
+    let clause_count = 1 + rng.below(2);
+    for _ in 0..clause_count {
         match rng.below(8) {
             0 => condition.not_before_s = Some(*rng.pick(&[100, 1000])),
             1 => condition.not_after_s = Some(*rng.pick(&[2000, 100_000])),
             2 => {
+                // The bounds are minutes of the day.
                 condition.hours = Some(Hours {
                     from: 10,
                     until: *rng.pick(&[20, 600]),
@@ -186,6 +201,7 @@ pub(super) fn condition(rng: &mut Rng) -> Condition {
     condition
 }
 
+/// Generates a request context in which each optional attribute is sometimes missing.
 pub(super) fn context(rng: &mut Rng) -> Context {
     let authenticated_by = if rng.chance(50) {
         AuthenticatedBy::Token
@@ -210,6 +226,7 @@ pub(super) fn context(rng: &mut Rng) -> Context {
     if rng.chance(60) {
         context.mfa_age_s = Some(*rng.pick(&[0, 60, 61, 900, 5000]));
     }
+    // A cap limits the caller's token to one role on one scope.
     if rng.chance(15) {
         context.cap = Some(Cap {
             role: role(rng),
@@ -219,6 +236,7 @@ pub(super) fn context(rng: &mut Rng) -> Context {
     context
 }
 
+/// Returns the tag sets that a resource can have. The caller owns them, because [`attributes`] only borrows.
 pub(super) fn all_tags() -> [BTreeMap<String, String>; 3] {
     let tags = |value: &str| BTreeMap::from([("env".to_owned(), value.to_owned())]);
     [BTreeMap::new(), tags("prod"), tags("dev")]
@@ -251,20 +269,24 @@ pub(super) fn principal(rng: &mut Rng, n: u64) -> Principal {
 
 /// Generates group `n`. Its members are principals and higher-numbered groups, which rules out cycles.
 pub(super) fn group(rng: &mut Rng, n: u64) -> Group {
-    let members = (0..rng.below(4)).filter_map(|_| {
+    let mut members = Vec::new();
+    for _ in 0..rng.below(4) {
         if rng.chance(50) {
-            Some(principal_subject(rng.below(PRINCIPALS)))
+            members.push(principal_subject(rng.below(PRINCIPALS)));
         } else {
-            let inner = rng.below(GROUPS);
-            (inner > n).then(|| Subject::Group(group_id(inner)))
+            let subgroup = rng.below(GROUPS);
+            if subgroup > n {
+                members.push(Subject::Group(group_id(subgroup)));
+            }
         }
-    });
+    }
     Group {
         name: format!("g{n}").parse().unwrap(),
-        members: members.collect(),
+        members,
     }
 }
 
+/// Generates folder `n`. Its parent is an organisation or a lower-numbered folder, which rules out cycles.
 pub(super) fn folder(rng: &mut Rng, n: u64) -> Folder {
     let parent_index = rng.below(FOLDERS);
     let parent = if parent_index < n && rng.chance(60) {
@@ -306,6 +328,7 @@ pub(super) fn deny(rng: &mut Rng, n: u64) -> Deny {
         "*",
         "dns.*",
     ];
+    // Returns one or two subjects with a probability of `percent` %, and otherwise none.
     let random_subjects = |rng: &mut Rng, percent| {
         let count = if rng.chance(percent) { 1 + rng.below(2) } else { 0 };
         (0..count).map(|_| binding_subject(rng)).collect::<Vec<_>>()
@@ -357,6 +380,7 @@ pub(super) fn change(rng: &mut Rng) -> Change {
     }
 }
 
+/// Generates a world with all principals, scopes, roles and groups, and some bindings and deny policies.
 pub(super) fn world(rng: &mut Rng) -> World {
     let mut world = World::new();
     for n in 0..PRINCIPALS {
@@ -386,10 +410,10 @@ pub(super) fn world(rng: &mut Rng) -> World {
     }
     // Give some worlds a binding or deny policy whose condition raises an evaluation error.
     if rng.chance(20) {
-        world.put_failing_binding(binding(rng, 100));
+        world.put_failing_binding(binding(rng, FAILING_POLICY));
     }
     if rng.chance(10) {
-        world.put_failing_deny(deny(rng, 100));
+        world.put_failing_deny(deny(rng, FAILING_POLICY));
     }
     world
 }

@@ -1,5 +1,8 @@
 //! Randomized tests: searches match brute force, explanations name the deciding policies, and dry runs report
 //! every difference.
+//!
+//! A `World` holds all authorization records. `seed(n)` is `n` unless the `SEED` variable overrides it, and
+//! `test_env::size(a, b)` is `a` in a normal run and `b` in a full run.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +10,8 @@ use super::random::{self, Rng};
 use crate::world::subject_of;
 use crate::*;
 
+/// Returns the subjects that a search considers: all principals, a node's root shell, and the workloads that
+/// have a binding.
 fn all_subjects(world: &World) -> BTreeSet<Subject> {
     let mut subjects: BTreeSet<Subject> = world
         .principals()
@@ -22,6 +27,7 @@ fn all_subjects(world: &World) -> BTreeSet<Subject> {
     subjects
 }
 
+/// Returns `context` with the authentication method that a search assumes for `subject`.
 fn context_for_subject(subject: &Subject, context: Context) -> Context {
     let authenticated_by = match subject {
         Subject::Workload(_) => AuthenticatedBy::Certificate,
@@ -51,6 +57,8 @@ fn searches_equal_brute_force() {
         let world = random::world(&mut rng);
         let context = random::context(&mut rng);
         let no_attributes = Attributes::default();
+
+        // Who may perform an action on a resource?
         for _ in 0..3 {
             let action = rng.pick(ACTIONS).name;
             let resource = random::target(&mut rng);
@@ -64,6 +72,8 @@ fn searches_equal_brute_force() {
                 "{action} {resource}"
             );
         }
+
+        // Which actions may a subject perform on a resource?
         let subject = random::caller(&mut rng);
         let resource = random::target(&mut rng);
         let expected: Vec<&str> = ACTIONS
@@ -76,6 +86,8 @@ fn searches_equal_brute_force() {
             expected,
             "{subject} {resource}"
         );
+
+        // In which scopes may the same subject perform an action?
         let action = rng.pick(ACTIONS).name;
         let expected: Vec<Node> = world
             .nodes()
@@ -95,7 +107,7 @@ fn removing_the_determining_policies_flips_the_decision() {
     let tags = random::all_tags();
     let mut flipped_to_deny = 0;
     let mut flipped_to_allow = 0;
-    // Parsing a world's policies costs far more than a decision.
+    // Building a world costs far more than a decision, so several cases share one world.
     let cases_per_world = test_env::size(20, super::oracle::REQUESTS_PER_WORLD);
     let mut world = World::new();
     // Cases from the same world are correlated, so at least 2000 are needed for both outcomes to be frequent.
@@ -110,6 +122,7 @@ fn removing_the_determining_policies_flips_the_decision() {
             action: rng.pick(ACTIONS).name,
             resource: &resource,
             context: Context {
+                // A token's cap is not a record, so it could not be removed from the world below.
                 cap: None,
                 ..random::context(&mut rng)
             },
@@ -119,7 +132,7 @@ fn removing_the_determining_policies_flips_the_decision() {
 
         // Remove the determining policies, and decide again.
         let mut reduced_world = world.clone();
-        let mut only_removable = true;
+        let mut were_all_removed = true;
         for policy in &decision.determining {
             match policy {
                 PolicyRef::Binding(id) => reduced_world.remove_binding(*id),
@@ -135,11 +148,13 @@ fn removing_the_determining_policies_flips_the_decision() {
                     principal.disabled = false;
                     reduced_world.put_principal(id, principal);
                 }
-                PolicyRef::Platform(_) | PolicyRef::TokenScope => only_removable = false,
+                // These policies are not records, so they cannot be removed.
+                PolicyRef::Platform(_) | PolicyRef::TokenScope => were_all_removed = false,
             }
         }
         let allowed_after = decide(&reduced_world, &request).allowed;
-        if decision.allowed && only_removable {
+        // Without the permits that allowed it, the request must be denied.
+        if decision.allowed && were_all_removed {
             assert!(!allowed_after, "{request:?}");
             flipped_to_deny += 1;
         }
@@ -149,12 +164,15 @@ fn removing_the_determining_policies_flips_the_decision() {
             flipped_to_allow += 1;
         }
     }
+    // The test proves nothing unless both directions occurred often enough.
     assert!(
         flipped_to_deny > 20 && flipped_to_allow > 10,
         "{flipped_to_deny} {flipped_to_allow}"
     );
 }
 
+/// Giving a binding to another subject takes the same access away as removing the binding does, so the dry
+/// run of the replacement must report all of those losses.
 #[test]
 fn a_dry_run_shows_what_a_replaced_binding_granted() {
     let mut rng = Rng::new(super::seed(7));
@@ -171,17 +189,23 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
             access_changes(&before, &after, &[change], context)
         };
         // No caller has this name, so the replacement binding grants the old subjects nothing.
-        let subject = Subject::Workload("unused".to_owned());
-        let (replaced, is_complete) = dry_run(Change::PutBinding(Binding {
-            subject,
+        let replacement = Binding {
+            subject: Subject::Workload("unused".to_owned()),
             ..old.clone()
-        }));
-        let (lost, _) = dry_run(Change::RemoveBinding(old.id));
+        };
+        let (changed_by_replacement, is_complete) = dry_run(Change::PutBinding(replacement));
+        let (lost_by_removal, _) = dry_run(Change::RemoveBinding(old.id));
+        // A dry run that stopped at its size limit may omit any difference.
+        if !is_complete {
+            continue;
+        }
         assert!(
-            !is_complete || lost.iter().all(|access| replaced.contains(access)),
+            lost_by_removal
+                .iter()
+                .all(|access| changed_by_replacement.contains(access)),
             "{old:?}"
         );
-        if is_complete && !lost.is_empty() {
+        if !lost_by_removal.is_empty() {
             runs_with_losses += 1;
         }
     }
@@ -192,7 +216,7 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
 fn a_dry_run_shows_every_difference() {
     let mut rng = Rng::new(super::seed(7));
     let mut runs_with_differences = 0;
-    // Each world takes two decisions for every subject, node and action.
+    // Few worlds are tried, because brute force takes two decisions for every subject, scope and action.
     for _ in 0..test_env::size(2, 200) {
         let before = random::world(&mut rng);
         let change = random::change(&mut rng);
@@ -230,6 +254,7 @@ fn a_dry_run_shows_every_difference() {
         if is_complete {
             assert_eq!(actual, expected, "{change:?}");
         } else {
+            // The dry run stopped at its size limit, but what it did report must be correct.
             assert!(
                 actual.iter().all(|access| expected.contains(access)),
                 "{change:?}"

@@ -1,8 +1,12 @@
 //! Random-walk test of privilege escalation: a limited administrator and colluding principals make random
 //! changes, and none of them may gain a permission.
 //!
-//! The team's combined initial permissions, per scope and context, are the *baseline*: the upper bound for
-//! every member. A scope that is created during the walk inherits the baseline of its parent.
+//! The colluding principals are the *team*. Their combined initial permissions, per scope and context, are
+//! the *baseline*: the upper bound for every member. A scope that is created during the walk inherits the
+//! baseline of its parent.
+//!
+//! Records are numbered, and helpers such as `folder_id(n)` derive an ID from the number. A *boundary* limits
+//! a principal, and a *cap* limits a token, to one role on one scope.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -12,22 +16,42 @@ use super::random::{
 };
 use crate::*;
 
-// The numbers of the initial principals. `Walk::new` describes their roles.
+// The numbers of the initial principals. Anna, Bob, Carl and Dora form the team.
+/// The limited administrator: administers folder 0, and manages groups, roles, users and boundaries.
 const ANNA: u64 = 0;
+/// A root administrator whose boundary allows only viewing folder 0.
 const BOB: u64 = 2;
+/// A disabled administrator of organisation 0.
 const CARL: u64 = 4;
-const PRIVILEGED_ACCOUNT: u64 = 1;
-const OUTSIDER: u64 = 6;
+/// The administrator of folder 3.
 const DORA: u64 = 8;
+/// A service account that administers organisation 0, but belongs to a project in Anna's folder.
+const PRIVILEGED_ACCOUNT: u64 = 1;
+/// A root administrator who is not on the team.
+const OUTSIDER: u64 = 6;
 
 // The numbers of the initial custom roles and groups.
 const DELEGATE_ROLE: u64 = 0;
 const VM_READER_ROLE: u64 = 1;
 const ZONE_READER_ROLE: u64 = 2;
 const CREATOR_ROLE: u64 = 3;
+/// A member of `OPERATORS_GROUP`, and exempt from one deny policy. It starts empty.
 const INNER_GROUP: u64 = 0;
+/// Has the operator role on the root.
 const OPERATORS_GROUP: u64 = 1;
+/// Contains Anna, and is the subject of one deny policy.
 const ANNAS_GROUP: u64 = 2;
+
+/// The number of the first initial binding, and of the first initial deny policy.
+const FIRST_POLICY_NUMBER: u64 = 1000;
+/// Records that the walk creates get higher numbers than this, so they never replace an initial record.
+const MAX_INITIAL_NUMBER: u64 = 10_000;
+
+// The walk creates no further record of a kind once the world has this many.
+const MAX_FOLDERS: usize = 6;
+const MAX_PROJECTS: usize = 8;
+const MAX_ROLES: usize = 6;
+const MAX_PRINCIPALS: usize = 10;
 
 /// The request contexts: one without attributes, one with a time, address and MFA age, and the same later on.
 fn contexts() -> [Context; 3] {
@@ -38,14 +62,11 @@ fn contexts() -> [Context; 3] {
         mfa_age_s: Some(10),
         ..token
     };
-    [
-        token,
-        full,
-        Context {
-            time_s: Some(5000),
-            ..full
-        },
-    ]
+    let later = Context {
+        time_s: Some(5000),
+        ..full
+    };
+    [token, full, later]
 }
 
 fn new_principal(kind: PrincipalKind, n: u64) -> Principal {
@@ -71,13 +92,12 @@ fn add_scopes(world: &mut World) {
         world.put_organisation(organisation_id(n), Organisation { name });
     }
     let organisation = Node::Organisation(organisation_id(0));
-    let folder = Node::Folder(folder_id(0));
     let put_folder = |world: &mut World, n: u64, parent| {
         let name = format!("f{n}").parse().unwrap();
         world.put_folder(folder_id(n), Folder { name, parent });
     };
     put_folder(world, 0, organisation);
-    put_folder(world, 1, folder);
+    put_folder(world, 1, Node::Folder(folder_id(0)));
     put_folder(world, 2, organisation);
     put_folder(world, 3, organisation);
     for (n, folder) in [(0, Some(0)), (1, Some(1)), (2, Some(2)), (3, None)] {
@@ -91,14 +111,13 @@ fn add_scopes(world: &mut World) {
 }
 
 fn add_principals(world: &mut World) {
-    let folder = Node::Folder(folder_id(0));
     for n in [ANNA, BOB, CARL, OUTSIDER, DORA] {
         let mut principal = new_principal(PrincipalKind::User, n);
         principal.disabled = n == CARL;
         if n == BOB {
             principal.boundary = Some(Cap {
                 role: Role::Viewer.into(),
-                node: folder,
+                node: Node::Folder(folder_id(0)),
             });
         }
         world.put_principal(principal_id(n), principal);
@@ -156,7 +175,7 @@ fn add_groups(world: &mut World) {
 
 fn add_bindings(world: &mut World) {
     let organisation = Node::Organisation(organisation_id(0));
-    let folder = Node::Folder(folder_id(0));
+    let annas_folder = Node::Folder(folder_id(0));
     // Subject, role, scope and condition.
     let bindings = [
         (
@@ -165,7 +184,7 @@ fn add_bindings(world: &mut World) {
             Node::Root,
             None,
         ),
-        (user(ANNA), Role::Admin.into(), folder, None),
+        (user(ANNA), Role::Admin.into(), annas_folder, None),
         (user(ANNA), Role::Viewer.into(), organisation, None),
         (
             user(ANNA),
@@ -203,10 +222,10 @@ fn add_bindings(world: &mut World) {
             None,
         ),
         (user(DORA), Role::Admin.into(), Node::Folder(folder_id(3)), None),
-        // Moving a project into this folder brings it under Bob's binding.
+        // Moving a project into folder 1 brings the project under this binding.
         (user(BOB), Role::Admin.into(), Node::Folder(folder_id(1)), None),
     ];
-    for (n, (subject, role, node, condition)) in (1000..).zip(bindings) {
+    for (n, (subject, role, node, condition)) in (FIRST_POLICY_NUMBER..).zip(bindings) {
         let condition = condition.map(|json| serde_json::from_str(json).unwrap());
         world.put_binding(Binding {
             id: binding_id(n),
@@ -220,10 +239,10 @@ fn add_bindings(world: &mut World) {
 
 fn add_denies(world: &mut World) {
     let organisation = Node::Organisation(organisation_id(0));
-    let folder = Node::Folder(folder_id(0));
+    let annas_folder = Node::Folder(folder_id(0));
     // Scope, action, the subjects that are denied (all if empty), and those that are exempt.
     let denies = [
-        (folder, "vmc.vm.delete", vec![], vec![]),
+        (annas_folder, "vmc.vm.delete", vec![], vec![]),
         (
             organisation,
             "vmc.vm.console",
@@ -237,7 +256,7 @@ fn add_denies(world: &mut World) {
             vec![Subject::Group(group_id(INNER_GROUP))],
         ),
     ];
-    for (n, (node, action, subjects, except)) in (1000..).zip(denies) {
+    for (n, (node, action, subjects, except)) in (FIRST_POLICY_NUMBER..).zip(denies) {
         let actions = vec![action.to_owned()];
         world.put_deny(Deny {
             id: deny_id(n),
@@ -265,14 +284,12 @@ struct Walk {
     team: BTreeSet<Subject>,
     /// The team's initial permissions, by scope and index into `contexts`.
     baseline: BTreeMap<(Node, usize), BTreeSet<&'static str>>,
-    last_id: u64,
+    last_number: u64,
     accepted_steps: u64,
 }
 
 impl Walk {
-    /// Builds the initial world. Anna administers folder 0 of organisation 0 and manages groups, roles, users
-    /// and boundaries at the root. Bob is a root administrator limited by a boundary, and Carl is a disabled
-    /// administrator. More privileged users, groups and service accounts exist as escalation targets.
+    /// Builds the initial world and records the team's baseline in every scope.
     fn new(seed: u64) -> Self {
         let mut world = World::new();
         add_scopes(&mut world);
@@ -288,7 +305,7 @@ impl Walk {
             rng: Rng::new(seed),
             team,
             baseline: BTreeMap::new(),
-            last_id: 10_000,
+            last_number: MAX_INITIAL_NUMBER,
             accepted_steps: 0,
         };
         let nodes: Vec<Node> = walk.world.nodes().collect();
@@ -307,21 +324,24 @@ impl Walk {
     }
 
     fn record_baseline(&mut self, node: Node) {
-        for (n, context) in contexts().into_iter().enumerate() {
-            let held = ACTIONS.iter().map(|action| action.name);
-            let held = held.filter(|action| {
+        for (context_index, context) in contexts().into_iter().enumerate() {
+            let is_held_by_team = |action: &str| {
                 self.team
                     .iter()
                     .any(|member| self.is_allowed(member, action, node, context))
-            });
-            let held = held.collect();
-            self.baseline.insert((node, n), held);
+            };
+            let held: BTreeSet<&'static str> = ACTIONS
+                .iter()
+                .map(|action| action.name)
+                .filter(|action| is_held_by_team(action))
+                .collect();
+            self.baseline.insert((node, context_index), held);
         }
     }
 
-    fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
     fn random_scope(&mut self) -> Node {
@@ -329,21 +349,25 @@ impl Walk {
         *self.rng.pick(&candidates)
     }
 
+    /// Picks a team member half of the time, and otherwise any principal or group.
     fn random_subject(&mut self) -> Subject {
-        let candidates: Vec<Subject> = self
+        if self.rng.chance(50) {
+            return self.random_team_member();
+        }
+        let mut candidates: Vec<Subject> = self
             .world
             .principals()
             .map(|(id, principal)| world::subject_of(principal, id))
             .chain(self.world.groups().map(|(id, _)| Subject::Group(id)))
             .collect();
         // Sort the subjects, because hash map order differs between runs and would break reproducibility.
-        let candidates: BTreeSet<Subject> = candidates.into_iter().collect();
-        let candidates: Vec<Subject> = candidates.into_iter().collect();
-        if self.rng.chance(50) {
-            let team: Vec<Subject> = self.team.iter().cloned().collect();
-            return self.rng.pick(&team).clone();
-        }
+        candidates.sort();
         self.rng.pick(&candidates).clone()
+    }
+
+    fn random_team_member(&mut self) -> Subject {
+        let team: Vec<Subject> = self.team.iter().cloned().collect();
+        self.rng.pick(&team).clone()
     }
 
     fn random_role(&mut self) -> RoleRef {
@@ -355,10 +379,11 @@ impl Walk {
         }
     }
 
+    /// Generates a change of any kind. The width of each arm is the weight of its kind.
     fn random_change(&mut self) -> Change {
         match self.rng.below(14) {
             0..3 => {
-                let n = self.next_id();
+                let n = self.next_number();
                 Change::PutBinding(Binding {
                     id: binding_id(n),
                     subject: self.random_subject(),
@@ -377,8 +402,9 @@ impl Walk {
             9 => self.random_folder_change(),
             10 | 11 => self.random_project_change(),
             12 => {
+                // Keep the generated rule, but give it a fresh ID and a scope of this world.
                 let mut deny = random::deny(&mut self.rng, 0);
-                deny.id = deny_id(self.next_id());
+                deny.id = deny_id(self.next_number());
                 deny.node = self.random_scope();
                 Change::PutDeny(deny)
             }
@@ -397,8 +423,8 @@ impl Walk {
             .map(|(id, folder)| (id, folder.name.clone()))
             .collect();
         let (mut id, mut name) = self.rng.pick(&candidates).clone();
-        if candidates.len() < 6 && self.rng.chance(20) {
-            let n = self.next_id();
+        if candidates.len() < MAX_FOLDERS && self.rng.chance(20) {
+            let n = self.next_number();
             id = folder_id(n);
             name = format!("f{n}").parse().unwrap();
         }
@@ -419,19 +445,16 @@ impl Walk {
             .map(|(id, project)| (id, project.name.clone()))
             .collect();
         let (mut id, mut name) = self.rng.pick(&candidates).clone();
-        if candidates.len() < 8 && self.rng.chance(20) {
-            let n = self.next_id();
+        if candidates.len() < MAX_PROJECTS && self.rng.chance(20) {
+            let n = self.next_number();
             id = project_id(n);
             name = format!("p{n}").parse().unwrap();
         }
         let folders: Vec<_> = self.world.folders().map(|(id, _)| id).collect();
         let folder = self.rng.chance(80).then(|| *self.rng.pick(&folders));
-        let chain = folder.and_then(|id| self.world.chain(Node::Folder(id)));
-        let organisation = chain.iter().flatten().find_map(|node| match node {
-            Node::Organisation(id) => Some(*id),
-            _ => None,
-        });
-        let organisation = organisation.unwrap_or_else(|| organisation_id(self.rng.below(2)));
+        // A project in a folder belongs to the folder's organisation. Any other project gets a random one.
+        let folder_organisation = folder.and_then(|id| self.organisation_of(Node::Folder(id)));
+        let organisation = folder_organisation.unwrap_or_else(|| organisation_id(self.rng.below(2)));
         Change::PutProject(
             id,
             Project {
@@ -442,15 +465,24 @@ impl Walk {
         )
     }
 
+    fn organisation_of(&self, scope: Node) -> Option<hearth_types::OrganisationId> {
+        let scope_and_ancestors = self.world.chain(scope)?;
+        scope_and_ancestors.into_iter().find_map(|node| match node {
+            Node::Organisation(id) => Some(id),
+            _ => None,
+        })
+    }
+
+    /// Creates, removes or empties a group, or adds a member to it.
     fn random_group_change(&mut self) -> Change {
-        let candidates: BTreeMap<_, _> = self
+        let mut candidates: Vec<_> = self
             .world
             .groups()
             .map(|(id, group)| (id, group.clone()))
             .collect();
-        let candidates: Vec<_> = candidates.into_iter().collect();
+        candidates.sort_by_key(|(id, _)| *id);
         if candidates.is_empty() || self.rng.chance(10) {
-            let n = self.next_id();
+            let n = self.next_number();
             let name = format!("g{n}").parse().unwrap();
             let members = vec![self.random_subject()];
             return Change::PutGroup(group_id(n), Group { name, members });
@@ -467,33 +499,35 @@ impl Walk {
         Change::PutGroup(id, group)
     }
 
+    /// Creates a custom role, or adds an action to a role, or removes an action from it.
     fn random_role_change(&mut self) -> Change {
         let candidates: Vec<_> = self.world.roles().map(|(id, role)| (id, role.clone())).collect();
         let (mut id, mut role) = self.rng.pick(&candidates).clone();
-        if candidates.len() < 6 && self.rng.chance(20) {
-            let n = self.next_id();
+        if candidates.len() < MAX_ROLES && self.rng.chance(20) {
+            let n = self.next_number();
             id = role_id(n);
             role = random::custom_role(&mut self.rng, n);
         } else if self.rng.chance(70) {
             role.actions.insert(self.rng.pick(ACTIONS).name);
         } else {
-            let candidates: Vec<_> = role.actions.iter().copied().collect();
-            if candidates.len() > 1 {
-                role.actions.remove(self.rng.pick(&candidates));
+            let granted: Vec<_> = role.actions.iter().copied().collect();
+            if granted.len() > 1 {
+                role.actions.remove(self.rng.pick(&granted));
             }
         }
         Change::PutRole(id, role)
     }
 
+    /// Creates a service account, or disables, enables or removes a principal, or changes its boundary.
     fn random_principal_change(&mut self) -> Change {
-        let candidates: BTreeMap<_, _> = self
+        let mut candidates: Vec<_> = self
             .world
             .principals()
             .map(|(id, principal)| (id, principal.clone()))
             .collect();
-        let candidates: Vec<_> = candidates.into_iter().collect();
-        if candidates.len() < 10 && self.rng.chance(20) {
-            let n = self.next_id();
+        candidates.sort_by_key(|(id, _)| *id);
+        if candidates.len() < MAX_PRINCIPALS && self.rng.chance(20) {
+            let n = self.next_number();
             let mut account = new_principal(PrincipalKind::ServiceAccount, n);
             let projects: Vec<_> = self.world.projects().map(|(id, _)| id).collect();
             account.project = Some(*self.rng.pick(&projects));
@@ -524,10 +558,10 @@ impl Walk {
         }
     }
 
+    /// Picks the team member who attempts a step, with a bias towards Anna, and the context of the request.
     fn random_caller(&mut self) -> (Subject, Context) {
-        let team: Vec<Subject> = self.team.iter().cloned().collect();
-        let subject = self.rng.pick(&team).clone();
-        let subject = if self.rng.chance(50) { user(ANNA) } else { subject };
+        let member = self.random_team_member();
+        let subject = if self.rng.chance(50) { user(ANNA) } else { member };
         let mut context = *self.rng.pick(&contexts());
         if self.rng.chance(5) {
             let role = self.random_role();
@@ -550,11 +584,12 @@ impl Walk {
             return;
         }
 
+        // The caller needs the permissions for the operation itself, and must then pass the escalation check.
         let required = permissions_for_change(&self.world, &change);
-        if !required
+        let is_permitted = required
             .iter()
-            .all(|(action, node)| self.is_allowed(&subject, action, *node, context))
-        {
+            .all(|(action, node)| self.is_allowed(&subject, action, *node, context));
+        if !is_permitted {
             return;
         }
         let caller = ChangeRequester {
@@ -565,40 +600,41 @@ impl Walk {
             return;
         }
 
-        // A new scope inherits the baseline of its parent.
-        let new_scope = match &change {
+        self.inherit_baseline(&change);
+        self.world.apply(&change);
+        self.accepted_steps += 1;
+    }
+
+    /// If `change` is about to create a folder or project, gives the new scope the baseline of its parent.
+    fn inherit_baseline(&mut self, change: &Change) {
+        let (new_scope, parent) = match change {
             Change::PutFolder(id, folder) if self.world.folder(*id).is_none() => {
-                Some((Node::Folder(*id), folder.parent))
+                (Node::Folder(*id), folder.parent)
             }
             Change::PutProject(id, project) if self.world.project(*id).is_none() => {
                 let parent = project
                     .folder
                     .map_or(Node::Organisation(project.organisation), Node::Folder);
-                Some((Node::Project(*id), parent))
+                (Node::Project(*id), parent)
             }
-            _ => None,
+            _ => return,
         };
-        if let Some((node, parent)) = new_scope {
-            for n in 0..contexts().len() {
-                let held = self.baseline[&(parent, n)].clone();
-                self.baseline.insert((node, n), held);
-            }
+        for context_index in 0..contexts().len() {
+            let held = self.baseline[&(parent, context_index)].clone();
+            self.baseline.insert((new_scope, context_index), held);
         }
-        self.world.apply(&change);
-        self.accepted_steps += 1;
     }
 
     /// Tries to obtain the secret of a random service account. On success, the account joins the team.
     fn try_obtain_secret(&mut self, subject: &Subject, context: Context, secret_check: SecretCheck) {
-        let accounts: BTreeMap<_, _> = self
-            .world
-            .principals()
-            .map(|(id, principal)| (id, principal.project))
-            .collect();
-        let accounts: Vec<_> = accounts
-            .into_iter()
-            .filter_map(|(id, project)| Some((id, project?)))
-            .collect();
+        // Only service accounts belong to a project.
+        let mut accounts = Vec::new();
+        for (id, principal) in self.world.principals() {
+            if let Some(project) = principal.project {
+                accounts.push((id, project));
+            }
+        }
+        accounts.sort();
         if accounts.is_empty() {
             return;
         }
@@ -623,36 +659,42 @@ impl Walk {
 
     /// Samples random decisions and describes the first one that allows more than the baseline.
     fn find_escalation(&mut self, samples: u64) -> Option<String> {
-        let team: Vec<Subject> = self.team.iter().cloned().collect();
         let nodes: Vec<Node> = self.world.nodes().collect();
-        (0..samples).find_map(|_| {
-            let subject = self.rng.pick(&team).clone();
+        let contexts = contexts();
+        for _ in 0..samples {
+            let subject = self.random_team_member();
             let node = *self.rng.pick(&nodes);
-            let n = usize::try_from(self.rng.below(3)).unwrap();
-            let is_outside_baseline = |action: &&'static str| !self.baseline[&(node, n)].contains(action);
+            let context_index = usize::try_from(self.rng.below(contexts.len() as u64)).unwrap();
             // An action in the baseline cannot be an escalation, so do not spend a sample on it.
-            let actions: Vec<&'static str> = ACTIONS
+            let baseline = &self.baseline[&(node, context_index)];
+            let outside_baseline: Vec<&'static str> = ACTIONS
                 .iter()
                 .map(|action| action.name)
-                .filter(is_outside_baseline)
+                .filter(|action| !baseline.contains(action))
                 .collect();
-            if actions.is_empty() {
-                return None;
+            if outside_baseline.is_empty() {
+                continue;
             }
-            let action = *self.rng.pick(&actions);
-            self.is_allowed(&subject, action, node, contexts()[n])
-                .then(|| format!("{subject} gained {action} on {node} in context {n}"))
-        })
+            let action = *self.rng.pick(&outside_baseline);
+            if self.is_allowed(&subject, action, node, contexts[context_index]) {
+                return Some(format!(
+                    "{subject} gained {action} on {node} in context {context_index}"
+                ));
+            }
+        }
+        None
     }
 }
 
+/// The number of steps within which the walk must exploit a disabled check.
 const DEFECT_STEPS: u64 = 5_000;
+/// An arbitrary seed. It is fixed so that finding the escalations does not depend on chance.
 const DEFECT_SEED: u64 = 1 << 40;
 const STEPS_PER_WALK: u64 = 250;
 const SAMPLES_PER_ACCEPTED_STEP: u64 = 20;
 const SAMPLES_AFTER_WALK: u64 = 400;
 
-fn skip_no_check(_: &World, _: &Change) -> bool {
+fn never_skip_check(_: &World, _: &Change) -> bool {
     false
 }
 
@@ -671,15 +713,12 @@ fn run_walks(
         walk_seed += 1;
         let mut walk = Walk::new(walk_seed);
         for _ in 0..STEPS_PER_WALK.min(steps) {
-            let before = walk.accepted_steps;
+            let accepted_before = walk.accepted_steps;
             walk.try_step(skip_check, secret_check);
             attempted += 1;
-            let samples = if walk.accepted_steps > before {
-                SAMPLES_PER_ACCEPTED_STEP
-            } else {
-                0
-            };
-            if let Some(escalation) = walk.find_escalation(samples) {
+            // A refused step changes nothing, so there is nothing new to sample.
+            let was_accepted = walk.accepted_steps > accepted_before;
+            if was_accepted && let Some(escalation) = walk.find_escalation(SAMPLES_PER_ACCEPTED_STEP) {
                 return (
                     accepted,
                     Some(format!("seed {walk_seed}, step {attempted}: {escalation}")),
@@ -701,20 +740,22 @@ fn run_walks(
 fn a_limited_administrator_gains_nothing() {
     let steps = test_env::size(500, 100_000);
     let started_at = std::time::Instant::now();
-    let (accepted, escalation) =
-        run_walks(steps, super::seed(1) << 32, &skip_no_check, SecretCheck::Enforced);
+    // Each walk takes the next seed. The shift keeps runs with different `SEED`s from sharing walks.
+    let seed = super::seed(1) << 32;
+    let (accepted, escalation) = run_walks(steps, seed, &never_skip_check, SecretCheck::Enforced);
     println!(
         "{steps} steps, {accepted} accepted, in {:?}",
         started_at.elapsed()
     );
     assert!(escalation.is_none(), "{}", escalation.unwrap());
+    // The result means little unless more than 5 % of the steps were accepted.
     assert!(
         accepted > steps / 20,
         "only {accepted} of {steps} steps were accepted"
     );
 }
 
-/// Only the enum variant of each change matters, not its contents.
+/// Returns a sample of each kind of change whose check the next test disables. Only the enum variant matters.
 fn one_change_of_each_kind() -> [Change; 7] {
     let name = || "x".parse().unwrap();
     let principal = || new_principal(PrincipalKind::User, 0);
@@ -767,20 +808,18 @@ fn walk_detects_each_disabled_escalation_check() {
     if test_env::requires_full("the walk against planted defects") {
         return;
     }
-    for kind in one_change_of_each_kind() {
+    for sample in one_change_of_each_kind() {
         let started_at = std::time::Instant::now();
-        let (_, escalation) = run_walks(
-            DEFECT_STEPS,
-            DEFECT_SEED,
-            &|_, change| discriminant(change) == discriminant(&kind),
-            SecretCheck::Enforced,
-        );
+        let is_same_kind = |_: &World, change: &Change| discriminant(change) == discriminant(&sample);
+        let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &is_same_kind, SecretCheck::Enforced);
         println!("{:?}: {escalation:?}", started_at.elapsed());
         assert!(
             escalation.is_some(),
-            "no escalation found with the check disabled: {kind:?}"
+            "no escalation found with the check disabled: {sample:?}"
         );
     }
+
+    // Skip the check only for re-enabling, so that lifting a boundary cannot be the escalation that is found.
     let reenables_principal = |world: &World, change: &Change| match change {
         Change::PutPrincipal(id, new) => world
             .principal(*id)
@@ -797,7 +836,9 @@ fn walk_detects_each_disabled_escalation_check() {
         escalation.is_some(),
         "no escalation found by re-enabling a principal"
     );
-    let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &skip_no_check, SecretCheck::Skipped);
+
+    // Check all changes, but hand out the secrets of service accounts unchecked.
+    let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &never_skip_check, SecretCheck::Skipped);
     assert!(
         escalation.is_some(),
         "no escalation found through an account's secret"

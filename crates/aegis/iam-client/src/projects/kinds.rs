@@ -1,6 +1,8 @@
 //! The table of resource kinds that a project can own. Project deletion, quotas and `hearth quota` are all
 //! driven by it.
 
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
 
 /// A service that stores resources of projects.
@@ -18,7 +20,7 @@ pub enum Service {
 }
 
 impl Service {
-    /// The service's name in the table of node roles.
+    /// The name of the role under which a node runs this service.
     #[must_use]
     pub const fn role(self) -> &'static str {
         match self {
@@ -76,15 +78,18 @@ pub struct KindInfo {
     pub service: Service,
     /// The limit until an administrator sets one. With `None`, the kind is counted but not limited.
     pub default: Option<u64>,
-    /// A hard ceiling for the quota, for kinds whose resources are all stored or read together.
+    /// The highest limit that an administrator can set. A kind has one if all of a project's resources of
+    /// that kind are stored or read together.
     pub maximum: Option<u64>,
-    /// Whether a resource of this kind prevents the project's deletion. The other kinds are parts of such
-    /// resources, or stay inactive until the project is restored.
+    /// Whether a resource of this kind prevents the project's deletion. A kind that does not is either part
+    /// of a blocking resource, or stays inactive until the project is restored.
     pub blocks_deletion: bool,
-    /// The PlasmaVMC route, relative to the project, if PlasmaVMC stores the project's limit itself.
+    /// Set if PlasmaVMC, and not Aegis, stores a project's own limit of this kind. The limit is then changed
+    /// at `/v1/projects/PROJECT/ROUTE`, and this is the `ROUTE`.
     pub limit_route: Option<&'static str>,
 }
 
+/// Starts a row of the table, for a kind that has no maximum and does not block deletion.
 const fn row(service: Service, name: &'static str, noun: &'static str, default_limit: u64) -> KindInfo {
     KindInfo {
         name,
@@ -188,7 +193,7 @@ impl ResourceKind {
                 row(Compute, "placement_groups", "placement groups", 1000).with_maximum(1000)
             }
             Self::Images => row(Compute, "images", "images", 1000).blocking_deletion(),
-            Self::ImageBytes => row(Compute, "image_bytes", "image storage", 256 << 30),
+            Self::ImageBytes => row(Compute, "image_bytes", "image storage", 256 * GIB),
             Self::Snapshots => row(Compute, "snapshots", "snapshots", 5000),
             Self::Backups => row(Compute, "backups", "backups", 50_000),
             Self::BackupBytes => row(Compute, "backup_bytes", "backup storage", 1024 * TIB),
@@ -199,8 +204,8 @@ impl ResourceKind {
             Self::Devices => row(Compute, "devices", "passthrough devices", 1000),
             Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 20_000).blocking_deletion(),
             Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking_deletion(),
-            Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 << 20),
-            // TSIG keys are limited per user rather than per project.
+            Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 * MIB),
+            // TSIG keys are limited per user rather than per project, so the row's default limit is replaced.
             Self::TsigKeys => KindInfo {
                 default: None,
                 ..row(Dns, "tsig_keys", "TSIG keys", 0)

@@ -1,4 +1,5 @@
-//! Quota records, which Aegis stores, and the effective limits that services enforce from them.
+//! Quota records, which Aegis (the identity service) stores in Chainfire (the cluster's key-value store), and
+//! the effective limits that services enforce from them.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +25,12 @@ pub fn quota_key(project: ProjectId) -> String {
 /// The default quota, or a project's overrides of it. The maps are keyed by the name of the resource kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRecord {
+    /// The format version.
     v: u32,
     /// The limits that an administrator has set; `None` is unlimited.
     pub limits: BTreeMap<String, Option<u64>>,
-    /// Lower bounds on the default limits, for a project that already used more when a default took effect.
+    /// Lower bounds on the default limits. A project gets a floor if it already used more than a default when
+    /// that default took effect.
     pub floors: BTreeMap<String, u64>,
 }
 
@@ -50,6 +53,7 @@ impl QuotaRecord {
         let Some(value) = value else {
             return Ok(Self::default());
         };
+        // Check the version in the field `v`. The error message needs no file name or key.
         let no_location = "";
         FORMAT
             .check_json(no_location, "v", value)
@@ -106,14 +110,16 @@ impl Limits {
         })
     }
 
-    /// Overrides a limit with one that the service stores for the project itself. `None` changes nothing.
+    /// Applies a limit that the calling service stores for this project in its own records. `None` means that
+    /// the service stores no limit, and changes nothing.
     pub fn set_override(&mut self, kind: ResourceKind, limit: Option<u64>) {
         if limit.is_some() {
             self.overrides.limits.insert(kind.info().name.to_owned(), limit);
         }
     }
 
-    /// Replaces the built-in default with one from a service's configuration.
+    /// Replaces the built-in default with one from a service's configuration. A default that an administrator
+    /// has set still takes precedence.
     pub fn set_fallback(&mut self, kind: ResourceKind, limit: u64) {
         self.defaults
             .limits
@@ -132,21 +138,21 @@ impl Limits {
     #[must_use]
     pub fn get(&self, kind: ResourceKind) -> Option<u64> {
         let info = kind.info();
-        let default = self
-            .defaults
-            .limits
-            .get(info.name)
-            .copied()
-            .unwrap_or(info.default);
+        let default = match self.defaults.limits.get(info.name) {
+            Some(set_by_administrator) => *set_by_administrator,
+            None => info.default,
+        };
         let floor = self.overrides.floors.get(info.name).copied().unwrap_or(0);
         let limit = match self.overrides.limits.get(info.name) {
             Some(overridden) => *overridden,
             None => default.map(|default| default.max(floor)),
         };
-        match (limit, info.maximum) {
-            (Some(limit), Some(maximum)) => Some(limit.min(maximum)),
-            _ => limit.or(info.maximum),
-        }
+
+        let Some(maximum) = info.maximum else {
+            return limit;
+        };
+        // Even an unlimited quota ends at the maximum.
+        Some(limit.unwrap_or(maximum).min(maximum))
     }
 
     /// Checks that the project accepted new resources when [`Self::read`] ran.

@@ -32,8 +32,8 @@ impl AegisClient {
             .await
     }
 
-    /// Deletes a project unless it still has resources in other services. Servers of release 2da93797 skip
-    /// this check.
+    /// Deletes a project unless it still has resources in other services. A server of the older release
+    /// `2da93797` (releases are named by commit) skips this check.
     pub async fn delete_empty_project(&self, name: &Name) -> Result<()> {
         self.json(self.request(Method::DELETE, &format!("/v1/projects/{name}?force=false")))
             .await

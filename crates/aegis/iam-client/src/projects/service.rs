@@ -1,4 +1,8 @@
-//! The internal API that Aegis calls on every service that stores resources of projects.
+//! The internal API that Aegis, the identity service, calls on every service that stores resources of
+//! projects. Aegis uses it to count a project's resources and to clean up after deleting a project.
+//!
+//! A deleted project can be restored until it is purged. Meanwhile its resources are kept under a placeholder
+//! name, so that a new project can take the real name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +25,7 @@ pub const PATH: &str = "/internal/projects";
 /// How long the service waits for its policy snapshot to reach the request's revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Usage by project.
+/// Usage by project. It is empty for the calls that return nothing.
 pub type Inventory = BTreeMap<ProjectId, Vec<ResourceQuota>>;
 
 /// A request from Aegis.
@@ -59,7 +63,8 @@ pub struct FormerName {
 /// The operations that a service implements for project deletion and quotas. Every method must be safe to
 /// interrupt and repeat.
 pub trait ProjectResources: Clone + Send + Sync + 'static {
-    /// Returns at least all projects that have a resource in this service that blocks deletion.
+    /// Returns the projects that have a deletion-blocking resource in this service. The set may include
+    /// other projects as well.
     fn owners(&self) -> impl Future<Output = Result<BTreeSet<ProjectId>, ApiError>> + Send;
 
     /// Counts the project's usage of the `kinds` that this service stores. The counts must include every
@@ -70,8 +75,9 @@ pub trait ProjectResources: Clone + Send + Sync + 'static {
         kinds: &[ResourceKind],
     ) -> impl Future<Output = Result<Vec<ResourceQuota>, ApiError>> + Send;
 
-    /// Moves everything that is stored or served under a project's name to the [`current_name`] of the
-    /// project that owns it. `deleted` is sorted by deletion time.
+    /// Brings the service's data up to date after projects were deleted or restored. Whatever the service
+    /// stores or serves under a project's name must move to that project's [`current_name`]. `deleted` lists
+    /// the deleted projects with their former names, sorted by deletion time.
     fn sync_names(&self, deleted: &[FormerName]) -> impl Future<Output = Result<(), ApiError>> + Send;
 
     /// Destroys the data that was retained for restoring an empty deleted project.
@@ -84,16 +90,15 @@ pub trait ProjectResources: Clone + Send + Sync + 'static {
 pub fn current_name(authorizer: &Authorizer, project: ProjectId) -> (Name, Vec<Compare>) {
     let snapshot = authorizer.snapshot();
     let key = project_key(project);
-    match snapshot.world().project(project) {
-        Some(existing) => (
-            existing.name.clone(),
-            vec![
-                Compare::exists(&key),
-                Compare::create_revision(&key).less(snapshot.revision() + 1),
-            ],
-        ),
-        None => (placeholder_name(project), vec![Compare::absent(&key)]),
-    }
+    let Some(existing) = snapshot.world().project(project) else {
+        return (placeholder_name(project), vec![Compare::absent(&key)]);
+    };
+    // Deleting and restoring the project would create its key again, at a revision after the snapshot's.
+    let is_not_recreated = Compare::create_revision(&key).less(snapshot.revision() + 1);
+    (
+        existing.name.clone(),
+        vec![Compare::exists(&key), is_not_recreated],
+    )
 }
 
 /// Serves [`PATH`].
