@@ -21,8 +21,9 @@ enum NextRound {
     AfterPolicyChange,
 }
 
-pub(crate) fn spawn(aegis: &Aegis, revoked_grants: PathBuf, tasks: &Tasks) {
-    on_policy_change("aegis-key-rotation", aegis, tasks, |aegis| async move {
+/// Spawns both tasks. `revoked_grants_file` is rewritten whenever the list of revoked grants changes.
+pub(crate) fn spawn(aegis: &Aegis, revoked_grants_file: PathBuf, tasks: &Tasks) {
+    spawn_rounds("aegis-key-rotation", aegis, tasks, |aegis| async move {
         let is_in_progress = aegis.advance_key_rotation().await?;
         if is_in_progress {
             Ok(NextRound::AfterInterval)
@@ -30,8 +31,8 @@ pub(crate) fn spawn(aegis: &Aegis, revoked_grants: PathBuf, tasks: &Tasks) {
             Ok(NextRound::AfterPolicyChange)
         }
     });
-    on_policy_change("aegis-grants", aegis, tasks, move |aegis| {
-        let file = revoked_grants.clone();
+    spawn_rounds("aegis-grants", aegis, tasks, move |aegis| {
+        let file = revoked_grants_file.clone();
         async move {
             write_revoked_grants(&aegis, &file).await?;
             Ok(NextRound::AfterPolicyChange)
@@ -48,8 +49,9 @@ async fn write_revoked_grants(aegis: &Aegis, file: &Path) -> Result<(), ApiError
         .map_err(|error| ApiError::internal("writing the revoked grants", error))
 }
 
-/// Runs `round` at the start and then whenever its result asks for it. A failed round is retried.
-fn on_policy_change<F>(
+/// Spawns a task that runs `round` repeatedly. The result of each round says when the next round is due. A
+/// failed round is retried after `ROUND_INTERVAL`.
+fn spawn_rounds<F>(
     name: &'static str,
     aegis: &Aegis,
     tasks: &Tasks,
@@ -60,20 +62,24 @@ fn on_policy_change<F>(
     let aegis = aegis.clone();
     let stop = tasks.clone();
     let work = async move {
-        let mut has_failed = false;
+        let mut previous_round_failed = false;
         loop {
+            // The revision is read before the round, so that a policy change during the round is not missed.
             let revision = aegis.authorizer().snapshot().revision();
             let round_future = Box::pin(round(aegis.clone()));
             let outcome = round_future.await;
-            let failure = outcome
-                .as_ref()
-                .err()
-                .filter(|error| error.kind != ErrorKind::Conflict);
-            // A conflict only means that another server was faster. Of consecutive failures, log the first.
-            if !has_failed && let Some(error) = failure {
+
+            // A conflict does not count as a failure. It only means that another server was faster.
+            let failure = match &outcome {
+                Err(error) if error.kind != ErrorKind::Conflict => Some(error),
+                _ => None,
+            };
+            // Of consecutive failures, only the first is logged.
+            if !previous_round_failed && let Some(error) = failure {
                 tracing::warn!(task = name, error = %chain(error), "a background task failed; retrying");
             }
-            has_failed = failure.is_some();
+            previous_round_failed = failure.is_some();
+
             tokio::time::sleep(ROUND_INTERVAL).await;
             if matches!(outcome, Ok(NextRound::AfterPolicyChange)) {
                 aegis.authorizer().changed_since(revision).await;

@@ -33,7 +33,7 @@ pub(crate) fn spawn(
     });
 }
 
-/// Runs both steps, even if the first fails.
+/// Synchronizes the project names and migrates the quotas. The migration runs even if the first step fails.
 async fn sync_once(aegis: &Aegis) -> Result<(), ApiError> {
     let names_result = aegis.sync_project_names().await;
     let quotas_result = aegis.migrate_quotas().await;
@@ -44,19 +44,21 @@ async fn sync_forever(aegis: &Aegis) {
     loop {
         let mut backoff = MIN_BACKOFF;
         while let Err(error) = sync_once(aegis).await {
-            // The other services start after Aegis, so the first failures are normal.
+            // The other services start after Aegis, so the first failures are normal. They are logged only
+            // once the backoff has grown to its maximum.
             if backoff == MAX_BACKOFF {
                 tracing::warn!(error = %chain(&error), "cannot synchronize projects with all services; retrying");
             }
             tokio::time::sleep(backoff).await;
             backoff = MAX_BACKOFF.min(backoff * 5 / 4);
         }
-        // Wait until a service has missed a change.
+        // The services are up to date. Start again when a service misses a change of a project.
         aegis.project_names_out_of_sync().await;
     }
 }
 
-/// A deletion first closes its project to new resources. If it is interrupted, this opens the project again.
+/// A deletion first closes its project to new resources. This loop reopens the projects that an interrupted
+/// deletion has left closed.
 async fn reopen_forever(aegis: &Aegis) {
     loop {
         if let Err(error) = aegis.reopen_projects().await {

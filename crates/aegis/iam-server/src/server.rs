@@ -1,8 +1,9 @@
 //! Startup of the Aegis process: binds the port, opens the store, spawns the background tasks and then serves
 //! requests.
 //!
-//! The *revocation snapshot* is a local file from which Aegis learns, after a restore of the store, what has been
-//! revoked since the backup. The *seal key* encrypts the secrets in the store.
+//! The *revocation snapshot* is a local file from which Aegis learns, after a restore of the store, what has
+//! been revoked since the backup. The *seal key* encrypts the secrets in the store. A *restore drill* is a
+//! trial restore of a cluster, which must change nothing outside its own machines.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -97,15 +98,17 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
         });
     }
 
-    let audit_database = match config.aegis.audit_pd.as_slice() {
-        [] => None,
-        pd => Some(Raw::new(
-            Pd::connect(pd, Some(identity.clone()))?,
-            Some(identity.clone()),
-            IAM,
-        )),
+    // Older audit records are archived in FlareDB's keyspace `IAM`, if FlareDB is configured.
+    let placement_drivers = config.aegis.audit_pd.as_slice();
+    let audit_database = if placement_drivers.is_empty() {
+        None
+    } else {
+        let pd = Pd::connect(placement_drivers, Some(identity.clone()))?;
+        Some(Raw::new(pd, Some(identity.clone()), IAM))
     };
+
     Ok(Settings {
+        // Identifies the restore that created this cluster; `None` if the cluster was never restored.
         incarnation: identity.incarnation(),
         audit_database,
         public_url: public_url.to_owned(),
@@ -144,13 +147,15 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         aegis.set_key_files(key_files);
         let aegis = aegis.with_address(config.service.address);
 
-        // Repair the store if it was restored from a backup.
+        // Repair the store if it was restored from a backup. Without a usable revocation snapshot, the repair
+        // falls back to the CA in this node's own files.
         let local_authority = secrets
             .ca_key
             .as_ref()
             .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
         let mut revocation_snapshot = RevocationSnapshotFile::new(&config.service.data_dir, local_authority);
         drop(secrets);
+        // The issuer of tokens is the public URL. A cluster that was renamed may still accept its old issuer.
         let previous_issuer = config
             .aegis
             .previous_public_url
@@ -183,6 +188,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         spawn_refresh_task(&aegis, revocation_snapshot, config.aegis.ca_key.clone(), &tasks);
         spawn_certificate_renewers(&config, &identity, &tasks);
 
+        // Serve requests.
         let router = api::router(aegis, requests, health::router(health));
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();
@@ -205,7 +211,8 @@ fn load_secrets(config: &Config) -> Result<Secrets, RunError> {
     })
 }
 
-/// Aegis renews its certificate like any other service, by calling its own endpoint.
+/// Spawns the tasks that renew Aegis's own certificate and, if it exists, that of the root shell. They call
+/// Aegis's renewal endpoint, as every other service does.
 fn spawn_certificate_renewers(config: &Config, identity: &Identity, tasks: &Tasks) {
     let url = local_url(config.aegis.listen);
     certs::spawn_renewer(identity.clone(), &config.service.name, &url, tasks);
@@ -223,8 +230,10 @@ fn local_url(listen: SocketAddr) -> String {
     format!("https://{}", SocketAddr::new(ip, listen.port()))
 }
 
-/// Fetches a seal key that was introduced while this node was joining. If one is still missing, opening the store fails.
+/// Describes this node's seal key files, and fetches a seal key that was introduced while the node was
+/// joining. A failure is only logged here: if a key is still missing, opening the store fails afterwards.
 async fn sync_key_files(config: &Config, identity: &Identity, store: &Store) -> KeyFiles {
+    // Other servers reach this one at this address. A single-machine cluster has no such address.
     let address = config
         .service
         .address
@@ -270,11 +279,13 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     tasks.spawn("aegis-readiness", Kind::Background, async move {
         loop {
             let age = aegis.authorizer().staleness();
+            // `None` if the policy is too old already, or has never been loaded.
             let fresh_for = age.and_then(|age| iam_client::MAX_STALE_MUTATION.checked_sub(age));
             match fresh_for {
                 Some(_) => health.set_ready(),
                 None => health.set_not_ready("the policy snapshot is too old; is Chainfire available?"),
             }
+            // Check again when the policy would become too old.
             tokio::select! {
                 () = tokio::time::sleep(fresh_for.unwrap_or(RETRY_INTERVAL)) => {}
                 () = stop.stopping() => return Ok(()),
@@ -283,8 +294,8 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     });
 }
 
-/// Loads the identity of the first node's root shell. Its certificate is stored next to the CA key, and Aegis
-/// renews it because it belongs to no process.
+/// Loads the identity that root's shell on the first node uses, or returns `None` if this node has no such
+/// files. They are stored next to the CA key. Aegis renews the certificate because it belongs to no process.
 fn root_shell_identity(config: &Config) -> Option<Identity> {
     let sibling_path = |name| config.aegis.ca_key.with_file_name(name);
     let files = TlsConfig {
@@ -292,6 +303,7 @@ fn root_shell_identity(config: &Config) -> Option<Identity> {
         cert: sibling_path("root.crt"),
         key: sibling_path("root.key"),
     };
+    // Complete or discard a renewal that a crash has interrupted.
     certs::recover(&files).ok()?;
     Identity::load(&files).ok()
 }
@@ -342,11 +354,13 @@ async fn initial_refresh(
 /// Every control-plane node uses this file to renew certificates that expired while the whole cluster was
 /// off. It exposes nothing new: the seal key next to it decrypts the same key in Chainfire.
 async fn update_ca_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
-    let stored_key = std::fs::read_to_string(file).unwrap_or_default();
+    let key_in_file = std::fs::read_to_string(file).unwrap_or_default();
     let (authority, _) = aegis.signing_authority().await?;
-    // Keep the current key until this node trusts the new CA.
-    let trusted = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();
-    if stored_key == authority.key_pem() || !trusted.contains(authority.cert_pem()) {
+    let trusted_certs = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();
+    let is_up_to_date = key_in_file == authority.key_pem();
+    // During a CA rotation, the file keeps the old key until this node trusts the new CA.
+    let node_trusts_authority = trusted_certs.contains(authority.cert_pem());
+    if is_up_to_date || !node_trusts_authority {
         return Ok(());
     }
     write_private(file, authority.key_pem().as_bytes())
@@ -365,17 +379,21 @@ fn spawn_refresh_task(
         loop {
             // Refresh once more at shutdown. A restore starts by stopping the servers, and needs a current
             // revocation snapshot.
-            let is_last = tokio::time::timeout(REFRESH_PERIOD, stop.stopping()).await.is_ok();
-            if is_last {
-                // A large snapshot is written less often. This write must not be put off.
+            let is_stopping = tokio::time::timeout(REFRESH_PERIOD, stop.stopping()).await.is_ok();
+            if is_stopping {
+                // The rate at which a large snapshot is rewritten is limited. Lift that limit, because this
+                // is the last chance to write.
                 revocation_snapshot.end_pause();
             }
-            let refresh_result = refresh_state(&aegis, &mut revocation_snapshot, None).await;
+
+            // Only the first refresh, at startup, publishes a previous issuer.
+            let previous_issuer = None;
+            let refresh_result = refresh_state(&aegis, &mut revocation_snapshot, previous_issuer).await;
             let ca_key_result = update_ca_key_file(&aegis, &ca_key).await;
             if let Err(error) = refresh_result.and(ca_key_result) {
                 tracing::warn!(error = %chain(&error), "cannot refresh keys, issuers or the revocation snapshot; retrying later");
             }
-            if is_last {
+            if is_stopping {
                 return Ok(());
             }
         }
@@ -402,6 +420,7 @@ fn spawn_sweep_task(aegis: &Aegis, tasks: &Tasks) {
     });
 }
 
+/// Spawns the task that tells applications about ended sessions (OpenID Connect back-channel logout).
 fn spawn_logout_task(aegis: &Aegis, tasks: &Tasks) {
     let aegis = aegis.clone();
     let stop = tasks.clone();

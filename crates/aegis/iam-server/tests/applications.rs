@@ -1,4 +1,7 @@
 //! Permissions that applications define, and the AuthZEN 1.0 certification scenario, whose fixture uses them.
+//!
+//! An application registers actions of the form `TYPE.VERB`, such as `record.read`. Roles refer to them with
+//! the application's name in front: `archive.record.read`.
 
 use serde_json::{Value, json};
 
@@ -40,13 +43,20 @@ impl Fixture {
     async fn new() -> Self {
         let (server, root) = bootstrapped().await;
         let fixture = Self { server, root };
+
+        // Register the application, with one active and one archived record.
         let resources = [("record-1", "active"), ("record-2", "archived")]
             .map(|(id, status)| json!({"type": "record", "id": id, "tags": {"status": status}}));
-        let application = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "project/default", "resources": resources});
+        let application = json!({
+            "actions": ["record.read", "record.write", "record.delete"],
+            "on": "project/default",
+            "resources": resources,
+        });
         fixture
             .expect_status(200, "PUT", "/v1/applications/archive", application)
             .await;
 
+        // Create one role per action, and the users.
         for verb in ["read", "write", "delete"] {
             fixture
                 .expect_status(
@@ -61,6 +71,8 @@ impl Fixture {
             fixture.server.create_user(&fixture.root, name).await;
         }
 
+        // Grant the roles. A condition tests the record's tags. With the prefix `subject.` or `action.`, it
+        // tests a property that the request gives to the subject or the action.
         for (name, role, condition) in [
             ("alice", "read", json!(null)),
             ("bob", "read", json!(null)),
@@ -69,7 +81,12 @@ impl Fixture {
             ("alice", "write", json!({"tags": {"subject.role": "admin"}})),
             ("alice", "delete", json!({"tags": {"action.soft": "true"}})),
         ] {
-            let binding = json!({"subject": format!("user/{name}"), "role": role, "on": "project/default", "condition": condition});
+            let binding = json!({
+                "subject": format!("user/{name}"),
+                "role": role,
+                "on": "project/default",
+                "condition": condition,
+            });
             fixture.expect_status(201, "POST", "/v1/bindings", binding).await;
         }
         fixture
@@ -87,13 +104,13 @@ impl Fixture {
     }
 
     /// Posts `body` to an AuthZEN endpoint.
-    async fn access(&self, endpoint: &str, body: Value) -> Value {
+    async fn post_authzen(&self, endpoint: &str, body: Value) -> Value {
         self.expect_status(200, "POST", &format!("/access/v1/{endpoint}"), body)
             .await
     }
 
     async fn allows(&self, subject: &Value, action: &Value, resource: &Value) -> bool {
-        self.access("evaluation", request(subject, action, resource))
+        self.post_authzen("evaluation", request(subject, action, resource))
             .await["decision"]
             .as_bool()
             .unwrap()
@@ -119,7 +136,7 @@ async fn certification_basic_and_batch() {
     let write = action("write");
     let record_1 = record("record-1");
     let archived = with_properties(record("record-2"), json!({"status": "archived"}));
-    let admin = |user: &Value| with_properties(user.clone(), json!({"role": "admin"}));
+    let with_admin_role = |user: &Value| with_properties(user.clone(), json!({"role": "admin"}));
     let soft_delete = with_properties(action("delete"), json!({"soft": true}));
     let hard_delete = with_properties(action("delete"), json!({"soft": false}));
 
@@ -130,8 +147,8 @@ async fn certification_basic_and_batch() {
         (&bob, &write, &record_1, DENIED),
         // Alice may write an archived record only with the property `role: admin`.
         (&alice, &write, &archived, DENIED),
-        (&admin(&bob), &write, &archived, ALLOWED),
-        (&admin(&alice), &write, &archived, ALLOWED),
+        (&with_admin_role(&bob), &write, &archived, ALLOWED),
+        (&with_admin_role(&alice), &write, &archived, ALLOWED),
         (&alice, &soft_delete, &record_1, ALLOWED),
         (&alice, &hard_delete, &record_1, DENIED),
         // A property in the request overrides the registered tag.
@@ -157,10 +174,10 @@ async fn certification_basic_and_batch() {
         );
     }
 
-    // A batch of the same requests gets the same decisions.
+    // A batch of the same requests gets the same decisions. The unknown field `future` is ignored.
     let requests = cases.map(|(subject, action, resource, _)| request(subject, action, resource));
     let batch = fixture
-        .access(
+        .post_authzen(
             "evaluations",
             json!({"evaluations": requests, "context": {"ip": "192.0.2.1"}, "future": 1}),
         )
@@ -175,7 +192,7 @@ async fn certification_basic_and_batch() {
     // Without a list of evaluations, the batch endpoint evaluates a single request.
     assert_eq!(
         fixture
-            .access("evaluations", request(&alice, &read, &record_1))
+            .post_authzen("evaluations", request(&alice, &read, &record_1))
             .await["decision"],
         true
     );
@@ -185,9 +202,16 @@ async fn certification_basic_and_batch() {
 
 /// Certification case c-3-4-1: an invalid item is denied, and the others are evaluated.
 async fn check_invalid_batch_items(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
-    let items = json!([{"resource": record_1}, {}, {"resource": {"id": "record-1"}}, {"resource": record_1, "action": {}}, {"resource": record_1}]);
+    let items = json!([
+        {"resource": record_1},
+        // The three invalid items lack the resource, the resource's type and the action's name.
+        {},
+        {"resource": {"id": "record-1"}},
+        {"resource": record_1, "action": {}},
+        {"resource": record_1},
+    ]);
     let batch = fixture
-        .access(
+        .post_authzen(
             "evaluations",
             json!({"subject": alice, "action": read, "evaluations": items}),
         )
@@ -202,6 +226,7 @@ async fn check_invalid_batch_items(fixture: &Fixture, alice: &Value, read: &Valu
 /// Malformed requests are rejected.
 async fn check_malformed_requests(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
     for path in ["/access/v1/evaluation", "/access/v1/evaluations"] {
+        // The subject is not an object, the action's name is not a string, or all fields are missing.
         for body in [
             request(&json!("alice"), read, record_1),
             request(alice, &json!({"name": 1}), record_1),
@@ -209,13 +234,15 @@ async fn check_malformed_requests(fixture: &Fixture, alice: &Value, read: &Value
         ] {
             fixture.expect_status(400, "POST", path, body).await;
         }
+
+        // The content type is wrong, or the body is empty.
         let auth = crate::common::RequestAuth::Token(fixture.root.clone());
-        for (content, body) in [
+        for (content_type, body) in [
             ("text/plain", request(alice, read, record_1).to_string()),
             ("application/json", String::new()),
         ] {
-            let response = fixture.server.send("POST", path, &auth, content, body).await;
-            assert_eq!(response.status, 400, "{content}");
+            let response = fixture.server.send("POST", path, &auth, content_type, body).await;
+            assert_eq!(response.status, 400, "{content_type}");
         }
     }
 }
@@ -227,16 +254,18 @@ async fn certification_search() {
     let read = action("read");
     let write = action("write");
     let record_1 = record("record-1");
-    let users = json!({"type": "user"});
-    let records = json!({"type": "record"});
+    let any_user = json!({"type": "user"});
+    let any_record = json!({"type": "record"});
     let no_action = Value::Null;
-    let bob = with_properties(user("bob"), json!({"role": "admin"}));
+    let admin_bob = with_properties(user("bob"), json!({"role": "admin"}));
     let archived = with_properties(record("record-2"), json!({"status": "archived"}));
 
+    // Each row has the kind of entity to search for, the request, and the IDs or names that must be found.
+    // The administrator `root` may do everything, so every search for users finds it.
     for (search, mut body, expected) in [
         (
             "subject",
-            request(&users, &read, &record_1),
+            request(&any_user, &read, &record_1),
             json!(["alice", "bob", "root"]),
         ),
         // The ID of the entity that is searched for is ignored.
@@ -247,7 +276,7 @@ async fn certification_search() {
         ),
         (
             "subject",
-            request(&users, &write, &archived),
+            request(&any_user, &write, &archived),
             json!(["bob", "root"]),
         ),
         (
@@ -260,8 +289,16 @@ async fn certification_search() {
             request(&alice, &read, &record_1),
             json!(["record-1", "record-2"]),
         ),
-        ("resource", request(&alice, &write, &records), json!(["record-1"])),
-        ("resource", request(&bob, &write, &records), json!(["record-2"])),
+        (
+            "resource",
+            request(&alice, &write, &any_record),
+            json!(["record-1"]),
+        ),
+        (
+            "resource",
+            request(&admin_bob, &write, &any_record),
+            json!(["record-2"]),
+        ),
         (
             "action",
             request(&alice, &no_action, &record_1),
@@ -269,7 +306,7 @@ async fn certification_search() {
         ),
         (
             "action",
-            request(&bob, &no_action, &archived),
+            request(&admin_bob, &no_action, &archived),
             json!(["read", "write"]),
         ),
         (
@@ -280,7 +317,9 @@ async fn certification_search() {
     ] {
         // Searches are not paginated, so the limit has no effect.
         body["page"] = json!({"limit": 1});
-        let response = fixture.access(&format!("search/{search}"), body.clone()).await;
+        let response = fixture
+            .post_authzen(&format!("search/{search}"), body.clone())
+            .await;
         let id_field = if search == "action" { "name" } else { "id" };
         assert_eq!(
             column(&response["results"], id_field),
@@ -291,11 +330,11 @@ async fn certification_search() {
 
     // Certification case c-4-7: only the entity that is searched for may lack its ID.
     for (search, body) in [
-        ("subject", request(&users, &read, &records)),
-        ("subject", request(&users, &no_action, &record_1)),
-        ("resource", request(&users, &read, &records)),
-        ("action", request(&users, &no_action, &record_1)),
-        ("action", request(&alice, &no_action, &records)),
+        ("subject", request(&any_user, &read, &any_record)),
+        ("subject", request(&any_user, &no_action, &record_1)),
+        ("resource", request(&any_user, &read, &any_record)),
+        ("action", request(&any_user, &no_action, &record_1)),
+        ("action", request(&alice, &no_action, &any_record)),
     ] {
         fixture
             .expect_status(400, "POST", &format!("/access/v1/search/{search}"), body)
@@ -332,7 +371,11 @@ async fn check_alternative_names(fixture: &Fixture, record_1: &Value) {
             )
             .await
     );
+
+    // An action that the application does not define is denied even to the administrator.
     assert!(!fixture.allows(&user("root"), &action("shred"), record_1).await);
+
+    // Hearth's own check endpoint knows the application's actions too.
     let check = json!({"subject": "user/alice", "action": "archive.record.read", "on": "project/default"});
     assert_eq!(
         fixture.expect_status(200, "POST", "/v1/check", check).await["allowed"],
@@ -340,7 +383,7 @@ async fn check_alternative_names(fixture: &Fixture, record_1: &Value) {
     );
 }
 
-/// A type that two applications define must be qualified.
+/// Once a second application defines the type `record`, a request must prefix the type with an application.
 async fn check_ambiguous_type(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
     fixture
         .expect_status(
@@ -366,12 +409,15 @@ async fn check_ambiguous_type(fixture: &Fixture, alice: &Value, read: &Value, re
 
 /// Deny policies and permission boundaries apply.
 async fn check_denies_and_boundaries(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
+    // The deny policy affects only the action and the user that it names.
     let deny =
         json!({"on": "project/default", "actions": ["archive.record.read"], "subjects": ["user/alice"]});
     fixture.expect_status(201, "POST", "/v1/denies", deny).await;
     assert!(!fixture.allows(alice, read, record_1).await);
     assert!(fixture.allows(alice, &action("write"), record_1).await);
     assert!(fixture.allows(&user("bob"), read, record_1).await);
+
+    // A boundary caps Bob's permissions at those of `operator`, which lacks the application's actions.
     let boundary = json!({"subject": "user/bob", "limit": {"role": "operator", "on": "root"}});
     fixture
         .expect_status(200, "PUT", "/v1/boundaries", boundary)
@@ -389,6 +435,8 @@ async fn check_roles_keep_actions_defined(fixture: &Fixture) {
             json!({"name": "typo", "actions": ["archive.record.raed"]}),
         )
         .await;
+
+    // The fixture's roles contain `record.write` and `record.delete`, which both requests would remove.
     fixture
         .expect_status(412, "DELETE", "/v1/applications/archive", Value::Null)
         .await;
@@ -426,6 +474,8 @@ async fn check_invalid_definitions(fixture: &Fixture) {
 #[tokio::test]
 async fn granting_an_application_permission_requires_holding_it() {
     let fixture = Fixture::new().await;
+
+    // Bob may edit roles, bindings and applications. Of the archive's actions, he holds only `read`.
     let mut actions = vec![
         "iam.role.update",
         "iam.binding.create",
@@ -445,7 +495,7 @@ async fn granting_an_application_permission_requires_holding_it() {
         .bind(&fixture.root, "user/bob", "delegate", "root")
         .await;
 
-    // Bob holds `read` but not `delete`, so he can grant only `read`.
+    // Each refused request would give Bob `delete`, or extend its reach. He can grant only `read`.
     let bob = fixture.server.sign_in("bob").await;
     let binding = |role: &str| json!({"subject": "user/bob", "role": role, "on": "root"});
     let moved_to_root = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "root"});

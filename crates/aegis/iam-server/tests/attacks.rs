@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 struct AttackGroup {
+    /// The group's number, which counts from 1 in the order of `GROUPS`, and a description of the attack.
     name: &'static str,
     /// Each entry is `FILE FUNCTION`, with the file relative to `crates/aegis`.
     tests: &'static [&'static str],
@@ -428,11 +429,12 @@ fn each_attack_group_names_existing_tests_or_what_is_untested() {
     }
 }
 
-/// Without the dummy password hash, unknown usernames would be rejected a hundred times faster.
+/// The server checks the password of an unknown user against a dummy hash. Otherwise it would reject unknown
+/// usernames a hundred times faster than known ones.
 #[tokio::test]
 async fn an_unknown_name_takes_as_long_as_a_known_one() {
     let (server, _) = bootstrapped().await;
-    let time = async |name: &str| {
+    let time_failed_sign_in = async |name: &str| {
         let body = json!({"username": name, "password": "wrong wrong"});
         let started_at = Instant::now();
         assert_eq!(server.post("/v1/sessions", None, &body).await.status, 401);
@@ -441,11 +443,11 @@ async fn an_unknown_name_takes_as_long_as_a_known_one() {
     let mut known_times = Vec::new();
     let mut unknown_times = Vec::new();
 
-    // A username is throttled after six failures.
+    // Five attempts per name stay below the throttling, which starts after six failures.
     for _ in 0..5 {
         // Alternate, so that load from other tests affects both measurements equally.
-        known_times.push(time("root").await);
-        unknown_times.push(time("nobody-here").await);
+        known_times.push(time_failed_sign_in("root").await);
+        unknown_times.push(time_failed_sign_in("nobody-here").await);
     }
 
     let median = |mut times: Vec<Duration>| {
@@ -454,6 +456,8 @@ async fn an_unknown_name_takes_as_long_as_a_known_one() {
     };
     let known = median(known_times);
     let unknown = median(unknown_times);
+
+    // The medians differ by less than a factor of five.
     assert!(unknown * 5 > known, "{known:?} and {unknown:?}");
     assert!(known * 5 > unknown, "{known:?} and {unknown:?}");
 }
@@ -482,6 +486,7 @@ async fn huge_and_deep_requests_are_refused() {
             json!({"subject": "user/root", "role": "viewer", "on": "root", "condition": wide_condition})
                 .to_string(),
         ),
+        // The last two bodies are larger than the limit of 64 KiB.
         (
             "PUT",
             "/v1/groups/long",
@@ -510,6 +515,8 @@ async fn huge_and_deep_requests_are_refused() {
 async fn conditions_cannot_be_met_by_request_body_or_bypassed_by_search() {
     let (server, root) = bootstrapped().await;
     let ada = server.create_user(&root, "ada").await;
+
+    // Ada is an administrator only within 15 minutes of using a second factor.
     let grant =
         json!({"subject": "user/ada", "role": "admin", "on": "root", "condition": {"mfa_within_s": 900}});
     let created = server.post("/v1/bindings", Some(&root), &grant).await;
@@ -522,6 +529,7 @@ async fn conditions_cannot_be_met_by_request_body_or_bypassed_by_search() {
         false
     );
 
+    // A search for who may do the same action agrees with the check.
     let subjects = server
         .post(
             "/v1/search/who",
@@ -564,24 +572,26 @@ async fn no_secret_is_in_the_log() {
     // Use each kind of secret once.
     let server = server().await;
     let root = server.create_first_administrator().await;
-    let wrong = "canary wrong password";
-    let wrong_credentials = json!({"username": "root", "password": wrong});
+    let wrong_password = "canary wrong password";
+    let wrong_credentials = json!({"username": "root", "password": wrong_password});
     assert_eq!(
         server.post("/v1/sessions", None, &wrong_credentials).await.status,
         401
     );
     let tokens = server.session_tokens("root").await;
     let refresh = tokens.str("/refresh_token");
-    let form = format!("grant_type=refresh_token&refresh_token={refresh}");
+    let refresh_form = format!("grant_type=refresh_token&refresh_token={refresh}");
     let successor = server
-        .post_form("/oauth2/token", &form)
+        .post_form("/oauth2/token", &refresh_form)
         .await
         .str("/refresh_token");
     assert_eq!(server.token_for_credentials(&successor).await.status, 200);
 
     // Reuse ends the session, which is logged.
-    assert_eq!(server.post_form("/oauth2/token", &form).await.status, 400);
-    let key = server
+    assert_eq!(server.post_form("/oauth2/token", &refresh_form).await.status, 400);
+
+    // Two more kinds of secret: an API key and a device code.
+    let api_key = server
         .post("/v1/keys", Some(&root), &json!({"name": "ci"}))
         .await
         .str("/secret");
@@ -597,16 +607,17 @@ async fn no_secret_is_in_the_log() {
             "an expected log message is missing: {text}"
         );
     }
+    // The part after the last dot is a token's signature or random secret, which must not appear even alone.
     let last_segment = |text: String| text.rsplit('.').next().unwrap().to_owned();
     for secret in [
         TOKEN.to_owned(),
         PASSWORD.to_owned(),
-        wrong.to_owned(),
+        wrong_password.to_owned(),
         last_segment(root),
         last_segment(tokens.str("/access_token")),
         last_segment(refresh),
         last_segment(successor),
-        last_segment(key),
+        last_segment(api_key),
         last_segment(device.str("/device_code")),
         "PRIVATE KEY".to_owned(),
     ] {
@@ -625,7 +636,7 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
             .body(Body::empty())
             .unwrap();
 
-        // This is the most privileged certificate identity.
+        // Every request also carries the certificate with the most privileges.
         request.extensions_mut().insert(PeerIdentity {
             trust_domain: DOMAIN.to_owned(),
             path: "operator/root".to_owned(),
@@ -635,6 +646,8 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
         let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         (status, serde_json::from_slice::<Value>(&body).unwrap())
     };
+
+    // Only Ada's token counts, and she has no role.
     let (_, caller) = get_as("/v1/whoami", &ada).await;
     assert_eq!(caller["subject"], "user/ada");
     let (status, _) = get_as("/v1/users", &ada).await;

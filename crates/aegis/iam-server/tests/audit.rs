@@ -1,7 +1,11 @@
 //! The audit log: each action gets one record, even with concurrent writers, and tampering in the store is
 //! detected by both the Rust verifier and the independent Python one.
 //!
-//! The records form a Merkle tree. A *checkpoint* is its signed size and root hash. Store keys call the log `trail`.
+//! The records form a Merkle tree. A *checkpoint* is the tree's signed size and root hash. The store holds
+//! the records, the *head* (the current tree and checkpoint) and the *start* (the tree of the records that
+//! have expired). Store keys call the log `trail`.
+//!
+//! Other services report their actions through an *outbox* in the store, from which Aegis collects them.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,12 +18,14 @@ use iam_server::app::AuditLimits;
 use iam_server::store::{Commit, StoredEntry};
 use serde_json::{Value, json};
 
-const RECORDS: &str = "/aegis/v1/trail/records/";
+const RECORDS_PREFIX: &str = "/aegis/v1/trail/records/";
 /// Debian's interpreter, which can import the modules installed with apt.
 const PYTHON: &str = "/usr/bin/python3";
 
 /// Audit records expire in batches of this size.
 const EXPIRY_BATCH: usize = 256;
+/// A cutoff under which every record is old enough to expire.
+const END_OF_TIME_MS: u64 = u64::MAX;
 
 struct Export {
     /// The audit log in the format of `hearth audit export`.
@@ -29,23 +35,25 @@ struct Export {
     checkpoint: String,
 }
 
+/// Exports the log through the API: a header line, one line per record, an empty line and the checkpoint.
 async fn export(server: &Server, root: &str) -> Export {
     let state = server.get("/v1/audit/checkpoint", root).await;
     let start: Tree = serde_json::from_value(state.json()["start"].clone()).unwrap();
-    let mut next = start.size();
+    let mut next_number = start.size();
     let mut text = serde_json::to_string(&ExportHeader::new(start)).unwrap() + "\n";
     loop {
-        let path = format!("/v1/audit/records?from={next}");
-        let records = server.get(&path, root).await.json()["records"].clone();
-        let records = records.as_array().unwrap().clone();
-        if records.is_empty() {
+        let path = format!("/v1/audit/records?from={next_number}");
+        let page = server.get(&path, root).await.json();
+        let records = page["records"].as_array().unwrap();
+        let Some(last_line) = records.last() else {
             break;
-        }
-        for record in &records {
+        };
+        for record in records {
             text += &format!("{}\n", record.as_str().unwrap());
         }
-        let last: Value = serde_json::from_str(records.last().unwrap().as_str().unwrap()).unwrap();
-        next = last["n"].as_u64().unwrap() + 1;
+        // Each record is a JSON text whose field `n` is its sequence number.
+        let last_record: Value = serde_json::from_str(last_line.as_str().unwrap()).unwrap();
+        next_number = last_record["n"].as_u64().unwrap() + 1;
     }
     let checkpoint = state.str("/checkpoint");
     Export {
@@ -58,13 +66,14 @@ async fn export(server: &Server, root: &str) -> Export {
 /// Runs the Rust and Python verifiers and asserts that they agree. Returns their error messages if the log is
 /// invalid. `since` is an earlier checkpoint that the log must extend.
 fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
-    let public: LogKey = key.parse().unwrap();
-    let earlier = since
+    let public_key: LogKey = key.parse().unwrap();
+    let earlier_checkpoints = since
         .iter()
-        .map(|note| public.verify_checkpoint(note).unwrap())
+        .map(|checkpoint| public_key.verify_checkpoint(checkpoint).unwrap())
         .collect();
-    let rust_result = verify_export(log.as_bytes(), &public, earlier);
+    let rust_result = verify_export(log.as_bytes(), &public_key, earlier_checkpoints);
 
+    // The Python verifier reads the log and the earlier checkpoint from files.
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("trail"), log).unwrap();
     std::fs::write(dir.path().join("since"), since.unwrap_or_default()).unwrap();
@@ -85,13 +94,15 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
         python_output.status.success(),
         "{rust_result:?}; Python verifier: {stderr}"
     );
-    rust_result
-        .map(|_| ())
-        .map_err(|error| format!("{error}; {stderr}"))
+    match rust_result {
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("{error}; {stderr}")),
+    }
 }
 
-/// Performs one audited action. Consecutive values of `n` give the role different permissions.
-async fn update_role(server: &Server, root: &str, n: usize) {
+/// Updates the role that [`server_with_role`] created, which appends one record. Consecutive values of `n`
+/// give the role different permissions.
+async fn perform_audited_action(server: &Server, root: &str, n: usize) {
     let alternating_action = if n.is_multiple_of(2) {
         "vmc.vm.start"
     } else {
@@ -104,6 +115,7 @@ async fn update_role(server: &Server, root: &str, n: usize) {
     assert_eq!(response.status, 200, "{}", response.text);
 }
 
+/// Starts a server with a custom role named `made`. Returns the server and root's access token.
 async fn server_with_role() -> (Server, String) {
     let (server, root) = bootstrapped().await;
     let role = json!({"name": "made", "actions": ["vmc.vm.get"]});
@@ -126,6 +138,7 @@ fn raw_commit(puts: Vec<(&String, String)>) -> Commit {
     }
 }
 
+/// Forges a record by replacing the actor `root` with `eve`.
 fn attribute_to_eve(record: &[u8]) -> String {
     text(record).replace("\"root\"", "\"eve\"")
 }
@@ -133,8 +146,10 @@ fn attribute_to_eve(record: &[u8]) -> String {
 #[tokio::test]
 async fn both_verifiers_detect_tampering() {
     let (server, root) = server_with_role().await;
+
+    // Take two checkpoints, five records apart. The untouched log extends the early checkpoint.
     for n in 0..5 {
-        update_role(&server, &root, n).await;
+        perform_audited_action(&server, &root, n).await;
     }
     let Export {
         key,
@@ -142,7 +157,7 @@ async fn both_verifiers_detect_tampering() {
         ..
     } = export(&server, &root).await;
     for n in 0..5 {
-        update_role(&server, &root, n).await;
+        perform_audited_action(&server, &root, n).await;
     }
     let Export {
         log,
@@ -152,24 +167,35 @@ async fn both_verifiers_detect_tampering() {
     assert_eq!(verify(&log, &key, None), Ok(()));
     assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
 
-    let last = memory_store(&server).list(RECORDS).await.unwrap().pop().unwrap();
-    check_modified_records_are_detected(&server, &root, &key, &last).await;
+    let last_record = memory_store(&server)
+        .list(RECORDS_PREFIX)
+        .await
+        .unwrap()
+        .pop()
+        .unwrap();
+    check_modified_records_are_detected(&server, &root, &key, &last_record).await;
 
+    // The check above has undone its modifications, so the log is valid again.
     let restored = export(&server, &root).await.log;
     assert_eq!(verify(&restored, &key, Some(&late_checkpoint)), Ok(()));
 
-    check_planted_record_blocks_changes(&server, &root, &late_checkpoint, &last).await;
+    check_planted_record_blocks_changes(&server, &root, &late_checkpoint, &last_record).await;
     check_rollback_is_detected(&log, &key, &early_checkpoint, &late_checkpoint);
 }
 
-async fn check_modified_records_are_detected(server: &Server, root: &str, key: &str, last: &StoredEntry) {
-    // Each modification of the stored records causes its own error, and is then undone.
+/// Each modification of the stored records causes its own error, and is then undone.
+async fn check_modified_records_are_detected(
+    server: &Server,
+    root: &str,
+    key: &str,
+    last_record: &StoredEntry,
+) {
     let store = memory_store(server);
-    let record = async |n: usize| store.list(RECORDS).await.unwrap()[n].clone();
+    let record = async |n: usize| store.list(RECORDS_PREFIX).await.unwrap()[n].clone();
     let record_3 = record(3).await;
     let record_4 = record(4).await;
 
-    // Each row has the error that the verifiers must report, and its cause.
+    // Each row has a part of the error that the verifiers must report, and the commit that causes the error.
     let tamperings = [
         (
             "record 3 was changed",
@@ -183,10 +209,10 @@ async fn check_modified_records_are_detected(server: &Server, root: &str, key: &
                 (&record_4.key, text(&record_3.value)),
             ]),
         ),
-        ("were signed", Commit::default().delete(&last.key)),
+        ("were signed", Commit::default().delete(&last_record.key)),
         (
             "not those that were signed",
-            raw_commit(vec![(&last.key, attribute_to_eve(&last.value))]),
+            raw_commit(vec![(&last_record.key, attribute_to_eve(&last_record.value))]),
         ),
     ];
     for (expected, tampering) in tamperings {
@@ -195,7 +221,12 @@ async fn check_modified_records_are_detected(server: &Server, root: &str, key: &
         let tampered = export(server, root).await.log;
         let error = verify(&tampered, key, None).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
-        for stored in before.iter().filter(|stored| stored.key.starts_with(RECORDS)) {
+
+        // Undo the modification.
+        for stored in before
+            .iter()
+            .filter(|stored| stored.key.starts_with(RECORDS_PREFIX))
+        {
             let rollback = raw_commit(vec![(&stored.key, text(&stored.value))]);
             store.commit(rollback).await.unwrap();
         }
@@ -208,28 +239,35 @@ async fn check_planted_record_blocks_changes(
     server: &Server,
     root: &str,
     late_checkpoint: &str,
-    last: &StoredEntry,
+    last_record: &StoredEntry,
 ) {
     let store = memory_store(server);
-    let planted_key = format!("{RECORDS}{:016x}", checkpoint_size(late_checkpoint));
+    // A record's key ends with its sequence number, so this is the key of the next record.
+    let planted_key = format!("{RECORDS_PREFIX}{:016x}", checkpoint_size(late_checkpoint));
     store
-        .commit(raw_commit(vec![(&planted_key, attribute_to_eve(&last.value))]))
+        .commit(raw_commit(vec![(
+            &planted_key,
+            attribute_to_eve(&last_record.value),
+        )]))
         .await
         .unwrap();
     let new_role = json!({"name": "more", "actions": ["vmc.vm.get"]});
     let refused = server.post("/v1/roles", Some(root), &new_role).await;
     assert_eq!(refused.status, 500, "{}", refused.text);
     assert_eq!(refused.str("/error/kind"), "data_loss", "{}", refused.text);
+
+    // Without the planted record, changes succeed again.
     store
         .commit(Commit::default().delete(&planted_key))
         .await
         .unwrap();
-    update_role(server, root, 0).await;
+    perform_audited_action(server, root, 0).await;
 }
 
 /// An older, correctly signed copy of the log is detected only by a verifier that has a later checkpoint.
 fn check_rollback_is_detected(log: &str, key: &str, early_checkpoint: &str, late_checkpoint: &str) {
     let lines: Vec<_> = log.lines().collect();
+    // Cut the log back to the header line and the records that the early checkpoint covers.
     let size = checkpoint_size(early_checkpoint);
     let rollback = lines[..=size].join("\n") + "\n\n" + early_checkpoint;
     assert_eq!(verify(&rollback, key, None), Ok(()));
@@ -245,25 +283,29 @@ async fn rewritten_history_is_never_signed() {
 
     let (server, root) = server_with_role().await;
     let store = memory_store(&server);
+
+    // Attribute every record to eve, and recompute the chain of hashes and the tree.
     let mut tree = Tree::default();
-    let mut last = Hash::default();
+    let mut last_hash = Hash::default();
     let mut rewrite = Commit::default();
-    for stored in store.list(RECORDS).await.unwrap() {
+    for stored in store.list(RECORDS_PREFIX).await.unwrap() {
         let mut record: Value = stored.read().unwrap();
         record["actor_name"] = json!("eve");
-        record["prev"] = json!(last);
+        record["prev"] = json!(last_hash);
         let bytes = serde_json::to_vec(&record).unwrap();
-        last = Hash::of_record(&bytes);
-        tree.push(last);
+        last_hash = Hash::of_record(&bytes);
+        tree.push(last_hash);
         rewrite.puts.push((stored.key, bytes));
     }
 
-    let head = store.get("/aegis/v1/trail/head").await.unwrap().unwrap();
-    let mut record: Value = head.read().unwrap();
-    record["tree"] = json!(tree);
-    record["last"] = json!(last);
-    store.commit(rewrite.put(head.key, &record)).await.unwrap();
+    // Make the head match the forged records. Its signature still covers the original tree.
+    let stored_head = store.get("/aegis/v1/trail/head").await.unwrap().unwrap();
+    let mut head: Value = stored_head.read().unwrap();
+    head["tree"] = json!(tree);
+    head["last"] = json!(last_hash);
+    store.commit(rewrite.put(stored_head.key, &head)).await.unwrap();
 
+    // The server refuses the next action instead of signing the forged tree.
     let new_role = json!({"name": "more", "actions": ["vmc.vm.get"]});
     let refused = server.post("/v1/roles", Some(&root), &new_role).await;
     assert_eq!(refused.status, 500, "{}", refused.text);
@@ -274,11 +316,13 @@ async fn rewritten_history_is_never_signed() {
 async fn record_has_actor_address_changes_and_authorizing_binding() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "zoe").await;
+    // The only binding is the one that makes root an administrator.
     let binding = server.get("/v1/bindings", &root).await.str("/items/0/id");
     let auth = RequestAuth::Token(root.clone());
     let body = json!({"disabled": true}).to_string();
     server.send_json("PATCH", "/v1/users/zoe", &auth, body).await;
 
+    // The newest record describes how root disabled zoe.
     let newest = async |query: &str| {
         let response = server.get(&format!("/v1/audit?limit=1{query}"), &root).await;
         response.json()["items"][0].clone()
@@ -293,10 +337,15 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
         "{record}"
     );
     assert!(record["policy_revision"].as_i64().unwrap() > 0);
-    let zoe = record["target"].as_str().unwrap().replace("user/", "principals/");
+    // Disabling a user also raises the user's epoch, which revokes the existing tokens.
+    let zoe_key = record["target"].as_str().unwrap().replace("user/", "principals/");
     assert_eq!(
         record["changes"],
-        json!([{"what": zoe, "before": {"disabled": false, "epoch": 1}, "after": {"disabled": true, "epoch": 2}}])
+        json!([{
+            "what": zoe_key,
+            "before": {"disabled": false, "epoch": 1},
+            "after": {"disabled": true, "epoch": 2},
+        }])
     );
 
     // Each filter finds a matching record.
@@ -322,12 +371,13 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
         assert_eq!(newest(query).await, Value::Null, "{query}");
     }
 
+    // `create_user` has also signed in as zoe.
     let sign_in = newest("&actor=zoe&action=session.open").await;
     assert_eq!(sign_in["detail"], "by password");
     assert!(sign_in["address"].is_string());
 
-    // Of the rejected requests, Aegis itself records only sign-ins. The `hearth-api` middleware records the
-    // rest.
+    // Aegis itself records a rejected sign-in. Other rejected requests are recorded by the `hearth-api`
+    // middleware, whose auditing is off in this harness, so the duplicate user adds no record.
     let wrong = json!({"username": "root", "password": "wrong wrong wrong"});
     assert_eq!(server.post("/v1/sessions", None, &wrong).await.status, 401);
     assert_eq!(newest("").await["action"], "user.sign-in-failed");
@@ -343,22 +393,27 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_servers_write_one_consistent_log() {
     let (server, root) = server_with_role().await;
+
+    // Start a second server on the same store.
     let secrets = iam_server::app::Secrets {
         ca_cert: server.ca_cert.clone(),
         ..common::secrets()
     };
     let authorizer = server.aegis.authorizer().clone();
-    let second =
-        iam_server::app::Aegis::open(memory_store(&server), authorizer, common::settings(), &secrets);
-    let routers = [server.router.clone(), common::router(&second.await.unwrap())];
+    let second_aegis =
+        iam_server::app::Aegis::open(memory_store(&server), authorizer, common::settings(), &secrets)
+            .await
+            .unwrap();
+    let routers = [server.router.clone(), common::router(&second_aegis)];
 
+    // Create 60 projects at once, alternating between the servers. Contention may make some requests fail.
     let before = record_count(&server).await;
     let started_at = Instant::now();
-    let mut set = tokio::task::JoinSet::new();
+    let mut requests = tokio::task::JoinSet::new();
     for n in 0..60 {
         let router = routers[n % 2].clone();
         let root = root.clone();
-        set.spawn(async move {
+        requests.spawn(async move {
             use tower::ServiceExt as _;
             let body = json!({"name": format!("project-{n}")}).to_string();
             let request = axum::http::Request::post("/v1/projects")
@@ -369,7 +424,7 @@ async fn concurrent_servers_write_one_consistent_log() {
             router.oneshot(request).await.unwrap().status() == 201
         });
     }
-    let created = set
+    let created = requests
         .join_all()
         .await
         .into_iter()
@@ -400,7 +455,7 @@ async fn deleting_the_oldest_records_is_detected() {
     let store = memory_store(&server);
     let mut tree = Tree::default();
     let mut truncation = Commit::default();
-    for stored in store.list(RECORDS).await.unwrap().into_iter().take(2) {
+    for stored in store.list(RECORDS_PREFIX).await.unwrap().into_iter().take(2) {
         tree.push(iam_client::trail::Hash::of_record(&stored.value));
         truncation = truncation.delete(stored.key);
     }
@@ -413,7 +468,7 @@ async fn deleting_the_oldest_records_is_detected() {
 }
 
 async fn record_count(server: &Server) -> usize {
-    memory_store(server).list(RECORDS).await.unwrap().len()
+    memory_store(server).list(RECORDS_PREFIX).await.unwrap().len()
 }
 
 /// Returns the number of records that a checkpoint covers, which is on its second line.
@@ -426,7 +481,7 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     let (server, root) = server_with_role().await;
     let started_at = Instant::now();
     for n in 0..EXPIRY_BATCH {
-        update_role(&server, &root, n).await;
+        perform_audited_action(&server, &root, n).await;
     }
     println!(
         "an audited action takes {:?}",
@@ -447,11 +502,15 @@ async fn old_records_expire_and_the_rest_still_verifies() {
 
     // With the record restored, the expiry succeeds and is itself recorded.
     assert_eq!(
-        server.aegis.expire_audit_records(u64::MAX).await.unwrap(),
+        server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap(),
         EXPIRY_BATCH as u64
     );
-    assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 0);
-    update_role(&server, &root, 0).await;
+    // The remaining records do not fill another batch.
+    assert_eq!(
+        server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap(),
+        0
+    );
+    perform_audited_action(&server, &root, 0).await;
     let log = export(&server, &root).await.log;
     assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
     let expiry_records = server.get("/v1/audit?action=audit.forget", &root).await;
@@ -465,16 +524,21 @@ async fn old_records_expire_and_the_rest_still_verifies() {
 
 /// A tampered record does not expire, however old its timestamp is.
 async fn check_tampered_record_does_not_expire(server: &Server) {
-    let records = memory_store(server);
-    let record_3 = records.list(RECORDS).await.unwrap().swap_remove(3);
-    let mut changed: Value = record_3.read().unwrap();
-    changed["time_ms"] = json!(1);
-    let tampering = Commit::default().put(&record_3.key, &changed);
-    records.commit(tampering).await.unwrap();
-    assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 0);
+    let store = memory_store(server);
+    let record_3 = store.list(RECORDS_PREFIX).await.unwrap().swap_remove(3);
+    let mut backdated: Value = record_3.read().unwrap();
+    backdated["time_ms"] = json!(1);
+    let tampering = Commit::default().put(&record_3.key, &backdated);
+    store.commit(tampering).await.unwrap();
+    assert_eq!(
+        server.aegis.expire_audit_records(END_OF_TIME_MS).await.unwrap(),
+        0
+    );
+
+    // Restore the record for the caller.
     let mut rollback = Commit::default();
     rollback.puts.push((record_3.key, record_3.value));
-    records.commit(rollback).await.unwrap();
+    store.commit(rollback).await.unwrap();
 }
 
 /// A record that an older release left outside the log is imported exactly once.
@@ -483,18 +547,20 @@ async fn check_legacy_record_is_imported(server: &Server, root: &str) {
         "target": "user/y", "request_id": "", "detail": "before"});
     let store = memory_store(server);
     let legacy_key = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
-    let junk = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2c";
+    let malformed_key = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2c";
     let legacy_commit = Commit::default()
         .put(legacy_key, &legacy_record)
-        .put(junk, &"no record");
+        .put(malformed_key, &"no record");
     store.commit(legacy_commit).await.unwrap();
+
+    // Maintenance returns the number of records that it has affected. The malformed entry is not imported.
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 1);
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 0);
-    let adopted = server.get("/v1/audit?actor=old", root).await;
-    assert_eq!(adopted.str("/items/0/detail"), "before");
-    assert_eq!(adopted.json()["items"][0]["time_ms"].as_u64(), Some(5));
+    let imported = server.get("/v1/audit?actor=old", root).await;
+    assert_eq!(imported.str("/items/0/detail"), "before");
+    assert_eq!(imported.json()["items"][0]["time_ms"].as_u64(), Some(5));
     assert!(
-        adopted.json()["items"][0]["adopted_ms"].is_u64(),
+        imported.json()["items"][0]["adopted_ms"].is_u64(),
         "the record is not marked as imported"
     );
 }
@@ -518,9 +584,14 @@ const EVE: Actor = Actor {
 };
 
 /// Puts `count` records into a service's outbox and returns whether Aegis collected all of them.
-async fn submit_records(server: &Server, actor: Actor, count: usize) -> bool {
+async fn submit_and_collect(server: &Server, actor: Actor, count: usize) -> bool {
     let Actor { name: user, age_ms } = actor;
-    let event = json!({"time_ms": iam_server::app::now_ms() - age_ms, "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});
+    let event = json!({
+        "time_ms": iam_server::app::now_ms() - age_ms,
+        "actor": format!("user/{user}"),
+        "actor_name": user,
+        "action": "vmc.vm.stop",
+    });
     let mut commit = Commit::default();
     for events in vec![event; count].chunks(32) {
         let key = format!("/plasmavmc/v1/api/audit/user-{user}/{}", uuid::Uuid::now_v7());
@@ -537,17 +608,21 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
         total: 1024,
         in_chainfire: 1024,
     };
+    // The first trim puts the limit into effect. A trim returns the number of records that it has expired.
     assert_eq!(server.aegis.trim_audit(limits).await.unwrap(), 0);
-    assert!(submit_records(&server, ADA, 5).await);
+    assert!(submit_and_collect(&server, ADA, 5).await);
+
+    // Eve exceeds the limit twice. Each trim drops her records, and keeps those of root and ada.
     for _ in 0..2 {
-        assert!(submit_records(&server, EVE, 1500).await);
+        assert!(submit_and_collect(&server, EVE, 1500).await);
         assert!(server.aegis.trim_audit(limits).await.unwrap() > 0);
         assert!(record_count(&server).await <= 1024);
         let recent = server.get("/v1/audit?action=iam.role.create", &root).await;
         assert_eq!(recent.str("/items/0/actor_name"), "root");
         let retained = server.get("/v1/audit?actor=ada", &root).await.json();
         assert_eq!(retained["items"].as_array().unwrap().len(), 5);
-        // Ada's records were among the first, and survived by being appended again.
+        // The log can only be cut at its start, where Ada's records were. They survived by being appended
+        // again, and `original_id` is the low sequence number that they had at first.
         assert!(retained["items"][0]["original_id"].as_u64().unwrap() < 20);
         let Export { log, key, .. } = export(&server, &root).await;
         assert_eq!(verify(&log, &key, None), Ok(()));
@@ -562,17 +637,18 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
         in_chainfire: 10,
     };
     server.aegis.trim_audit(limits).await.unwrap();
-    // This server has no archive, so eve's flood leaves Chainfire far above its limit.
-    assert!(submit_records(&server, EVE, 2100).await);
+    // Older records normally move from Chainfire to an archive in FlareDB. This server has no archive, so
+    // eve's flood leaves Chainfire far above its limit. The next trim notices that and starts to throttle.
+    assert!(submit_and_collect(&server, EVE, 2100).await);
     server.aegis.trim_audit(limits).await.unwrap();
 
     // Eve's next seven records stay in the outbox; those of ada and root are written.
     let before = record_count(&server).await;
     let delayed = 7;
     let written_at_once = 2;
-    assert!(!submit_records(&server, EVE, delayed).await);
-    submit_records(&server, ADA, 1).await;
-    update_role(&server, &root, 0).await;
+    assert!(!submit_and_collect(&server, EVE, delayed).await);
+    submit_and_collect(&server, ADA, 1).await;
+    perform_audited_action(&server, &root, 0).await;
     assert_eq!(record_count(&server).await, before + written_at_once);
 
     // Once there is room, eve's records follow.
@@ -585,7 +661,9 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
 #[tokio::test]
 async fn records_written_before_the_limit_was_set_do_not_count() {
     let (server, _) = server_with_role().await;
-    assert!(submit_records(&server, ADA, 1500).await);
+    assert!(submit_and_collect(&server, ADA, 1500).await);
+
+    // The log has more records than the new limit allows, yet the trim expires none.
     let limits = AuditLimits {
         total: 1024,
         in_chainfire: 1024,

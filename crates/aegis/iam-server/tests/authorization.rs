@@ -52,7 +52,7 @@ async fn a_user_cannot_grant_permissions_they_lack() {
         StatusCode::NOT_FOUND
     );
 
-    // The subject must be well-formed, and a user must exist.
+    // A user must exist, and a subject must be well-formed. A workload needs no record, so it is accepted.
     assert_eq!(
         grant(&anna, "user/nobody", "viewer", "project/alpha").await,
         StatusCode::NOT_FOUND
@@ -98,6 +98,8 @@ async fn creating_a_secret_for_a_more_privileged_account_is_refused() {
         )
         .await;
     assert_eq!(create_secret().await, StatusCode::FORBIDDEN);
+
+    // Without that role, she may create secrets again.
     let deleted = server
         .send_without_body(
             "DELETE",
@@ -168,6 +170,8 @@ async fn group_membership_grants_and_revokes_permissions() {
         StatusCode::OK,
         "the project must no longer be visible to ada"
     );
+
+    // The second group in the list is `outer`. Its members have not changed.
     let groups = server.get("/v1/groups", &root).await.json();
     assert_eq!(groups["items"][1]["members"], json!(["group/inner"]));
 }
@@ -184,6 +188,7 @@ async fn a_check_names_the_deciding_binding_or_policy() {
         server.post("/v1/check", Some(&root), &body).await.json()
     };
 
+    // An allowed action names the binding that allows it. An action that no binding allows has no reason.
     let allowed = check("vmc.vm.create").await;
     assert_eq!(allowed["allowed"], true);
     assert_eq!(allowed["because"], json!([format!("binding/{binding}")]));
@@ -191,6 +196,7 @@ async fn a_check_names_the_deciding_binding_or_policy() {
     assert_eq!(denied["allowed"], false);
     assert_eq!(denied["because"], json!([]));
 
+    // A disabled user is denied by a built-in policy.
     let body = json!({"disabled": true}).to_string();
     server
         .send_json("PATCH", "/v1/users/ada", &RequestAuth::Token(root.clone()), body)
@@ -198,6 +204,8 @@ async fn a_check_names_the_deciding_binding_or_policy() {
     let forbidden = check("vmc.vm.create").await;
     assert_eq!(forbidden["allowed"], false);
     assert_eq!(forbidden["because"], json!(["platform/disabled-principal"]));
+
+    // An unknown action is an error.
     let response = server
         .post(
             "/v1/check",
@@ -223,6 +231,7 @@ async fn the_last_administrator_cannot_be_removed() {
         response.text
     );
 
+    // Once there is a second administrator, root can give up its role.
     server.create_user(&root, "second").await;
     server.bind(&root, "user/second", "admin", "root").await;
     let response = server.send_without_body("DELETE", &path, &caller).await;
@@ -233,6 +242,7 @@ async fn the_last_administrator_cannot_be_removed() {
 /// Each deletion is allowed by itself, but together they would leave no administrator.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
+    // The race is repeated, because the two requests do not overlap every time.
     for _ in 0..10 {
         let (server, root) = bootstrapped().await;
         let second = server.create_user(&root, "second").await;
@@ -242,21 +252,26 @@ async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
         let root_binding_path = format!("/v1/bindings/{root_binding}");
         let as_root = RequestAuth::Token(root.clone());
         let as_second = RequestAuth::Token(second);
-        let (a, b) = tokio::join!(
+        let (root_response, second_response) = tokio::join!(
             server.send_without_body("DELETE", &second_binding_path, &as_root),
             server.send_without_body("DELETE", &root_binding_path, &as_second)
         );
-        let deleted_count = [a.status, b.status]
+        let deleted_count = [root_response.status, second_response.status]
             .iter()
             .filter(|status| **status == StatusCode::NO_CONTENT)
             .count();
-        assert_eq!(deleted_count, 1, "{} {}", a.text, b.text);
+        assert_eq!(
+            deleted_count, 1,
+            "{} {}",
+            root_response.text, second_response.text
+        );
     }
 }
 
 #[tokio::test]
 async fn every_change_has_one_audit_record_and_paging_returns_all() {
     let (server, root) = bootstrapped().await;
+    // The policy's generation rises by one with every change.
     let policy_generation = |dump: &[iam_server::store::StoredEntry]| {
         dump.iter()
             .find(|entry| entry.key.ends_with("/public/policy"))
@@ -313,9 +328,12 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
 
 async fn check_paging_returns_each_record_once(server: &Server, root: &str, record_count: usize) {
     let mut seen_ids = BTreeSet::new();
-    let mut page = String::new();
+    let mut page_parameter = String::new();
     loop {
-        let response = server.get(&format!("/v1/audit?limit=3{page}"), root).await.json();
+        let response = server
+            .get(&format!("/v1/audit?limit=3{page_parameter}"), root)
+            .await
+            .json();
         for item in response["items"].as_array().unwrap() {
             assert!(
                 seen_ids.insert(item["id"].as_u64().unwrap()),
@@ -323,7 +341,7 @@ async fn check_paging_returns_each_record_once(server: &Server, root: &str, reco
             );
         }
         match response["next_page"].as_str() {
-            Some(next) => page = format!("&page={next}"),
+            Some(next) => page_parameter = format!("&page={next}"),
             None => break,
         }
     }
@@ -333,6 +351,8 @@ async fn check_paging_returns_each_record_once(server: &Server, root: &str, reco
 #[tokio::test]
 async fn no_secret_is_in_the_store() {
     let (server, root) = bootstrapped().await;
+
+    // Create more secrets: a session, a service account's secret and a device code.
     let tokens = server.session_tokens("root").await;
     server
         .post(
@@ -341,20 +361,22 @@ async fn no_secret_is_in_the_store() {
             &json!({"name": "robot"}),
         )
         .await;
-    let secret = server
+    let client_secret = server
         .post(
             "/v1/projects/default/service-accounts/robot/secrets",
             Some(&root),
             &json!({}),
         )
         .await;
-    let device = server
+    let device_code = server
         .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await
         .str("/device_code");
 
+    // The canaries are strings that must not appear anywhere. Of a token, the part after the last dot is
+    // its secret.
     let last_segment = |text: &str| text.rsplit('.').next().unwrap().to_owned();
-    let key_body: String = server
+    let ca_key_base64: String = server
         .ca_key
         .lines()
         .filter(|line| !line.starts_with('-'))
@@ -365,9 +387,9 @@ async fn no_secret_is_in_the_store() {
         root.clone(),
         tokens.str("/access_token"),
         last_segment(&tokens.str("/refresh_token")),
-        last_segment(&secret.str("/client_secret")),
-        last_segment(&device),
-        key_body.chars().take(40).collect(),
+        last_segment(&client_secret.str("/client_secret")),
+        last_segment(&device_code),
+        ca_key_base64.chars().take(40).collect(),
         "PRIVATE KEY".to_owned(),
     ];
 
@@ -423,6 +445,7 @@ async fn a_renewed_certificate_has_the_callers_identity() {
         String::from_utf8(output.stdout).unwrap()
     };
 
+    // Only the API proxy's certificate has the cluster's public name. No certificate can act as a CA.
     let proxy = renewed_certificate_text("service/api").await;
     let node = renewed_certificate_text("node/node01").await;
     assert!(
@@ -448,6 +471,7 @@ async fn a_renewed_certificate_has_the_callers_identity() {
 #[tokio::test]
 async fn another_seal_key_does_not_open_the_store() {
     let (server, _) = bootstrapped().await;
+    // The seal key encrypts the secrets in the store. The harness has used the key `[7; 32]`.
     let secrets = iam_server::app::Secrets {
         sealer: std::sync::Arc::new(iam_server::seal::Sealer::new([8; 32])),
         ..common::secrets()
@@ -470,7 +494,7 @@ async fn an_organisations_size_limit_applies_to_its_own_administrators() {
     server
         .bind(&root, "user/anna", "admin", "organisation/default")
         .await;
-    let create = async |token: &str, number: u32| {
+    let create_folder = async |token: &str, number: u32| {
         let folder = json!({"name": format!("f{number}")});
         server
             .post("/v1/organisations/default/folders", Some(token), &folder)
@@ -478,11 +502,14 @@ async fn an_organisations_size_limit_applies_to_its_own_administrators() {
             .status
     };
 
-    // Only the cluster's administrator may exceed the limit.
+    // Anna administers the organisation and is held to its limit. Root administers the cluster and is not.
     let max_folders = 300;
     for number in 0..max_folders {
-        assert_eq!(create(&anna, number).await, StatusCode::CREATED);
+        assert_eq!(create_folder(&anna, number).await, StatusCode::CREATED);
     }
-    assert_eq!(create(&anna, max_folders).await, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(create(&root, max_folders).await, StatusCode::CREATED);
+    assert_eq!(
+        create_folder(&anna, max_folders).await,
+        StatusCode::TOO_MANY_REQUESTS
+    );
+    assert_eq!(create_folder(&root, max_folders).await, StatusCode::CREATED);
 }

@@ -55,14 +55,9 @@ async fn evaluation_returns_a_decision_and_its_reason() {
         let body = evaluation(subject, action, resource);
         let response = post_ok(&server, &root, "/access/v1/evaluation", body.clone()).await;
         assert_eq!(response["decision"], json!(expected), "{body}");
-        if expected {
-            assert!(
-                response["context"]["because"][0]
-                    .as_str()
-                    .unwrap()
-                    .starts_with("binding/"),
-                "{response}"
-            );
+        if expected == ALLOWED {
+            let reason = response["context"]["because"][0].as_str().unwrap();
+            assert!(reason.starts_with("binding/"), "{response}");
         }
     }
 
@@ -89,7 +84,13 @@ async fn check_invalid_evaluations(server: &Server, root: &str) {
 async fn hidden_and_missing_resources_get_the_same_response() {
     let (server, _) = setup().await;
     let ben = server.sign_in("ben").await;
-    let body = |project: &str| json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": entity("project", project)});
+    let body = |project: &str| {
+        json!({
+            "subject": entity("user", "ada"),
+            "action": {"name": "vmc.vm.start"},
+            "resource": entity("project", project),
+        })
+    };
     for path in [
         "/access/v1/evaluation",
         "/access/v1/search/subject",
@@ -100,6 +101,8 @@ async fn hidden_and_missing_resources_get_the_same_response() {
         assert_eq!(hidden.status, missing.status, "{path}");
         assert_eq!(hidden.text, missing.text, "{path}");
     }
+
+    // A search for resources ignores the ID in the request, and finds no project that ben may not see.
     let resources = post_ok(&server, &ben, "/access/v1/search/resource", body("x")).await;
     assert_eq!(resources["results"], json!([]));
 }
@@ -112,6 +115,7 @@ async fn batch_evaluations_inherit_defaults_and_honour_the_stop_semantic() {
         "subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"},
         "evaluations": [resource("alpha"), resource("omega"), resource("alpha")],
     });
+    // Without the option, every item is evaluated. Two of the semantics stop the batch early.
     for (semantic, expected) in [
         (None, vec![ALLOWED, DENIED, ALLOWED]),
         (Some("execute_all"), vec![ALLOWED, DENIED, ALLOWED]),
@@ -138,7 +142,7 @@ async fn batch_evaluations_inherit_defaults_and_honour_the_stop_semantic() {
         json!(true)
     );
 
-    // An oversized batch is rejected.
+    // A batch of more than 100 items is rejected.
     body["evaluations"] = json!(vec![resource("alpha"); 101]);
     let response = server.post("/access/v1/evaluations", Some(&root), &body).await;
     assert_eq!(response.status, 400);
@@ -147,17 +151,29 @@ async fn batch_evaluations_inherit_defaults_and_honour_the_stop_semantic() {
 #[tokio::test]
 async fn searches_and_discovery() {
     let (server, root) = setup().await;
-    let subject_search = json!({"subject": {"type": "user"}, "action": {"name": "vmc.vm.start"}, "resource": entity("project", "alpha")});
+
+    // Who may start a VM in `alpha`?
+    let subject_search = json!({
+        "subject": {"type": "user"},
+        "action": {"name": "vmc.vm.start"},
+        "resource": entity("project", "alpha"),
+    });
     let response = post_ok(&server, &root, "/access/v1/search/subject", subject_search).await;
     assert_eq!(
         response["results"],
         json!([entity("user", "ada"), entity("user", "root")])
     );
 
-    let resource_search = json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": {"type": "project"}});
+    // In which projects may ada start a VM?
+    let resource_search = json!({
+        "subject": entity("user", "ada"),
+        "action": {"name": "vmc.vm.start"},
+        "resource": {"type": "project"},
+    });
     let response = post_ok(&server, &root, "/access/v1/search/resource", resource_search).await;
     assert_eq!(response["results"], json!([entity("project", "alpha")]));
 
+    // What may ada do in `alpha`?
     let action_search = json!({"subject": entity("user", "ada"), "resource": entity("project", "alpha")});
     let response = post_ok(&server, &root, "/access/v1/search/action", action_search).await;
     let names: Vec<&str> = response["results"]
@@ -169,6 +185,7 @@ async fn searches_and_discovery() {
     assert!(names.contains(&"vmc.vm.start"), "{names:?}");
     assert!(!names.contains(&"iam.binding.create"), "{names:?}");
 
+    // The discovery document lists all endpoints, and needs no valid token.
     let response = server.get("/.well-known/authzen-configuration", "").await.json();
     assert_eq!(response["policy_decision_point"], json!(common::URL));
     for endpoint in [
@@ -196,6 +213,8 @@ async fn checks_work_over_grpc() {
     let mut client = common::tls::connect_decisions(dir.path(), &url);
     let revision = server.aegis.authorizer().revision();
 
+    // An empty subject asks about the caller. A check can require the server to know at least a given
+    // revision of the policy, where 0 requires none.
     let caller = "";
     let any_revision = 0;
     let future_revision = revision + 100;
@@ -218,6 +237,7 @@ async fn checks_work_over_grpc() {
             any_revision,
             Err(Code::Unauthenticated),
         ),
+        // The action does not exist.
         (&ada, caller, "fly", any_revision, Err(Code::InvalidArgument)),
         (
             &ada,

@@ -31,6 +31,8 @@ impl Drop for Driver {
 }
 
 impl Driver {
+    /// Starts chromedriver and a headless browser. `dir` must contain `ca.crt`, and receives the browser's
+    /// profile. The browser accepts the server key whose [`fingerprint`] is `key_fingerprint`.
     pub(crate) async fn start(dir: &Path, key_fingerprint: &str) -> Self {
         let port = test_env::reserve_port().unwrap();
         let process = Command::new("chromedriver")
@@ -82,6 +84,7 @@ impl Driver {
         driver
     }
 
+    /// Sends a WebDriver command to the session, asserts that it succeeded, and returns its value.
     async fn post(&self, path: &str, body: Value) -> Value {
         let request = self.http.post(format!("{}/{path}", self.session_url)).json(&body);
         let response: Value = request.send().await.unwrap().json().await.unwrap();
@@ -93,10 +96,12 @@ impl Driver {
         self.post("url", json!({ "url": url })).await;
     }
 
+    /// Finds the element that matches `css`, and returns its path within the session.
     async fn element(&self, css: &str) -> String {
         let element = self
             .post("element", json!({"using": "css selector", "value": css}))
             .await;
+        // WebDriver returns an object with a single member, whose value is the element's ID.
         let id = element.as_object().unwrap().values().next().unwrap();
         format!("element/{}", id.as_str().unwrap())
     }
@@ -153,12 +158,15 @@ async fn passkey_is_registered_and_signs_in() {
         println!("SKIPPED: Chromium is not installed (apt install chromium chromium-driver)");
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "localhost", &tasks).await;
     let root = server.create_first_administrator().await;
     let key = std::fs::read_to_string(dir.path().join("aegis.key")).unwrap();
     let browser = Driver::start(dir.path(), &fingerprint(&key)).await;
+
+    // A virtual authenticator stands in for the user's device.
     let options = json!({"protocol": "ctap2", "transport": "internal", "hasResidentKey": true,
         "hasUserVerification": true, "isUserConsenting": true, "isUserVerified": true});
     let authenticator = browser.post("webauthn/authenticator", options).await;

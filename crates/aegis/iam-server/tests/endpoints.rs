@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 #[tokio::test]
 async fn every_form_rejects_cross_site_requests() {
     let (server, _) = bootstrapped().await;
+
+    // The HTML forms are the POST operations that the OpenAPI document tags with `pages`.
     let document: Value = serde_json::from_str(&iam_server::api::openapi()).unwrap();
     let mut forms = document["paths"].as_object().unwrap().clone();
     forms.retain(|_, methods| methods["post"]["tags"] == json!(["pages"]));
@@ -32,9 +34,11 @@ async fn invisible_and_missing_look_the_same() {
         .post("/v1/projects/alpha/service-accounts", Some(&root), &robot)
         .await;
     assert_eq!(created.status, 201, "{}", created.text);
+    // The stranger has a role in `omega`, but none in `alpha`.
     let stranger = &RequestAuth::Token(server.create_user(&root, "sten").await);
     server.bind(&root, "user/sten", "operator", "project/omega").await;
 
+    // Each request is sent twice: for `alpha`, and for the missing project `nope`. A null body means no body.
     for (method, url, body) in [
         ("GET", "/v1/projects/alpha", Value::Null),
         ("GET", "/v1/projects/alpha/service-accounts", Value::Null),
@@ -66,15 +70,17 @@ async fn invisible_and_missing_look_the_same() {
             json!({"subject": "user/vera", "action": "vmc.vm.get", "on": "project/alpha"}),
         ),
     ] {
-        let (content, text) = if body.is_null() {
+        let (content_type, text) = if body.is_null() {
             ("", String::new())
         } else {
             ("application/json", body.to_string())
         };
-        let hidden = server.send(method, url, stranger, content, text.clone()).await;
+        let hidden = server
+            .send(method, url, stranger, content_type, text.clone())
+            .await;
         let url = url.replace("alpha", "nope");
         let text = text.replace("alpha", "nope");
-        let missing = server.send(method, &url, stranger, content, text).await;
+        let missing = server.send(method, &url, stranger, content_type, text).await;
         assert_eq!(hidden.status, 404, "{method} {url}");
         assert_eq!(
             hidden.text.replace("alpha", "nope"),
@@ -98,6 +104,7 @@ async fn bad_paths_methods_and_bodies_get_api_errors() {
         assert!(response.json()["error"]["message"].is_string());
     }
 
+    // Besides malformed JSON, an invalid user and an unknown field are rejected.
     for body in [
         "",
         "{",
@@ -111,6 +118,7 @@ async fn bad_paths_methods_and_bodies_get_api_errors() {
         assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
 
+    // The body is larger than the limit of 64 KiB.
     let long = format!(r#"{{"name":"a","password":"{}"}}"#, "x".repeat(100_000));
     let response = server.send_json("POST", "/v1/users", &root, long).await;
     assert_eq!(response.status, 413, "{}", response.text);
@@ -120,6 +128,7 @@ async fn bad_paths_methods_and_bodies_get_api_errors() {
 async fn lists_accept_both_page_token_names_and_return_rfc_3339_times() {
     let (server, root) = bootstrapped().await;
     for path in ["/v1/roles", "/v1/audit"] {
+        // A response has the page token under two names, and a request may use either of two parameters.
         let all = server.get(path, &root).await.json();
         let first = server.get(&format!("{path}?limit=1"), &root).await;
         let token = first.str("/next_page_token");
@@ -137,6 +146,7 @@ async fn lists_accept_both_page_token_names_and_return_rfc_3339_times() {
         }
     }
 
+    // A time is given both in milliseconds and in RFC 3339.
     let record = &server.get("/v1/audit", &root).await.json()["items"][0];
     let time = Duration::from_millis(record["time_ms"].as_u64().unwrap());
     assert_eq!(record["time"], hearth_service::clock::rfc3339(time).unwrap());
@@ -145,23 +155,29 @@ async fn lists_accept_both_page_token_names_and_return_rfc_3339_times() {
 #[tokio::test]
 async fn a_form_needs_the_token_of_its_own_browser() {
     let (server, _) = bootstrapped().await;
+
+    // Sign in as the same user in two browsers.
     let mut browsers = [Browser::default(), Browser::default()];
     for browser in &mut browsers {
         let page = browser.get(&server, "/account").await;
         browser.sign_in(&server, &page, "root").await;
     }
-    let [mut own, mut other] = browsers;
+    let [mut own_browser, mut other_browser] = browsers;
+
+    // Get the values that the device form and the sign-out form need.
     let device = server
         .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
     let user_code = device.str("/user_code");
-    let sign_out = field(&own.get(&server, "/oauth2/logout").await.text, "request").unwrap();
+    let sign_out_request = field(&own_browser.get(&server, "/oauth2/logout").await.text, "request").unwrap();
 
-    // Submit each form with the other browser's CSRF token, then with the right one.
+    // Submit each form with the other browser's CSRF token, then with the right one. A row has the page that
+    // shows the form, the path to post to, and the other fields.
     for (page, action, fields) in [
         (
             "/account",
             "/account",
+            // This starts the setup of a second factor.
             vec![("act", "begin"), ("password", PASSWORD)],
         ),
         (
@@ -169,14 +185,18 @@ async fn a_form_needs_the_token_of_its_own_browser() {
             "/device",
             vec![("user_code", &user_code), ("decision", "approve")],
         ),
-        ("/oauth2/logout", "/sign-out", vec![("request", &sign_out)]),
+        (
+            "/oauth2/logout",
+            "/sign-out",
+            vec![("request", &sign_out_request)],
+        ),
     ] {
-        let foreign_token = field(&other.get(&server, page).await.text, "token").unwrap();
-        let own_token = field(&own.get(&server, page).await.text, "token").unwrap();
+        let foreign_token = field(&other_browser.get(&server, page).await.text, "token").unwrap();
+        let own_token = field(&own_browser.get(&server, page).await.text, "token").unwrap();
         for (token, status) in [(&foreign_token, 403), (&own_token, 200)] {
             let fields = [&fields[..], &[("token", token)]].concat();
             assert_eq!(
-                own.submit(&server, action, &fields).await.status,
+                own_browser.submit(&server, action, &fields).await.status,
                 status,
                 "{action}"
             );

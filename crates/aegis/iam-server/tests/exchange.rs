@@ -1,4 +1,4 @@
-//! Token exchange, and service accounts that authenticate with a private key.
+//! Token exchange (RFC 8693), and service accounts that authenticate with a private key (RFC 7523).
 
 use std::process::{Command, Stdio};
 
@@ -8,6 +8,8 @@ use serde_json::json;
 
 const ACCESS_TOKEN_TYPE: &str = "urn%3Aietf%3Aparams%3Aoauth%3Atoken-type%3Aaccess_token";
 
+/// Exchanges `token` for an access token. `extra_params` is appended to the form, so it must be URL-encoded
+/// and start with `&`, or be empty.
 async fn exchange(server: &Server, token: &str, extra_params: &str) -> TestResponse {
     let form = format!(
         "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Atoken-exchange&subject_token_type={ACCESS_TOKEN_TYPE}\
@@ -22,6 +24,7 @@ async fn exchange_never_extends_permissions_or_lifetime() {
 
     check_lifetime_is_not_extended(&server, &root).await;
 
+    // An API key of root that is limited to the role `operator` in one project.
     let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
     let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
 
@@ -34,13 +37,15 @@ async fn exchange_never_extends_permissions_or_lifetime() {
 /// A token that has used 500 of its 600 seconds gains no time.
 async fn check_lifetime_is_not_extended(server: &Server, root: &str) {
     let id = server.get("/v1/whoami", root).await.str("/id").parse().unwrap();
-    let earlier = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
+    let issued_at = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
+    // A token must carry its user's current epoch, which is 1 until the user's credentials are revoked.
     let credential_epoch = 1;
-    let old = server
+    let client_id = "test";
+    let aged_token = server
         .aegis
-        .access_token_at(id, credential_epoch, "test", earlier)
+        .access_token_at(id, credential_epoch, client_id, issued_at)
         .unwrap();
-    let remaining_s = exchange(server, &old, "").await.json()["expires_in"]
+    let remaining_s = exchange(server, &aged_token, "").await.json()["expires_in"]
         .as_u64()
         .unwrap();
     assert!(
@@ -50,7 +55,7 @@ async fn check_lifetime_is_not_extended(server: &Server, root: &str) {
 }
 
 /// Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
-/// see the key.
+/// see the key. Returns that token.
 async fn exchange_limited_key(server: &Server, key: &str) -> String {
     let exchanged = exchange(server, key, "").await;
     assert_eq!(exchanged.status, 200, "{}", exchanged.text);
@@ -70,12 +75,14 @@ async fn exchange_limited_key(server: &Server, key: &str) -> String {
     token
 }
 
-/// The scope can be narrowed, but not widened again.
+/// The scope can be narrowed, but not widened again. `token` is limited to `operator` in the default project.
 async fn check_scope_only_narrows(server: &Server, token: &str) {
     let restricted = exchange(server, token, "&scope=viewer%40project%2Fdefault").await;
     assert_eq!(restricted.str("/scope"), "viewer@project/default");
     let restricted = restricted.str("/access_token");
+
     for (token, extra_params, error) in [
+        // These scopes are wider than those of the tokens.
         (
             restricted.as_str(),
             "&scope=operator%40project%2Fdefault",
@@ -89,6 +96,7 @@ async fn check_scope_only_narrows(server: &Server, token: &str) {
         (token, "&audience=https%3A%2F%2Fevil.test", "invalid_target"),
         (token, "&resource=https%3A%2F%2Fevil.test", "invalid_target"),
         (token, "&actor_token=x", "invalid_request"),
+        // The token itself is invalid.
         ("nonsense", "", "invalid_request"),
         ("", "", "invalid_request"),
     ] {
@@ -149,7 +157,7 @@ fn public_key_of(private_pem: &str) -> String {
 }
 
 /// Signs a client assertion with Debian's authlib. Returns `None` if authlib is not installed.
-fn sign(key: &str, client: &str, audience: &str) -> Option<String> {
+fn sign_assertion(key: &str, client: &str, audience: &str) -> Option<String> {
     let script = "import sys; from authlib.oauth2.rfc7523 import private_key_jwt_sign as sign; \
                   print(sign(sys.argv[1], sys.argv[2], sys.argv[3], alg='ES256').decode())";
     let output = Command::new("/usr/bin/python3")
@@ -161,6 +169,7 @@ fn sign(key: &str, client: &str, audience: &str) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned())
 }
 
+/// Returns the form of a token request that authenticates with `assertion`.
 fn assertion_form(assertion: &str) -> String {
     format!(
         "grant_type=client_credentials&client_assertion={assertion}\
@@ -171,13 +180,15 @@ fn assertion_form(assertion: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn assertion_is_single_use_and_requires_a_registered_key() {
     let (server, root) = bootstrapped().await;
+
+    // Create a service account. Only the public half of a key can be registered for it.
     let accounts = "/v1/projects/default/service-accounts";
     let created = server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
         .await;
-    let id = created.str("/id");
-    let private = generate_private_key();
-    let public = public_key_of(&private);
+    let account_id = created.str("/id");
+    let private_key = generate_private_key();
+    let public_key = public_key_of(&private_key);
     let set_keys = async |keys: serde_json::Value| {
         let auth = RequestAuth::Token(root.clone());
         let path = format!("{accounts}/robot/public-keys");
@@ -185,53 +196,53 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         server.send_json("PUT", &path, &auth, body).await.status.as_u16()
     };
     assert_eq!(
-        set_keys(json!([private])).await,
+        set_keys(json!([private_key])).await,
         400,
         "a private key must be rejected"
     );
-    assert_eq!(set_keys(json!([public])).await, 204);
+    assert_eq!(set_keys(json!([public_key])).await, 204);
 
     let endpoint = format!("{}/oauth2/token", common::URL);
-    let Some(assertion) = sign(&private, &id, &endpoint) else {
+    let Some(assertion) = sign_assertion(&private_key, &account_id, &endpoint) else {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib)");
         return;
     };
     check_assertion_is_single_use(&server, &assertion).await;
 
     // An assertion must be addressed to Aegis, and cannot be combined with a secret.
-    let wrong_audience = sign(&private, &id, "https://evil.test").unwrap();
+    let wrong_audience = sign_assertion(&private_key, &account_id, "https://evil.test").unwrap();
     let response = server
         .post_form("/oauth2/token", &assertion_form(&wrong_audience))
         .await;
     assert_eq!(response.status, 401);
-    let fresh = sign(&private, &id, common::URL).unwrap();
-    let with_secret = assertion_form(&fresh) + "&client_secret=x";
+    let unused_assertion = sign_assertion(&private_key, &account_id, common::URL).unwrap();
+    let with_secret = assertion_form(&unused_assertion) + "&client_secret=x";
     let response = server.post_form("/oauth2/token", &with_secret).await;
     assert_eq!(response.str("/error"), "invalid_request");
 
     // Setting the same key again keeps issued tokens valid. Removing the key revokes them.
     let issue_token = async || {
-        server
-            .post_form(
-                "/oauth2/token",
-                &assertion_form(&sign(&private, &id, common::URL).unwrap()),
-            )
-            .await
-            .str("/access_token")
+        let assertion = sign_assertion(&private_key, &account_id, common::URL).unwrap();
+        let response = server
+            .post_form("/oauth2/token", &assertion_form(&assertion))
+            .await;
+        response.str("/access_token")
     };
     let issued = issue_token().await;
-    assert_eq!(set_keys(json!([public])).await, 204);
+    assert_eq!(set_keys(json!([public_key])).await, 204);
     assert_eq!(server.get("/v1/whoami", &issued).await.status, 200);
     assert_eq!(set_keys(json!([])).await, 204);
     assert_eq!(server.get("/v1/whoami", &issued).await.status, 401);
+
+    // Without a registered key, even an unused assertion is refused. A new registration restores access.
     assert_eq!(
         server
-            .post_form("/oauth2/token", &assertion_form(&fresh))
+            .post_form("/oauth2/token", &assertion_form(&unused_assertion))
             .await
             .status,
         401
     );
-    assert_eq!(set_keys(json!([public])).await, 204);
+    assert_eq!(set_keys(json!([public_key])).await, 204);
     assert_eq!(server.get("/v1/whoami", &issue_token().await).await.status, 200);
 }
 

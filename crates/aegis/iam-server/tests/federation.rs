@@ -1,5 +1,8 @@
 //! Federation with external issuers over real TLS: a second Aegis at which users sign in, and a fake provider
 //! that signs any claims.
+//!
+//! A *link* maps an external identity (a provider and a `sub` claim) to a local user or service account. A
+//! sign-in in a browser ends with status 303 if it succeeds, and with 401 if it is refused.
 
 mod refusals;
 
@@ -9,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::common::browser::{Browser, field, form, parameter, redirect_target};
 use crate::common::relying_party::{RelyingParty, call, claims, create_user_with_profile};
 use crate::common::{RequestAuth, Server, TestResponse, URL, bootstrapped, tls};
-use axum::response::{IntoResponse as _, Redirect};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
 use iam_authn::token::PublicKey;
@@ -19,8 +22,9 @@ use rcgen::{KeyPair, PublicKeyData as _};
 use serde_json::{Value, json};
 
 const ROBOT: &str = "service-account/default/robot";
-/// The `sub` claim of a CI job, and the default one in the fake provider's tokens.
-const JOB: &str = "repo:acme/web:ref:refs/heads/main";
+/// The `sub` claim of the fake provider's tokens, unless a test overrides it. It has the form that a CI job's
+/// `sub` has.
+const DEFAULT_SUB: &str = "repo:acme/web:ref:refs/heads/main";
 
 /// Links the identity `sub` at `provider` to the local account `subject`. Returns the HTTP status.
 async fn link(server: &Server, token: &str, subject: &str, provider: &str, sub: &str) -> u16 {
@@ -39,6 +43,7 @@ async fn exchange(server: &Server, token: &str, account: &str) -> TestResponse {
     server.post_form("/oauth2/token", &form(&fields)).await
 }
 
+/// Starts a server with the service accounts `robot` and `other`. Returns the server and root's access token.
 async fn server_with_accounts() -> (Server, String) {
     let (server, root) = bootstrapped().await;
     for name in ["robot", "other"] {
@@ -56,18 +61,10 @@ async fn server_with_accounts() -> (Server, String) {
 
 /// Returns the username of the browser's session, or `None` if it is not signed in.
 async fn signed_in_user(server: &Server, browser: &Browser) -> Option<String> {
-    let user = server
-        .aegis
-        .browser(browser.cookie.as_ref()?)
-        .await
-        .unwrap()?
-        .principal();
-    server
-        .aegis
-        .authorizer()
-        .snapshot()
-        .name_of(user)
-        .map(str::to_owned)
+    let cookie = browser.cookie.as_ref()?;
+    let session = server.aegis.browser(cookie).await.unwrap()?;
+    let snapshot = server.aegis.authorizer().snapshot();
+    snapshot.name_of(session.principal()).map(str::to_owned)
 }
 
 /// An OpenID Connect provider that the test controls.
@@ -86,6 +83,48 @@ struct ProviderState {
     userinfo: Value,
 }
 
+impl ProviderState {
+    /// Answers a request for `path` at the provider whose base URL is `url`.
+    fn respond(&self, url: &str, path: &str) -> Response {
+        if path == "/userinfo" {
+            return axum::Json(self.userinfo.clone()).into_response();
+        }
+
+        // The discovery document of the issuer `{url}/moved` is behind a redirect. It is valid, so discovery
+        // would succeed if Aegis followed the redirect.
+        if path == "/moved/.well-known/openid-configuration" {
+            return Redirect::to("/inside").into_response();
+        }
+        let issuer = if path == "/inside" {
+            format!("{url}/moved")
+        } else {
+            url.to_owned()
+        };
+
+        let jwk = PublicKey::from_point("k", self.key.der_bytes()).unwrap().to_jwk();
+        // The key set also publishes the HMAC key "secret", which Aegis must ignore.
+        let hmac_jwk = json!({"kty": "oct", "k": "c2VjcmV0"});
+        let access_token = if self.userinfo.is_object() {
+            Some("t")
+        } else {
+            None
+        };
+
+        // One JSON object serves as the discovery document, the key set and the token response.
+        let document = json!({
+            "issuer": issuer,
+            "jwks_uri": url,
+            "authorization_endpoint": url,
+            "token_endpoint": url,
+            "keys": [jwk, hmac_jwk],
+            "id_token": self.id_token,
+            "userinfo_endpoint": format!("{url}/userinfo"),
+            "access_token": access_token,
+        });
+        axum::Json(document).into_response()
+    }
+}
+
 impl FakeProvider {
     async fn start() -> Self {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()));
@@ -97,35 +136,8 @@ impl FakeProvider {
         let url = format!("https://{address}");
         let shared = Arc::clone(&state);
         let handler = move |uri: axum::http::Uri| async move {
-            let guard = shared.lock().unwrap();
-            let ProviderState {
-                key,
-                id_token,
-                userinfo,
-            } = &*guard;
-            let url = format!("https://{address}");
-            // Discovery for the issuer `/moved` would succeed if Aegis followed the redirect.
-            let issuer = match uri.path() {
-                "/moved/.well-known/openid-configuration" => return Redirect::to("/inside").into_response(),
-                "/userinfo" => return axum::Json(userinfo.clone()).into_response(),
-                "/inside" => format!("{url}/moved"),
-                _ => url.clone(),
-            };
-            let jwk = PublicKey::from_point("k", key.der_bytes()).unwrap().to_jwk();
-
-            // One JSON object serves as the discovery document, the key set and the token response.
-            // The key set also publishes the HMAC key "secret", which Aegis must ignore.
-            let document = json!({
-                "issuer": issuer,
-                "jwks_uri": url,
-                "authorization_endpoint": url,
-                "token_endpoint": url,
-                "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}],
-                "id_token": id_token,
-                "userinfo_endpoint": format!("{url}/userinfo"),
-                "access_token": userinfo.is_object().then_some("t"),
-            });
-            axum::Json(document).into_response()
+            let state = shared.lock().unwrap();
+            state.respond(&format!("https://{address}"), uri.path())
         };
 
         let dir = tempfile::tempdir().unwrap();
@@ -146,23 +158,32 @@ impl FakeProvider {
         }
     }
 
-    /// Starts a provider and registers it with `server` under `name`.
+    /// Starts a provider and registers it with `server` under `name`. The server creates a user for each new
+    /// identity that signs in through it.
     async fn start_registered(name: &str, server: &Server, root: &str) -> Self {
         let fake = Self::start().await;
-        let spec = json!({"issuer": fake.url, "ca": fake.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});
+        let spec = json!({
+            "issuer": fake.url,
+            "ca": fake.ca,
+            "client": {"id": "hearth", "secret": "s", "creates_users": true},
+        });
         let response = call(server, root, "PUT", &format!("/v1/providers/{name}"), spec).await;
         assert_eq!(response.status, 200, "{}", response.text);
         fake
     }
 
+    /// Returns claims that are valid for a token exchange. Each JSON object in `overrides` adds or replaces
+    /// claims.
     fn claims(&self, overrides: &[Value]) -> Value {
-        let mut claims = json!({"iss": self.url, "sub": JOB, "aud": URL, "exp": UNIX_EPOCH.elapsed().unwrap().as_secs() + 600});
+        let expires_at_s = UNIX_EPOCH.elapsed().unwrap().as_secs() + 600;
+        let mut claims = json!({"iss": self.url, "sub": DEFAULT_SUB, "aud": URL, "exp": expires_at_s});
         for (name, value) in overrides.iter().flat_map(|change| change.as_object().unwrap()) {
             claims[name] = value.clone();
         }
         claims
     }
 
+    /// Signs a token with the result of [`Self::claims`].
     fn token(&self, overrides: &[Value]) -> String {
         let key = EncodingKey::from_ec_der(&self.state.lock().unwrap().key.serialize_der());
         jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(overrides), &key).unwrap()
@@ -177,8 +198,8 @@ impl FakeProvider {
         browser: &mut Browser,
         claims: Value,
     ) -> String {
-        let authorization_url =
-            redirect_target(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
+        let redirect = browser.get(server, &format!("/federation/{provider}")).await;
+        let authorization_url = redirect_target(&redirect).unwrap();
         let token = self.token(&[
             json!({"aud": "hearth", "nonce": parameter(&authorization_url, "nonce")}),
             claims,
@@ -190,6 +211,7 @@ impl FakeProvider {
         )
     }
 
+    /// Runs a whole sign-in with `claims` in a new browser. Returns the browser and the callback's response.
     async fn complete_sign_in(
         &self,
         provider: &str,
@@ -216,6 +238,7 @@ impl FakeProvider {
 
 #[tokio::test]
 async fn user_signs_in_through_another_aegis() {
+    // Register the local server as a client of the upstream server, and the upstream as the provider `corp`.
     let dir = tempfile::tempdir().unwrap();
     let (upstream, issuer) = tls::serve(dir.path(), "127.0.0.1", &Tasks::new()).await;
     let upstream_root = upstream.create_first_administrator().await;
@@ -225,10 +248,10 @@ async fn user_signs_in_through_another_aegis() {
         .await
         .str("/client_secret");
     let (local, root) = bootstrapped().await;
-    let spec =
+    let provider_spec =
         json!({"issuer": issuer, "ca": upstream.ca_cert, "client": {"id": "hearth", "secret": secret}});
     assert_eq!(
-        call(&local, &root, "PUT", "/v1/providers/corp", spec)
+        call(&local, &root, "PUT", "/v1/providers/corp", provider_spec)
             .await
             .status,
         200
@@ -240,20 +263,19 @@ async fn user_signs_in_through_another_aegis() {
         let mut upstream_browser = Browser::default();
         let button = "/federation/corp?then=%2Fdevice";
         assert!(local_browser.get(&local, "/device").await.text.contains(button));
-        let page = upstream_browser
-            .get(
-                &upstream,
-                &redirect_target(&local_browser.get(&local, button).await).unwrap(),
-            )
-            .await;
-        let mut page = upstream_browser.sign_in(&upstream, &page, "root").await;
-        if field(&page.text, "request").is_some() {
+        let redirect = local_browser.get(&local, button).await;
+        let authorization_url = redirect_target(&redirect).unwrap();
+
+        let sign_in_page = upstream_browser.get(&upstream, &authorization_url).await;
+        let mut page = upstream_browser.sign_in(&upstream, &sign_in_page, "root").await;
+        let has_consent_form = field(&page.text, "request").is_some();
+        if has_consent_form {
             page = upstream_browser.consent(&upstream, &page, "agree").await;
         }
-        (
-            local_browser.get(&local, &redirect_target(&page).unwrap()).await,
-            local_browser,
-        )
+
+        let callback_url = redirect_target(&page).unwrap();
+        let response = local_browser.get(&local, &callback_url).await;
+        (response, local_browser)
     };
 
     // An unlinked identity is refused, and the page shows its `sub`.
@@ -290,6 +312,7 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     let evil = FakeProvider::start_registered("evil", &server, &root).await;
     for (fake, provider, sub, claimed_name, expected_user) in [
+        // The first sign-in creates a user.
         (&corp, "corp", "1", "Ada@corp.example", Some("Ada@corp.example")),
         // A known identity keeps its user, whatever name it claims.
         (&corp, "corp", "1", "root", Some("Ada@corp.example")),
@@ -297,7 +320,12 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
         (&corp, "corp", "2", "root", None),
         (&evil, "evil", "1", "Ada@corp.example", None),
     ] {
-        let claims = json!({"sub": sub, "preferred_username": claimed_name, "email": claimed_name, "email_verified": true});
+        let claims = json!({
+            "sub": sub,
+            "preferred_username": claimed_name,
+            "email": claimed_name,
+            "email_verified": true,
+        });
         assert_eq!(
             fake.try_sign_in(provider, &server, claims).await.as_deref(),
             expected_user,
@@ -305,30 +333,25 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
         );
     }
 
-    // Reusing a provider's name for another issuer does not carry over its links either.
-    let other = json!({"issuer": corp.url, "ca": evil.ca});
-    let response = call(&server, &root, "PUT", "/v1/providers/corp", other).await;
+    // Reusing a provider's name does not carry over its links either. An existing provider cannot be given
+    // another CA, and a successor with the same name starts without links.
+    let other_ca = json!({"issuer": corp.url, "ca": evil.ca});
+    let response = call(&server, &root, "PUT", "/v1/providers/corp", other_ca).await;
     assert_eq!(response.status, 412);
     let response = call(&server, &root, "DELETE", "/v1/providers/corp", Value::Null).await;
     assert_eq!(response.status, 204);
     let successor = FakeProvider::start_registered("corp", &server, &root).await;
-    assert_eq!(
-        successor
-            .try_sign_in(
-                "corp",
-                &server,
-                json!({"sub": "1", "preferred_username": "Ada@corp.example"})
-            )
-            .await,
-        None
-    );
+    let adas_claims = json!({"sub": "1", "preferred_username": "Ada@corp.example"});
+    assert_eq!(successor.try_sign_in("corp", &server, adas_claims).await, None);
 }
 
 #[tokio::test]
 async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
-    assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
+    assert_eq!(link(&server, &root, "user/root", "corp", DEFAULT_SUB).await, 204);
+
+    // The attacker's callback URL works only in the attacker's browser.
     let mut victim = Browser::default();
     let mut attacker = Browser::default();
     corp.begin_sign_in("corp", &server, &mut victim, json!({})).await;
@@ -338,15 +361,16 @@ async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
     assert_eq!(victim.get(&server, &callback).await.status, 401);
     assert_eq!(attacker.get(&server, &callback).await.status, 303);
 
-    for wrong in [
+    // The ID token is for another sign-in or another client, or the user authenticated too long ago.
+    for wrong_claims in [
         json!({"nonce": "of another"}),
         json!({"aud": "wiki"}),
         json!({"auth_time": 1}),
     ] {
         assert_eq!(
-            corp.try_sign_in("corp", &server, wrong.clone()).await,
+            corp.try_sign_in("corp", &server, wrong_claims.clone()).await,
             None,
-            "{wrong}"
+            "{wrong_claims}"
         );
     }
 }
@@ -355,22 +379,28 @@ async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
 async fn a_job_acts_as_the_account_that_it_is_linked_to() {
     let (server, root) = server_with_accounts().await;
     let ci = FakeProvider::start_registered("ci", &server, &root).await;
-    let unknown = FakeProvider::start().await;
+    let unregistered = FakeProvider::start().await;
+
     // A linked `sub` cannot contain wildcards or control characters.
     assert_eq!(link(&server, &root, ROBOT, "ci", "repo:acme/*").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", "x\n999  admin").await, 400);
-    assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
-    let access = exchange(&server, &ci.token(&[]), ROBOT)
+
+    // Once its `sub` is linked, the job can exchange its token for one of the service account.
+    assert_eq!(link(&server, &root, ROBOT, "ci", DEFAULT_SUB).await, 204);
+    let access_token = exchange(&server, &ci.token(&[]), ROBOT)
         .await
         .str("/access_token");
-    assert_eq!(server.get("/v1/whoami", &access).await.str("/subject"), ROBOT);
+    assert_eq!(
+        server.get("/v1/whoami", &access_token).await.str("/subject"),
+        ROBOT
+    );
     // The job cannot turn its token into a lasting credential.
     let response = server
-        .post("/v1/keys", Some(&access), &json!({"name": "stays"}))
+        .post("/v1/keys", Some(&access_token), &json!({"name": "stays"}))
         .await;
     assert_eq!(response.status, 401);
 
-    check_refusals_look_alike(&server, &ci, &unknown, access).await;
+    check_refusals_look_alike(&server, &ci, &unregistered, access_token).await;
     check_key_rotation(&server, &ci).await;
     check_linking_cannot_escalate(&server, &root).await;
 }
@@ -379,9 +409,10 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
 async fn check_refusals_look_alike(
     server: &Server,
     ci: &FakeProvider,
-    unknown: &FakeProvider,
-    access: String,
+    unregistered: &FakeProvider,
+    access_token: String,
 ) {
+    // The first refusal, for an account that does not exist, is the reference for the others.
     let hmac_token = jsonwebtoken::encode(
         &Header::default(),
         &ci.claims(&[]),
@@ -389,14 +420,20 @@ async fn check_refusals_look_alike(
     );
     let refusal = exchange(server, &ci.token(&[]), "service-account/default/ghost").await;
     assert_eq!(refusal.status, 400);
+    // This account exists, but the job is not linked to it.
     assert_eq!(
         exchange(server, &ci.token(&[]), "service-account/default/other")
             .await
             .text,
         refusal.text
     );
+
+    // The account is the linked one, but each token has a defect.
     for (case, token) in [
-        ("another job", ci.token(&[json!({"sub": format!("{JOB}2")})])),
+        (
+            "another job",
+            ci.token(&[json!({"sub": format!("{DEFAULT_SUB}2")})]),
+        ),
         (
             "another audience",
             ci.token(&[json!({"aud": "https://elsewhere"})]),
@@ -407,10 +444,10 @@ async fn check_refusals_look_alike(
         ),
         ("expired", ci.token(&[json!({"exp": 1})])),
         ("not yet", ci.token(&[json!({"nbf": u32::MAX})])),
-        ("another issuer", unknown.token(&[])),
-        ("another key", unknown.token(&[json!({"iss": ci.url})])),
+        ("another issuer", unregistered.token(&[])),
+        ("another key", unregistered.token(&[json!({"iss": ci.url})])),
         ("a published secret", hmac_token.unwrap()),
-        ("an access token", access),
+        ("an access token", access_token),
     ] {
         assert_eq!(exchange(server, &token, ROBOT).await.text, refusal.text, "{case}");
     }
@@ -419,6 +456,7 @@ async fn check_refusals_look_alike(
 /// Aegis picks up the provider's new key after a rotation.
 async fn check_key_rotation(server: &Server, ci: &FakeProvider) {
     ci.state.lock().unwrap().key = KeyPair::generate().unwrap();
+    // Aegis fetches a provider's keys at most every two seconds.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(exchange(server, &ci.token(&[]), ROBOT).await.status, 200);
 }
@@ -436,8 +474,11 @@ async fn discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates(
     let (server, root) = bootstrapped().await;
     let fake = FakeProvider::start().await;
     for (path, ca, expected_error) in [
+        // Discovery is redirected.
         ("/moved", &fake.ca, "responded with 303"),
+        // The document names the issuer without `/tenant`.
         ("/tenant", &fake.ca, "names the issuer"),
+        // This CA did not issue the provider's certificate.
         ("", &server.ca_cert, "certificate"),
     ] {
         let spec = json!({"issuer": format!("{}{path}", fake.url), "ca": ca});
@@ -455,13 +496,15 @@ async fn discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates(
 #[tokio::test]
 async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
     let (server, root) = server_with_accounts().await;
-    let web = uuid::Uuid::now_v7().to_string();
-    let db = uuid::Uuid::now_v7().to_string();
-    assert_eq!(link(&server, &root, ROBOT, "vm", &web).await, 204);
+
+    // `vm` is the built-in provider for the cluster's VMs. A VM's `sub` is its ID.
+    let linked_vm = uuid::Uuid::now_v7().to_string();
+    let other_vm = uuid::Uuid::now_v7().to_string();
+    assert_eq!(link(&server, &root, ROBOT, "vm", &linked_vm).await, 204);
     for (vm, audience, status) in [
-        (&web, None, 200),
-        (&db, None, 400),
-        (&web, Some("https://vault"), 400),
+        (&linked_vm, None, 200),
+        (&other_vm, None, 400),
+        (&linked_vm, Some("https://vault"), 400),
     ] {
         let request =
             json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
@@ -473,6 +516,7 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
                 request,
             )
             .await;
+        // A VM's token is never an access token itself.
         assert_eq!(server.get("/v1/whoami", &issued.str("/token")).await.status, 401);
         assert_eq!(
             exchange(&server, &issued.str("/token"), ROBOT).await.status,
@@ -481,8 +525,14 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
     }
 }
 
+/// Creates the group `name`, or replaces its members.
+async fn put_group(server: &Server, root: &str, name: &str, members: &[&str]) {
+    let body = json!({"members": members});
+    call(server, root, "PUT", &format!("/v1/groups/{name}"), body).await;
+}
+
 /// Changes the settings of the provider `corp`. Returns the HTTP status.
-async fn configure(server: &Server, token: &str, settings: Value) -> u16 {
+async fn configure_corp(server: &Server, token: &str, settings: Value) -> u16 {
     call(server, token, "PATCH", "/v1/providers/corp", settings)
         .await
         .status
@@ -502,8 +552,8 @@ async fn new_users_get_their_username_from_the_provider() {
         "Jane@a.example",
         "Jane@b.example",
     ];
-    for (sub, name) in names.into_iter().enumerate() {
-        let sub = format!("s{sub}");
+    for (index, name) in names.into_iter().enumerate() {
+        let sub = format!("s{index}");
         corp.state.lock().unwrap().userinfo = json!({"sub": sub, "preferred_username": name});
         assert_eq!(
             corp.try_sign_in("corp", &server, json!({"sub": sub}))
@@ -543,31 +593,32 @@ async fn new_users_get_their_username_from_the_provider() {
 async fn profile_groups_and_mfa_follow_the_provider() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
+
+    // The provider's group `/Engineering` is mapped to `developers`. No group is mapped to `local`.
     for group in ["developers", "local"] {
-        call(
-            &server,
-            &root,
-            "PUT",
-            &format!("/v1/groups/{group}"),
-            json!({"members": []}),
-        )
-        .await;
+        put_group(&server, &root, group, &[]).await;
     }
     let mappings = json!([{"external": "/Engineering", "group": "developers"}]);
     assert_eq!(
-        configure(&server, &root, json!({"group_mappings": mappings})).await,
+        configure_corp(&server, &root, json!({"group_mappings": mappings})).await,
         200
     );
 
     // Replacing the secret keeps the settings.
-    let updated_spec = json!({"issuer": corp.url, "ca": corp.ca, "client": {"id": "hearth", "secret": "t", "creates_users": true}});
+    let updated_spec = json!({
+        "issuer": corp.url,
+        "ca": corp.ca,
+        "client": {"id": "hearth", "secret": "t", "creates_users": true},
+    });
     let provider = call(&server, &root, "PUT", "/v1/providers/corp", updated_spec)
         .await
         .json();
     assert_eq!(provider["settings"]["group_mappings"], mappings);
     crate::common::assert_readable_by_released_clients("ProviderSettings", &provider["settings"]);
 
-    // An application sees `acr` "2" after a second factor and "1" without one.
+    // Signs ada in through the provider, and returns what an application then learns about her. In `amr`, the
+    // provider lists the methods by which she authenticated. The application's `acr` is "2" after a second
+    // factor and "1" without one.
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let profile_after_sign_in = async |userinfo: Value, amr: Value| {
         corp.state.lock().unwrap().userinfo = userinfo;
@@ -582,32 +633,42 @@ async fn profile_groups_and_mfa_follow_the_provider() {
                 &[("scope", Some("openid profile email groups"))],
             )
             .await;
-        let id = claims(&wiki.redeem(&server, &code).await.str("/id_token"));
-        json!({"name": id["name"], "email": id["email"], "groups": id["groups"], "acr": id["acr"]})
+        let id_token = claims(&wiki.redeem(&server, &code).await.str("/id_token"));
+        json!({
+            "name": id_token["name"],
+            "email": id_token["email"],
+            "groups": id_token["groups"],
+            "acr": id_token["acr"],
+        })
     };
 
-    let initial_userinfo = json!({"sub": "ada", "preferred_username": "ada", "name": "Ada", "email": "ada@corp.example", "groups": ["/Engineering", "local"]});
+    // The provider's group `local` has no mapping, so it does not add ada to the group of that name.
+    let initial_userinfo = json!({
+        "sub": "ada",
+        "preferred_username": "ada",
+        "name": "Ada",
+        "email": "ada@corp.example",
+        "groups": ["/Engineering", "local"],
+    });
     assert_eq!(
         profile_after_sign_in(initial_userinfo, json!(["pwd", "otp"])).await,
         json!({"name": "Ada", "email": "ada@corp.example", "groups": ["developers"], "acr": "2"})
     );
 
-    // The next sign-in updates the name and the mapped group, and keeps the local group.
-    call(
-        &server,
-        &root,
-        "PUT",
-        "/v1/groups/local",
-        json!({"members": ["user/ada"]}),
-    )
-    .await;
+    // The next sign-in updates the name. Ada loses the mapped group, which the provider no longer reports,
+    // and keeps the group that root has added her to.
+    put_group(&server, &root, "local", &["user/ada"]).await;
     let updated_userinfo = json!({"sub": "ada", "name": "Ada Lovelace"});
     assert_eq!(
         profile_after_sign_in(updated_userinfo.clone(), json!(["pwd"])).await,
         json!({"name": "Ada Lovelace", "email": "ada@corp.example", "groups": ["local"], "acr": "1"})
     );
 
-    assert_eq!(configure(&server, &root, json!({"trust_mfa": false})).await, 200);
+    // The provider's report of a second factor counts only while it is trusted.
+    assert_eq!(
+        configure_corp(&server, &root, json!({"trust_mfa": false})).await,
+        200
+    );
     let profile = profile_after_sign_in(updated_userinfo, json!(["mfa"])).await;
     assert_eq!(profile["acr"], "1");
 }
@@ -617,15 +678,22 @@ async fn provider_claims_grant_no_more_than_is_configured() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
+
+    // An external identity with ada's email address tries to sign in as the local user ada.
     let verified = true;
     let unverified = false;
     let sign_in_as = async |sub: &str, is_verified: bool| {
-        let claims = json!({"sub": sub, "preferred_username": "ada", "email": "Ada@corp.example", "email_verified": is_verified});
+        let claims = json!({
+            "sub": sub,
+            "preferred_username": "ada",
+            "email": "Ada@corp.example",
+            "email_verified": is_verified,
+        });
         corp.try_sign_in("corp", &server, claims).await
     };
     assert_eq!(sign_in_as("1", verified).await, None, "links by email are off");
     assert_eq!(
-        configure(&server, &root, json!({"link_by_email": true})).await,
+        configure_corp(&server, &root, json!({"link_by_email": true})).await,
         200
     );
     assert_eq!(
@@ -656,23 +724,23 @@ async fn check_provider_settings_cannot_escalate(server: &Server, root: &str) {
     server.post("/v1/roles", Some(root), &role).await;
     server.bind(root, "user/eve", "sso", "root").await;
     for group in ["admins", "guests"] {
-        call(
-            server,
-            root,
-            "PUT",
-            &format!("/v1/groups/{group}"),
-            json!({"members": []}),
-        )
-        .await;
+        put_group(server, root, group, &[]).await;
     }
     server.bind(root, "group/admins", "admin", "root").await;
+
+    // Eve may map only to the group without permissions. Linking by email could reach any user.
     let mapping = |group: &str| json!({"group_mappings": [{"external": "x", "group": group}]});
-    assert_eq!(configure(server, &eve, mapping("guests")).await, 200);
-    assert_eq!(configure(server, &eve, mapping("admins")).await, 403);
-    assert_eq!(configure(server, &eve, json!({"link_by_email": true})).await, 403);
-    assert_eq!(configure(server, root, mapping("admins")).await, 200);
+    assert_eq!(configure_corp(server, &eve, mapping("guests")).await, 200);
+    assert_eq!(configure_corp(server, &eve, mapping("admins")).await, 403);
     assert_eq!(
-        configure(server, &eve, json!({"groups_claim": "nickname"})).await,
+        configure_corp(server, &eve, json!({"link_by_email": true})).await,
+        403
+    );
+
+    // Once `admins` is mapped, another groups claim could select other members for it.
+    assert_eq!(configure_corp(server, root, mapping("admins")).await, 200);
+    assert_eq!(
+        configure_corp(server, &eve, json!({"groups_claim": "nickname"})).await,
         403
     );
 }
@@ -684,12 +752,12 @@ async fn an_exchanged_token_ends_with_its_federated_identity() {
 
     // The second round checks that a relinked identity works immediately.
     for _ in 0..2 {
-        assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
+        assert_eq!(link(&server, &root, ROBOT, "ci", DEFAULT_SUB).await, 204);
         let token = exchange(&server, &ci.token(&[]), ROBOT)
             .await
             .str("/access_token");
         assert_eq!(server.get("/v1/whoami", &token).await.status, 200);
-        let path = format!("/v1/links?subject={ROBOT}&provider=ci&sub={JOB}");
+        let path = format!("/v1/links?subject={ROBOT}&provider=ci&sub={DEFAULT_SUB}");
         assert_eq!(
             call(&server, &root, "DELETE", &path, Value::Null).await.status,
             204
@@ -703,12 +771,11 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
-    let bob = server
-        .post(
-            "/scim/v2/Users",
-            Some(&root),
-            &json!({"userName": "bob", "externalId": "0b"}),
-        )
+
+    // Microsoft Entra ID provisions bob through SCIM. His external ID is his object ID (the claim `oid`).
+    let scim_user = json!({"userName": "bob", "externalId": "0b"});
+    let bob_id = server
+        .post("/scim/v2/Users", Some(&root), &scim_user)
         .await
         .str("/id");
 
@@ -719,15 +786,24 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
     server.bind(&root, "user/eve", "sso", "root").await;
     server.bind(&root, "user/bob", "admin", "root").await;
     let takeover = json!({"userName": "bob", "externalId": "0e"});
-    let response = call(&server, &eve, "PUT", &format!("/scim/v2/Users/{bob}"), takeover).await;
+    let response = call(
+        &server,
+        &eve,
+        "PUT",
+        &format!("/scim/v2/Users/{bob_id}"),
+        takeover,
+    )
+    .await;
     assert_eq!(response.status, 403);
+
+    // `trust_email` below builds on linking by email.
     assert_eq!(
-        configure(&server, &root, json!({"link_by_email": true})).await,
+        configure_corp(&server, &root, json!({"link_by_email": true})).await,
         200
     );
 
     // Each way of linking works only after root has enabled it, and only with matching claims.
-    for (name, setting, right, wrong) in [
+    for (name, setting, right_claims, wrong_claims) in [
         (
             "bob",
             json!({"external_id_claim": "oid"}),
@@ -747,11 +823,11 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
             claims["preferred_username"] = json!(name);
             corp.try_sign_in("corp", &server, claims).await
         };
-        assert_eq!(sign_in_with(right.clone()).await, None);
-        assert_eq!(configure(&server, &eve, setting.clone()).await, 403);
-        assert_eq!(configure(&server, &root, setting).await, 200);
-        assert_eq!(sign_in_with(wrong).await, None);
-        assert_eq!(sign_in_with(right).await.as_deref(), Some(name));
+        assert_eq!(sign_in_with(right_claims.clone()).await, None);
+        assert_eq!(configure_corp(&server, &eve, setting.clone()).await, 403);
+        assert_eq!(configure_corp(&server, &root, setting).await, 200);
+        assert_eq!(sign_in_with(wrong_claims).await, None);
+        assert_eq!(sign_in_with(right_claims).await.as_deref(), Some(name));
     }
 }
 
@@ -762,13 +838,17 @@ async fn a_sign_in_at_another_provider_expires() {
 
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
-    assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
+    assert_eq!(link(&server, &root, "user/root", "corp", DEFAULT_SUB).await, 204);
+
+    // The state of a sign-in is in a cookie that is encrypted for one provider, so editing it needs that
+    // provider's ID.
     let stored = crate::common::memory_store(&server)
         .get("/aegis/v1/secret/providers/corp")
         .await;
     let record: Value = stored.unwrap().unwrap().read().unwrap();
-    let provider: uuid::Uuid = record["id"].as_str().unwrap().parse().unwrap();
+    let provider_id: uuid::Uuid = record["id"].as_str().unwrap().parse().unwrap();
     let sealer = crate::common::sealer();
+
     let sign_in_lifetime_s = 600;
     for (age_s, status) in [(sign_in_lifetime_s, 401), (1, 303)] {
         let mut browser = Browser::default();
@@ -779,9 +859,9 @@ async fn a_sign_in_at_another_provider_expires() {
             .decode(browser.federation_cookie.unwrap())
             .unwrap();
         let mut state: Value =
-            serde_json::from_slice(&sealer.open(provider.as_bytes(), &sealed).unwrap()).unwrap();
+            serde_json::from_slice(&sealer.open(provider_id.as_bytes(), &sealed).unwrap()).unwrap();
         state["begun_s"] = json!(state["begun_s"].as_u64().unwrap() - age_s);
-        let aged = sealer.seal(provider.as_bytes(), state.to_string().as_bytes());
+        let aged = sealer.seal(provider_id.as_bytes(), state.to_string().as_bytes());
         browser.federation_cookie = Some(URL_SAFE_NO_PAD.encode(aged.unwrap()));
         assert_eq!(
             browser.get(&server, &callback).await.status,

@@ -1,4 +1,7 @@
 //! Bootstrap, sign-in, tokens and the device flow, including races and stolen tokens.
+//!
+//! The prefix of a secret names its kind: `hearth-rt` is a refresh token, `hearth-sa` a service account's
+//! secret and `hearth-dc` a device code. A refresh returns a new refresh token, the *successor*.
 
 use std::time::Duration;
 
@@ -11,15 +14,18 @@ use serde_json::json;
 #[tokio::test]
 async fn only_one_of_several_concurrent_bootstraps_succeeds() {
     let server = server().await;
-    let wrong = json!({"token": "wrong", "username": "eve", "password": PASSWORD});
-    let response = server.post("/v1/bootstrap", None, &wrong).await;
+
+    // A bootstrap creates the first administrator. It needs the bootstrap token and a strong password.
+    let wrong_token = json!({"token": "wrong", "username": "eve", "password": PASSWORD});
+    let response = server.post("/v1/bootstrap", None, &wrong_token).await;
     assert_eq!(response.status, StatusCode::FORBIDDEN, "{}", response.text);
-    let weak = json!({"token": TOKEN, "username": "root", "password": "short"});
+    let weak_password = json!({"token": TOKEN, "username": "root", "password": "short"});
     assert_eq!(
-        server.post("/v1/bootstrap", None, &weak).await.status,
+        server.post("/v1/bootstrap", None, &weak_password).await.status,
         StatusCode::BAD_REQUEST
     );
 
+    // Eight valid requests for different usernames race.
     let body = |n: u32| json!({"token": TOKEN, "username": format!("root{n}"), "password": PASSWORD});
     let bodies: Vec<_> = (0..8).map(body).collect();
     let racing = bodies.iter().map(|body| server.post("/v1/bootstrap", None, body));
@@ -35,19 +41,22 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
 
     // A restart neither allows another bootstrap nor initializes the cluster again.
     let restarted = restart_without_bootstrap_secrets(&server).await;
-
+    let unused_username = body(9);
     assert_eq!(
-        restarted.post("/v1/bootstrap", None, &body(9)).await.status,
+        restarted
+            .post("/v1/bootstrap", None, &unused_username)
+            .await
+            .status,
         StatusCode::PRECONDITION_FAILED
     );
 
-    let users = server
+    let user_count = server
         .store
         .dump()
         .iter()
         .filter(|stored| stored.key.contains("/public/principals/"))
         .count();
-    assert_eq!(users, 1);
+    assert_eq!(user_count, 1);
 }
 
 async fn restart_without_bootstrap_secrets(server: &Server) -> Server {
@@ -83,25 +92,26 @@ fn initial_secrets(server: &Server) -> iam_server::app::Secrets {
 
 /// Polls the futures concurrently and returns their outputs in order.
 async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut pending: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
+    // Each future is paired with its output, which is `None` until the future has finished.
+    let mut slots: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|context| {
-        let mut waiting = false;
-        for (future, output) in &mut pending {
+        let mut is_any_pending = false;
+        for (future, output) in &mut slots {
             if output.is_none() {
                 match future.as_mut().poll(context) {
                     std::task::Poll::Ready(value) => *output = Some(value),
-                    std::task::Poll::Pending => waiting = true,
+                    std::task::Poll::Pending => is_any_pending = true,
                 }
             }
         }
-        if waiting {
+        if is_any_pending {
             std::task::Poll::Pending
         } else {
             std::task::Poll::Ready(())
         }
     })
     .await;
-    pending.into_iter().filter_map(|(_, output)| output).collect()
+    slots.into_iter().filter_map(|(_, output)| output).collect()
 }
 
 #[tokio::test]
@@ -117,6 +127,7 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
             .await
     };
 
+    // The user refreshes twice, so the first token's successor has been used too.
     let response = refresh(&first).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text);
     assert_eq!(response.headers["cache-control"], "no-store");
@@ -142,6 +153,7 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         audit_log.text
     );
 
+    // Malformed tokens, secrets of another kind and altered tokens get the same error.
     for invalid_token in [
         "",
         "x",
@@ -160,13 +172,16 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_refreshes_get_the_same_successor() {
     let (server, _) = bootstrapped().await;
+
+    // In each round, 64 requests redeem the same refresh token at once.
     for _ in 0..10 {
         let token = server.session_tokens("root").await.str("/refresh_token");
         let form = format!("grant_type=refresh_token&refresh_token={token}");
-        let racing = (0..64).map(|_| {
+        let mut requests = tokio::task::JoinSet::new();
+        for _ in 0..64 {
             let router = server.router.clone();
             let form = form.clone();
-            async move {
+            requests.spawn(async move {
                 use tower::ServiceExt as _;
                 let request = axum::http::Request::post("/oauth2/token")
                     .header("content-type", "application/x-www-form-urlencoded")
@@ -175,15 +190,12 @@ async fn concurrent_refreshes_get_the_same_successor() {
                 let response = router.oneshot(request).await.unwrap();
                 assert_eq!(response.status(), StatusCode::OK);
                 let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
-                serde_json::from_slice::<serde_json::Value>(&body).unwrap()["refresh_token"].take()
-            }
-        });
-
-        let mut set = tokio::task::JoinSet::new();
-        for request in racing {
-            set.spawn(request);
+                let tokens: serde_json::Value = serde_json::from_slice(&body).unwrap();
+                tokens["refresh_token"].clone()
+            });
         }
-        let mut successors = set.join_all().await;
+
+        let mut successors = requests.join_all().await;
         successors.dedup();
         assert_eq!(successors.len(), 1, "the session has forked");
     }
@@ -211,8 +223,9 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
     let tokens = server.session_tokens("ada").await;
-    let access = tokens.str("/access_token");
-    let refresh = tokens.str("/refresh_token");
+    let access_token = tokens.str("/access_token");
+    let refresh_token = tokens.str("/refresh_token");
+    // Returns the revision of the policy that contains the change.
     let set_disabled = async |disabled: bool| {
         let body = json!({"disabled": disabled}).to_string();
         let response = server
@@ -226,10 +239,11 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
             .unwrap()
     };
 
+    // When the request returns, the server already applies the change.
     let revision = set_disabled(true).await;
     assert!(server.aegis.authorizer().revision() >= revision);
     assert_eq!(
-        server.get("/v1/whoami", &access).await.status,
+        server.get("/v1/whoami", &access_token).await.status,
         StatusCode::UNAUTHORIZED
     );
     let sign_in = json!({"username": "ada", "password": PASSWORD});
@@ -241,14 +255,14 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
     // Enabling the user again allows new sign-ins only.
     set_disabled(false).await;
     assert_eq!(
-        server.get("/v1/whoami", &access).await.status,
+        server.get("/v1/whoami", &access_token).await.status,
         StatusCode::UNAUTHORIZED,
         "old tokens stay invalid"
     );
     let response = server
         .post_form(
             "/oauth2/token",
-            &format!("grant_type=refresh_token&refresh_token={refresh}"),
+            &format!("grant_type=refresh_token&refresh_token={refresh_token}"),
         )
         .await;
     assert_eq!(response.str("/error"), "invalid_grant", "old sessions stay ended");
@@ -272,6 +286,7 @@ async fn a_changed_password_ends_other_sign_ins() {
     let response = server.post("/v1/whoami/password", Some(&ada), &wrong).await;
     assert_eq!(response.status, StatusCode::UNAUTHORIZED);
 
+    // The change revokes the existing token and the old password.
     let response = server.post("/v1/whoami/password", Some(&ada), &change).await;
     assert_eq!(response.status, StatusCode::NO_CONTENT, "{}", response.text);
     assert_eq!(
@@ -303,11 +318,13 @@ async fn password_guessing_is_throttled_and_reveals_nothing() {
             .await
     };
 
+    // The response does not reveal whether the user exists.
     let known = guess("root").await;
     let unknown = guess("nobody-here").await;
     assert_eq!(known.status, unknown.status);
     assert_eq!(known.text, unknown.text);
 
+    // Throttling starts after six failures, so the seventh guess for root is throttled.
     let mut last = known;
     for _ in 0..6 {
         last = guess("root").await;
@@ -336,7 +353,7 @@ async fn begin_device_flow(server: &Server) -> (String, String) {
     (response.str("/device_code"), response.str("/user_code"))
 }
 
-async fn poll(server: &Server, code: &str) -> common::TestResponse {
+async fn poll_for_tokens(server: &Server, code: &str) -> common::TestResponse {
     let form = format!(
         "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Adevice_code&client_id=hearth-cli&device_code={code}"
     );
@@ -347,11 +364,16 @@ async fn poll(server: &Server, code: &str) -> common::TestResponse {
 async fn user_approves_a_device() {
     let (server, _) = bootstrapped().await;
     let (device_code, user_code) = begin_device_flow(&server).await;
+
+    // A second poll within the polling interval is told to slow down.
     assert_eq!(
-        poll(&server, &device_code).await.str("/error"),
+        poll_for_tokens(&server, &device_code).await.str("/error"),
         "authorization_pending"
     );
-    assert_eq!(poll(&server, &device_code).await.str("/error"), "slow_down");
+    assert_eq!(
+        poll_for_tokens(&server, &device_code).await.str("/error"),
+        "slow_down"
+    );
 
     // The user code from the link survives the sign-in.
     let mut browser = Browser::default();
@@ -381,14 +403,14 @@ async fn user_approves_a_device() {
         "a code can be approved only once"
     );
 
-    // After the polling interval, the device gets its tokens.
+    // After the polling interval of two seconds, the device gets its tokens.
     tokio::time::sleep(Duration::from_millis(2100)).await;
-    let tokens = poll(&server, &device_code).await;
+    let tokens = poll_for_tokens(&server, &device_code).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     let response = server.get("/v1/whoami", &tokens.str("/access_token")).await;
     assert_eq!(response.str("/subject"), "user/root");
     assert_eq!(
-        poll(&server, &device_code).await.str("/error"),
+        poll_for_tokens(&server, &device_code).await.str("/error"),
         "expired_token",
         "a code gives tokens once"
     );
@@ -415,11 +437,22 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
     let mut browser = Browser::default();
     let response = browser.submit_device_decision(&server, &user_code, "deny").await;
     assert_eq!(response.status, StatusCode::OK);
-    assert_eq!(poll(&server, &device_code).await.str("/error"), "access_denied");
-    assert_eq!(poll(&server, &device_code).await.str("/error"), "expired_token");
+    // The device learns of the denial once. After that, its code is gone.
+    assert_eq!(
+        poll_for_tokens(&server, &device_code).await.str("/error"),
+        "access_denied"
+    );
+    assert_eq!(
+        poll_for_tokens(&server, &device_code).await.str("/error"),
+        "expired_token"
+    );
 
+    // Invalid device codes look like expired ones, and an unknown client cannot start a flow.
     for invalid_token in ["", "x", "hearth-dc.a.b"] {
-        assert_eq!(poll(&server, invalid_token).await.str("/error"), "expired_token");
+        assert_eq!(
+            poll_for_tokens(&server, invalid_token).await.str("/error"),
+            "expired_token"
+        );
     }
     let response = server
         .post_form("/oauth2/device_authorization", "client_id=evil")
@@ -429,27 +462,33 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
     // An approval needs Aegis's origin, the CSRF token and a session.
     let (_, user_code) = begin_device_flow(&server).await;
     let page = browser.get(&server, "/device").await;
-    let token = field(&page.text, "token").unwrap();
-    let approve = |token: &str| {
+    let csrf_token = field(&page.text, "token").unwrap();
+    let approve = |csrf_token: &str| {
         form(&[
             ("user_code", &user_code),
-            ("token", token),
+            ("token", csrf_token),
             ("decision", "approve"),
         ])
     };
-    for (origin, token) in [
-        (Some("https://evil.test"), token.as_str()),
-        (Some("null"), &token),
-        (None, &token),
+    for (origin, csrf_token) in [
+        (Some("https://evil.test"), csrf_token.as_str()),
+        (Some("null"), &csrf_token),
+        (None, &csrf_token),
         (Some(common::URL), "x"),
     ] {
         let response = browser
-            .send(&server, "POST", "/device", origin, approve(token))
+            .send(&server, "POST", "/device", origin, approve(csrf_token))
             .await;
         assert_eq!(response.status, StatusCode::FORBIDDEN, "{origin:?}");
     }
     let anonymous = Browser::default()
-        .send(&server, "POST", "/device", Some(common::URL), approve(&token))
+        .send(
+            &server,
+            "POST",
+            "/device",
+            Some(common::URL),
+            approve(&csrf_token),
+        )
         .await;
     assert_eq!(anonymous.status, StatusCode::UNAUTHORIZED);
 }
@@ -459,15 +498,13 @@ async fn guessing_user_codes_is_slowed_down() {
     let (server, _) = bootstrapped().await;
     let (_, user_code) = begin_device_flow(&server).await;
     let mut browser = Browser::default();
+
+    // Make seven wrong guesses: `BBBB-ZZZZ`, `CCCC-ZZZZ` and so on.
     let mut statuses = Vec::new();
     for letter in "BCDFGHJ".chars() {
         let guess = format!("{letter}{letter}{letter}{letter}-ZZZZ");
-        statuses.push(
-            browser
-                .submit_device_decision(&server, &guess, "approve")
-                .await
-                .status,
-        );
+        let response = browser.submit_device_decision(&server, &guess, "approve").await;
+        statuses.push(response.status);
     }
     assert_eq!(statuses.first(), Some(&StatusCode::NOT_FOUND));
     assert_eq!(
@@ -495,6 +532,8 @@ async fn sign_in_with_secret(server: &Server, id: &str, secret: &str) -> common:
 #[tokio::test]
 async fn service_accounts_sign_in_with_their_secret() {
     let (server, root) = bootstrapped().await;
+
+    // Create a service account with a role and a secret.
     let created = server
         .post(
             "/v1/projects/default/service-accounts",
@@ -511,30 +550,34 @@ async fn service_accounts_sign_in_with_their_secret() {
             "project/default",
         )
         .await;
-    let secret = server
+    let created_secret = server
         .post(
             "/v1/projects/default/service-accounts/robot/secrets",
             Some(&root),
             &json!({}),
         )
         .await;
-    assert_eq!(secret.status, StatusCode::CREATED);
-    assert_eq!(secret.headers["cache-control"].to_str().unwrap(), "no-store");
-    let id = secret.str("/client_id");
-    let client_secret = secret.str("/client_secret");
+    assert_eq!(created_secret.status, StatusCode::CREATED);
+    assert_eq!(
+        created_secret.headers["cache-control"].to_str().unwrap(),
+        "no-store"
+    );
+    let id = created_secret.str("/client_id");
+    let client_secret = created_secret.str("/client_secret");
 
+    // The secret yields an access token, but no refresh token.
     let tokens = sign_in_with_secret(&server, &id, &client_secret).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert!(tokens.json().get("refresh_token").is_none());
-    let access = tokens.str("/access_token");
-    let identity = server.get("/v1/whoami", &access).await;
+    let access_token = tokens.str("/access_token");
+    let identity = server.get("/v1/whoami", &access_token).await;
     assert_eq!(identity.str("/subject"), "service-account/default/robot");
     assert_eq!(identity.str("/bindings/0/role"), "operator");
 
     // The ID and the secret must both be right.
-    let other = server.get("/v1/whoami", &root).await.str("/id");
+    let roots_id = server.get("/v1/whoami", &root).await.str("/id");
     for (id, secret) in [
-        (other.as_str(), client_secret.as_str()),
+        (roots_id.as_str(), client_secret.as_str()),
         (&id, "wrong"),
         ("x", &client_secret),
         (&id, &client_secret.replace("hearth-sa", "hearth-rt")),
@@ -544,14 +587,14 @@ async fn service_accounts_sign_in_with_their_secret() {
         assert_eq!(response.str("/error"), "invalid_client");
     }
 
-    check_service_account_deletion(&server, &root, &access, &id, &client_secret).await;
+    check_service_account_deletion(&server, &root, &access_token, &id, &client_secret).await;
 }
 
 /// Deleting the account revokes its tokens and removes its secrets.
 async fn check_service_account_deletion(
     server: &Server,
     root: &str,
-    access: &str,
+    access_token: &str,
     id: &str,
     client_secret: &str,
 ) {
@@ -561,7 +604,7 @@ async fn check_service_account_deletion(
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
-        server.get("/v1/whoami", access).await.status,
+        server.get("/v1/whoami", access_token).await.status,
         StatusCode::UNAUTHORIZED
     );
     assert_eq!(
@@ -583,7 +626,7 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
     begin_device_flow(&server).await;
     assert_eq!(server.aegis.sweep().await.unwrap(), 0);
 
-    // Expire the one session and the one device request.
+    // Expire root's session, which `bootstrapped` opened, and the device request.
     let store = server.store.clone().into_store();
     for prefix in ["/aegis/v1/secret/sessions/", "/aegis/v1/secret/devices/"] {
         for stored in store.list(prefix).await.unwrap() {
@@ -596,12 +639,13 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
         }
     }
 
-    // Store more expired assertions than a sweep's limit for other kinds of record.
-    let old = json!({"v": 1, "end_ms": 1});
+    // The server remembers each client assertion that has been used until it expires. These records are
+    // deleted in batches, so one sweep removes more of them than its limit of 500 transactions.
+    let expired_record = json!({"v": 1, "end_ms": 1});
     let mut used_assertions = iam_server::store::Commit::default();
     let expired_assertions = 600;
     for n in 0..expired_assertions {
-        used_assertions = used_assertions.put(format!("/aegis/v1/secret/assertions/{n}"), &old);
+        used_assertions = used_assertions.put(format!("/aegis/v1/secret/assertions/{n}"), &expired_record);
     }
     store.commit(used_assertions).await.unwrap();
     let session_and_device = 2;

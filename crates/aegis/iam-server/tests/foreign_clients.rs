@@ -17,11 +17,11 @@ const PYTHON: &str = "/usr/bin/python3";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authlib_signs_users_in() {
-    let modules = Command::new(PYTHON)
+    let import_check = Command::new(PYTHON)
         .args(["-c", "import authlib, requests"])
         .stderr(Stdio::null())
         .status();
-    if !modules.is_ok_and(|status| status.success()) {
+    if !import_check.is_ok_and(|status| status.success()) {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib python3-requests)");
         return;
     }
@@ -32,13 +32,15 @@ async fn authlib_signs_users_in() {
     let root = server.create_first_administrator().await;
 
     // Register a confidential client, a public client and a service account.
-    let create_client = async |name: &str, public: bool| {
-        let spec = json!({"name": name, "public": public, "redirect_uris": ["https://wiki.example/cb"]});
+    let confidential = false;
+    let public = true;
+    let create_client = async |name: &str, is_public: bool| {
+        let spec = json!({"name": name, "public": is_public, "redirect_uris": ["https://wiki.example/cb"]});
         let created = server.post("/v1/clients", Some(&root), &spec).await.json();
         created["client_secret"].clone()
     };
-    let secret = create_client("wiki", false).await;
-    create_client("app", true).await;
+    let wiki_secret = create_client("wiki", confidential).await;
+    create_client("app", public).await;
     let accounts = "/v1/projects/default/service-accounts";
     server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
@@ -49,14 +51,15 @@ async fn authlib_signs_users_in() {
         .json();
 
     // A third client and the service account can authenticate with private keys.
-    let rsa = generate_key("RSA", "rsa_keygen_bits:2048");
-    let ec = generate_key("EC", "ec_paramgen_curve:P-256");
-    create_client("signer", false).await;
+    let rsa_key = generate_key("RSA", "rsa_keygen_bits:2048");
+    let ec_key = generate_key("EC", "ec_paramgen_curve:P-256");
+    create_client("signer", confidential).await;
     for (path, key) in [
-        ("/v1/clients/signer/public-keys".to_owned(), &rsa),
-        (format!("{accounts}/robot/public-keys"), &ec),
+        ("/v1/clients/signer/public-keys".to_owned(), &rsa_key),
+        (format!("{accounts}/robot/public-keys"), &ec_key),
     ] {
-        let keys = json!({"keys": [openssl(&["pkey", "-pubout"], key)]}).to_string();
+        let public_key = openssl(&["pkey", "-pubout"], key);
+        let keys = json!({"keys": [public_key]}).to_string();
         let auth = common::RequestAuth::Token(root.clone());
         let response = server.send_json("PUT", &path, &auth, keys).await;
         assert_eq!(response.status, 204, "{}", response.text);
@@ -64,9 +67,15 @@ async fn authlib_signs_users_in() {
 
     // The script runs every flow and prints the result of each.
     let input = json!({
-        "issuer": issuer, "ca": dir.path().join("ca.crt"), "username": "root", "password": PASSWORD,
-        "secret": secret, "robot": robot["client_id"], "robot_secret": robot["client_secret"],
-        "rsa": rsa, "ec": ec,
+        "issuer": issuer,
+        "ca": dir.path().join("ca.crt"),
+        "username": "root",
+        "password": PASSWORD,
+        "secret": wiki_secret,
+        "robot": robot["client_id"],
+        "robot_secret": robot["client_secret"],
+        "rsa": rsa_key,
+        "ec": ec_key,
     });
     let results = tokio::task::spawn_blocking(move || run_python_client("authlib_client.py", &input))
         .await
@@ -75,20 +84,24 @@ async fn authlib_signs_users_in() {
     assert_authlib_results(results);
 }
 
-/// Each client reports the username, and the status that its token gets once revoked. The exchange reports
-/// its scope, and the statuses of a read and of a write.
+/// Checks the script's output, which has one member per flow.
 fn assert_authlib_results(results: Value) {
     assert_eq!(
         results,
         json!({
+            // A client and its way of authenticating: the username, and the status that the client's token
+            // gets once it is revoked.
             "wiki client_secret_basic": ["root", 401],
             "wiki client_secret_post": ["root", 401],
             "app none": ["root", 401],
             "signer private_key_jwt": ["root", 401],
+            // The service account, with its secret and with its private key: the subject, or the error.
             "client_credentials": "service-account/default/robot",
             "signed client_credentials": "service-account/default/robot",
             "the same assertion again": "invalid_client",
+            // The scope of the exchanged token, and the statuses of a read and of a write with it.
             "exchange": ["viewer@project/default", 200, 403],
+            // The subject after the device flow.
             "device": "user/root",
         })
     );
@@ -102,6 +115,7 @@ fn generate_key(algorithm: &str, option: &str) -> String {
     )
 }
 
+/// Runs `openssl` with `input` on its stdin, and returns its stdout.
 fn openssl(arguments: &[&str], input: &str) -> String {
     let mut child = Command::new("openssl")
         .args(arguments)
@@ -118,6 +132,7 @@ fn openssl(arguments: &[&str], input: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Runs a script from `tests/foreign`, which reads `input` from stdin and prints its result as JSON.
 fn run_python_client(script: &str, input: &Value) -> Value {
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/foreign")
@@ -150,6 +165,7 @@ fn run_python_client(script: &str, input: &Value) -> Value {
 /// support token exchange.
 #[tokio::test(flavor = "multi_thread")]
 async fn openidconnect_crate_signs_users_in() {
+    // The description is part of the message that reports the skipped test.
     if test_env::requires_full("the openidconnect crate, which builds 200 packages,") {
         return;
     }
@@ -182,24 +198,24 @@ async fn openidconnect_crate_signs_users_in() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    let mut input = child.stdin.take().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut browser = Browser::default();
     let line_timeout = std::time::Duration::from_secs(60);
 
     // The program prints each URL that the user should open, and reads the URL at which the browser ends up.
     loop {
-        let line = tokio::time::timeout(line_timeout, lines.next_line())
+        let read_result = tokio::time::timeout(line_timeout, lines.next_line())
             .await
             .unwrap();
-        let line = line
+        let line = read_result
             .unwrap()
             .expect("the program ended early; see its error above");
         if line == "done" {
             break;
         }
         let redirect_url = visit(&server, &mut browser, line.strip_prefix(&issuer).unwrap()).await;
-        input
+        stdin
             .write_all(format!("{redirect_url}\n").as_bytes())
             .await
             .unwrap();
@@ -209,22 +225,27 @@ async fn openidconnect_crate_signs_users_in() {
 
 /// Acts as the user `root` at a URL that the client printed. Returns the URL at which the browser ends up.
 async fn visit(server: &Server, browser: &mut Browser, path: &str) -> String {
+    // In the device flow, the user approves the code and is not redirected.
     if let Some(code) = parameter(path, "user_code") {
         let decided = browser.submit_device_decision(server, &code, "approve").await;
         assert_eq!(decided.status, 200, "{}", decided.text);
         return path.to_owned();
     }
+
     let mut page = browser.get(server, path).await;
     if has_sign_in_form(&page) {
         page = browser.sign_in(server, &page, "root").await;
     }
-    if field(&page.text, "request").is_some() {
+    let has_consent_form = field(&page.text, "request").is_some();
+    if has_consent_form {
         page = browser.consent(server, &page, "agree").await;
     }
     redirect_target(&page).unwrap_or_else(|| panic!("{}", page.text))
 }
 
+/// Builds the client, which is a separate Cargo workspace, and returns the path of its executable.
 fn build_openidconnect_client() -> std::path::PathBuf {
+    // This crate is `REPOSITORY/crates/aegis/iam-server`.
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     let test_binary = std::env::current_exe().unwrap();
     // The test binary is `TARGET/PROFILE/deps/NAME`.

@@ -9,6 +9,7 @@ use super::{PASSWORD, Server, TestResponse};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Browser {
+    /// The session cookie.
     pub(crate) cookie: Option<String>,
     /// The cookie that holds the state of a sign-in at an external identity provider.
     pub(crate) federation_cookie: Option<String>,
@@ -81,7 +82,8 @@ pub(crate) fn parameter(uri: &str, name: &str) -> Option<String> {
     Some(String::from_utf8(bytes).unwrap())
 }
 
-/// Asserts that an HTML page cannot be cached or framed, and that its policy allows only the scripts it has.
+/// Asserts that an HTML page cannot be cached or framed, and that its content security policy allows only
+/// the scripts that the page has.
 fn assert_security_headers(headers: &HeaderMap, page: &str) {
     let policy = headers["content-security-policy"].to_str().unwrap();
     assert!(policy.contains("default-src 'none'"));
@@ -92,7 +94,7 @@ fn assert_security_headers(headers: &HeaderMap, page: &str) {
         .matches("<script src=\"/passkeys.js\" defer></script>")
         .count();
     let mut expected_scripts = external_scripts;
-    // The form_post page has one inline script, which its policy names by hash.
+    // The page for OAuth's `form_post` response mode has one inline script, which the policy names by hash.
     if policy.contains("script-src 'sha256-") {
         expected_scripts += 1;
     }
@@ -123,6 +125,7 @@ impl Browser {
             request = request.header("origin", origin);
         }
         if let Some(cookie) = &self.cookie {
+            // The server must find its cookie among unrelated cookies such as `theme`.
             request = request.header("cookie", format!("theme=dark; __Host-hearth={cookie}"));
         }
         if let Some(cookie) = &self.federation_cookie {
@@ -166,6 +169,7 @@ impl Browser {
                 "__Host-hearth-away" => &mut self.federation_cookie,
                 other => panic!("unexpected cookie {other}"),
             };
+            // An empty value deletes the cookie.
             *slot = if value.is_empty() {
                 None
             } else {
@@ -189,7 +193,7 @@ impl Browser {
         self.send(server, "POST", path, Some(&origin), form(fields)).await
     }
 
-    /// Fills in the sign-in form of a page.
+    /// Submits the sign-in form of `page` as the user `name`, with `PASSWORD`.
     pub(crate) async fn sign_in(&mut self, server: &Server, page: &TestResponse, name: &str) -> TestResponse {
         let return_path =
             field(&page.text, "then").unwrap_or_else(|| panic!("no sign-in form in {}", page.text));
@@ -209,11 +213,11 @@ impl Browser {
         decision: &str,
     ) -> TestResponse {
         let request = field(&page.text, "request");
-        let token = field(&page.text, "token");
+        let csrf_token = field(&page.text, "token");
         let request = request.unwrap_or_else(|| panic!("no consent form in {}", page.text));
         let fields = [
             ("request", request.as_str()),
-            ("token", &token.unwrap()),
+            ("token", &csrf_token.unwrap()),
             ("decision", decision),
         ];
         self.submit(server, "/consent", &fields).await
@@ -233,8 +237,12 @@ impl Browser {
             assert_eq!(signed_in.status, StatusCode::SEE_OTHER, "{}", signed_in.text);
             page = self.get(server, &redirect_target(&signed_in).unwrap()).await;
         }
-        let token = field(&page.text, "token").unwrap();
-        let fields = [("user_code", code), ("token", &token), ("decision", decision)];
+        let csrf_token = field(&page.text, "token").unwrap();
+        let fields = [
+            ("user_code", code),
+            ("token", &csrf_token),
+            ("decision", decision),
+        ];
         self.submit(server, "/device", &fields).await
     }
 }

@@ -28,7 +28,10 @@ use tower::ServiceExt as _;
 
 pub(crate) const DOMAIN: &str = "hearth.test";
 pub(crate) const URL: &str = "https://aegis.test";
+// Some tests search the store and the log for these two secrets, so their values are distinctive.
+/// The bootstrap token, which authorizes the creation of the first administrator.
 pub(crate) const TOKEN: &str = "canary-bootstrap-token-0123456789";
+/// The password of every user that the harness creates.
 pub(crate) const PASSWORD: &str = "canary correct horse";
 
 pub(crate) fn settings() -> Settings {
@@ -43,10 +46,12 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
+/// Returns the key that encrypts the secrets in the store. It is the same for every server.
 pub(crate) fn sealer() -> Sealer {
     Sealer::new([7; 32])
 }
 
+/// Returns the secrets for a server's first start. Each call creates a new CA.
 pub(crate) fn secrets() -> Secrets {
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     Secrets {
@@ -88,19 +93,19 @@ impl TestResponse {
     }
 }
 
-/// Builds the API router. Its Chainfire client never connects, because only idempotency keys and `If-Match`
-/// need it, and those are tested in `processes.rs`.
+/// Builds the API router. Its request store, which implements idempotency keys and `If-Match`, is a stub with
+/// a Chainfire client that never connects. `processes.rs` tests those two features.
 pub(crate) fn router(aegis: &Aegis) -> Router {
     let config =
         chainfire_client::ClientConfig::new([format!("127.0.0.1:{}", test_env::reserve_port().unwrap())]);
     let client = chainfire_client::Client::connect(&config, None).unwrap();
-    let unused = |_: &_| {
+    let no_caller_scope = |_: &_| {
         Err(ApiError::new(
             ErrorKind::Unimplemented,
             "this test has no Chainfire",
         ))
     };
-    let requests = hearth_api::RequestStore::new(&client, "/unused/", &Tasks::new(), unused);
+    let requests = hearth_api::RequestStore::new(&client, "/unused/", &Tasks::new(), no_caller_scope);
     api::router(aegis.clone(), requests.without_audit(), Router::new())
 }
 
@@ -108,6 +113,7 @@ pub(crate) async fn server() -> Server {
     server_at(URL).await
 }
 
+/// Starts a server without users, whose public URL is `url`.
 pub(crate) async fn server_at(url: &str) -> Server {
     let config = AuthorizerConfig::new(url, DOMAIN).for_aegis();
     let authorizer = Authorizer::from_snapshot(config, Snapshot::empty(), Duration::ZERO);
@@ -190,6 +196,7 @@ impl Server {
         self.sign_in("root").await
     }
 
+    /// Sends a request to the router. An empty `content_type` leaves out that header.
     pub(crate) async fn send(
         &self,
         method: &str,
@@ -282,15 +289,16 @@ impl Server {
     /// Signs in and returns an access token that is valid for every request, including those that create
     /// credentials.
     pub(crate) async fn sign_in(&self, username: &str) -> String {
-        let refresh = self.session_tokens(username).await.str("/refresh_token");
-        let response = self.token_for_credentials(&refresh).await;
+        let refresh_token = self.session_tokens(username).await.str("/refresh_token");
+        let response = self.token_for_credentials(&refresh_token).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text);
         response.str("/access_token")
     }
 
-    pub(crate) async fn token_for_credentials(&self, refresh: &str) -> TestResponse {
+    /// Redeems a refresh token for an access token with the audience that creating credentials requires.
+    pub(crate) async fn token_for_credentials(&self, refresh_token: &str) -> TestResponse {
         let form =
-            format!("grant_type=refresh_token&refresh_token={refresh}&audience={CREDENTIALS_AUDIENCE}");
+            format!("grant_type=refresh_token&refresh_token={refresh_token}&audience={CREDENTIALS_AUDIENCE}");
         self.post_form("/oauth2/token", &form).await
     }
 
@@ -327,8 +335,8 @@ pub(crate) fn memory_store(server: &Server) -> Store {
     server.store.clone().into_store()
 }
 
-/// Asserts that `settings` has only fields that `schema` had at release 2da93797, whose clients reject
-/// unknown fields.
+/// Asserts that every field of `settings` is in the OpenAPI schema `schema` of an earlier release, whose
+/// clients reject unknown fields. That release is named after its commit, 2da93797.
 pub(crate) fn assert_readable_by_released_clients(schema: &str, settings: &Value) {
     let document = include_str!("../../../../base/api-baseline/baseline/2da93797/openapi/aegis.json");
     let document: Value = serde_json::from_str(document).unwrap();
@@ -341,6 +349,7 @@ pub(crate) fn assert_readable_by_released_clients(schema: &str, settings: &Value
     }
 }
 
+/// Runs a Chainfire member. Tests that need a cluster start this test binary again to run only this function.
 #[test]
 #[ignore = "entry point of a child process"]
 fn child() {

@@ -65,7 +65,8 @@ pub(crate) async fn create_user_with_profile(
     assert_eq!(created.status, 201, "{}", created.text);
 }
 
-/// Changes every record under `/aegis/v1/secret/PREFIX`, so that a test need not wait for time to pass.
+/// Applies `edit` to every record whose key starts with `/aegis/v1/secret/{prefix}`. Tests change timestamps
+/// in this way instead of waiting for time to pass.
 pub(crate) async fn edit_records(server: &Server, prefix: &str, edit: impl Fn(&mut Value)) {
     let store = memory_store(server);
     for stored in store.list(&format!("/aegis/v1/secret/{prefix}")).await.unwrap() {
@@ -81,6 +82,7 @@ pub(crate) async fn edit_records(server: &Server, prefix: &str, edit: impl Fn(&m
 /// An OAuth client that is registered with Aegis.
 pub(crate) struct RelyingParty {
     pub(crate) name: &'static str,
+    /// `None` for a public client.
     pub(crate) secret: Option<String>,
 }
 
@@ -125,9 +127,10 @@ impl RelyingParty {
             ("code_challenge", CHALLENGE),
             ("code_challenge_method", "S256"),
         ];
+        let is_changed = |name: &str| changes.iter().any(|(changed, _)| *changed == name);
         let mut fields: Vec<(&str, &str)> = defaults
             .into_iter()
-            .filter(|(name, _)| changes.iter().all(|(changed, _)| changed != name))
+            .filter(|(name, _)| !is_changed(name))
             .collect();
         for (name, value) in changes {
             if let Some(value) = value {
@@ -178,7 +181,8 @@ impl RelyingParty {
         if has_sign_in_form(&response) {
             response = browser.sign_in(server, &response, "root").await;
         }
-        if field(&response.text, "request").is_some() {
+        let has_consent_form = field(&response.text, "request").is_some();
+        if has_consent_form {
             response = browser.consent(server, &response, "agree").await;
         }
         let location = redirect_target(&response).unwrap_or_else(|| panic!("{}", response.text));

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{current_code, enable_totp, pass_first_factor, submit_account_action, submit_code};
+use super::{WRONG_CODE, current_code, enable_totp, pass_first_factor, submit_account_action, submit_code};
 use crate::common::browser::field;
 use crate::common::relying_party::edit_records;
 use crate::common::{PASSWORD, bootstrapped};
@@ -22,13 +22,13 @@ async fn the_second_step_of_a_sign_in_expires_and_ends_with_the_epoch() {
     let response = submit_code(&server, &mut expired, &current_code(&server).await).await;
     assert_eq!(response.status, 401);
 
-    // Raising a user's epoch revokes all earlier sign-ins, even unfinished ones.
+    // Raising a user's epoch revokes all earlier sign-ins, even unfinished ones. Any higher value will do.
     let mut revoked = pass_first_factor(&server, "root").await;
     set_principal_field(&server, "root", "epoch", json!(9)).await;
     let response = submit_code(&server, &mut revoked, &current_code(&server).await).await;
     assert_eq!(response.status, 401);
 
-    // A sign-in can be completed only once.
+    // A sign-in can be completed only once. Success is a redirect (303).
     let mut fresh = pass_first_factor(&server, "root").await;
     let mut replay = fresh.clone();
     let response = submit_code(&server, &mut fresh, &current_code(&server).await).await;
@@ -41,6 +41,8 @@ async fn the_second_step_of_a_sign_in_expires_and_ends_with_the_epoch() {
 async fn a_session_without_the_factor_cannot_replace_it() {
     let (server, _) = bootstrapped().await;
     let (mut browser, _) = enable_totp(&server, "root").await;
+
+    // This browser signed in before the factor existed. It can add neither another factor nor a passkey.
     let response = submit_account_action(&server, &mut browser, "begin", "").await;
     assert_eq!(response.status, 412);
     let response = submit_account_action(&server, &mut browser, "begin-passkey", "").await;
@@ -53,15 +55,15 @@ async fn a_session_without_the_factor_cannot_replace_it() {
     );
 
     // Removing the factor needs both the password and a valid code.
-    let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
+    let csrf_token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     let valid_code = current_code(&server).await;
     for (password, code, status) in [
         ("wrong", valid_code.as_str(), 401),
-        (PASSWORD, "12345", 401),
+        (PASSWORD, WRONG_CODE, 401),
         (PASSWORD, &valid_code, 200),
     ] {
         let fields = [
-            ("token", token.as_str()),
+            ("token", csrf_token.as_str()),
             ("act", "remove"),
             ("password", password),
             ("code", code),
@@ -79,12 +81,14 @@ async fn a_factor_is_accepted_only_after_its_enrolment() {
     let (server, root) = bootstrapped().await;
     let required = json!({"require_mfa": true});
     crate::common::relying_party::call(&server, &root, "PATCH", "/v1/users/root", required).await;
-    // The sign-in starts an enrolment. Until that is confirmed, the ordinary code prompt rejects its codes.
+
+    // A user who must use MFA and has no factor is asked to enrol during the sign-in. Until the enrolment is
+    // confirmed, the ordinary code prompt rejects the new factor's codes.
     let mut browser = browser_for_user(&server, "root").await;
     let code = current_code(&server).await;
     assert_eq!(submit_code(&server, &mut browser, &code).await.status, 401);
 
-    // A forged enrolment form is rejected, even with the right code.
+    // An enrolment form with a forged CSRF token is rejected, even with the right code.
     let fields = [
         ("token", "x"),
         ("key", ""),

@@ -1,8 +1,10 @@
 //! Federated sign-ins that are refused because they fail exactly one check.
+//!
+//! A *link* maps an external identity to a local account. A successful sign-in ends with a redirect (303).
 
 use serde_json::json;
 
-use super::{FakeProvider, JOB, ROBOT, configure, exchange, link, server_with_accounts};
+use super::{DEFAULT_SUB, FakeProvider, ROBOT, configure_corp, exchange, link, server_with_accounts};
 use crate::common::bootstrapped;
 use crate::common::browser::{Browser, encode};
 use crate::refusals::set_principal_field;
@@ -11,7 +13,7 @@ use crate::refusals::set_principal_field;
 async fn a_callback_needs_its_state_its_issuer_and_an_enabled_user() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
-    assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
+    assert_eq!(link(&server, &root, "user/root", "corp", DEFAULT_SUB).await, 204);
     let correct_issuer = format!("&iss={}", encode(&corp.url));
 
     // The callback URL ends with the state, so the suffix "x" corrupts it.
@@ -26,10 +28,12 @@ async fn a_callback_needs_its_state_its_issuer_and_an_enabled_user() {
         assert_eq!(response.status, status, "{suffix}");
     }
 
+    // The ID token names another issuer.
     let other_issuer = json!({"iss": "https://other.example"});
     let (_, response) = corp.complete_sign_in("corp", &server, other_issuer).await;
     assert_eq!(response.status, 401);
 
+    // Everything is valid, but the user is disabled.
     set_principal_field(&server, "root", "disabled", json!(true)).await;
     let (_, response) = corp.complete_sign_in("corp", &server, json!({})).await;
     assert_eq!(response.status, 401);
@@ -40,9 +44,12 @@ async fn a_link_is_for_one_provider_and_an_enabled_account() {
     let (server, root) = server_with_accounts().await;
     let ci = FakeProvider::start_registered("ci", &server, &root).await;
     let other = FakeProvider::start_registered("other", &server, &root).await;
-    assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
+    assert_eq!(link(&server, &root, ROBOT, "ci", DEFAULT_SUB).await, 204);
+
+    // Both providers issue tokens with the same `sub`, but only that of `ci` is linked.
     assert_eq!(exchange(&server, &other.token(&[]), ROBOT).await.status, 400);
     assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
+
     set_principal_field(&server, "robot", "disabled", json!(true)).await;
     assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 401);
 }
@@ -53,9 +60,11 @@ async fn an_email_address_that_aegis_has_not_verified_links_no_account() {
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     super::create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
     assert_eq!(
-        configure(&server, &root, json!({"link_by_email": true})).await,
+        configure_corp(&server, &root, json!({"link_by_email": true})).await,
         200
     );
+
+    // The provider always reports the address as verified. Only Aegis's own flag changes.
     for (is_verified, user) in [(false, None), (true, Some("ada"))] {
         let update = json!({"email_verified": is_verified});
         let response = super::call(&server, &root, "PATCH", "/v1/users/ada", update).await;
@@ -78,9 +87,11 @@ async fn an_external_id_that_two_users_have_links_neither() {
         );
     }
     assert_eq!(
-        configure(&server, &root, json!({"external_id_claim": "oid"})).await,
+        configure_corp(&server, &root, json!({"external_id_claim": "oid"})).await,
         200
     );
+
+    // The user is found by the claim `oid`. The preferred username plays no part.
     for (external_id, user) in [("shared", None), ("unique", Some("eve"))] {
         let claims = json!({"sub": external_id, "preferred_username": "ada", "oid": external_id});
         assert_eq!(corp.try_sign_in("corp", &server, claims).await.as_deref(), user);

@@ -28,23 +28,39 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
         )
         .await;
 
-    let modules = [
+    // Every page needs a sign-in, and `/page` admits only the test's user.
+    let module_names = [
         "mpm_event",
         "authn_core",
         "authz_core",
         "authz_user",
         "auth_openidc",
     ];
-    let modules = modules
+    let load_modules = module_names
         .map(|name| format!("LoadModule {name}_module {MODULES}/mod_{name}.so\n"))
         .concat();
     let config = format!(
-        "{modules}ServerName 127.0.0.1\nListen 127.0.0.1:{port}\nPidFile apache.pid\nErrorLog apache2.log\n\
-         User nobody\nGroup nogroup\nDocumentRoot www\n\
-         OIDCProviderMetadataURL {issuer}/.well-known/openid-configuration\nOIDCClientID apache\nOIDCClientSecret {secret}\n\
-         OIDCCABundlePath {ca}\nOIDCRedirectURI {url}/callback\nOIDCCryptoPassphrase test\n\
-         <Location />\nAuthType openid-connect\nRequire valid-user\n</Location>\n\
-         <Location /page>\nRequire claim sub:{sub}\n</Location>\n",
+        "{load_modules}\
+         ServerName 127.0.0.1\n\
+         Listen 127.0.0.1:{port}\n\
+         PidFile apache.pid\n\
+         ErrorLog apache2.log\n\
+         User nobody\n\
+         Group nogroup\n\
+         DocumentRoot www\n\
+         OIDCProviderMetadataURL {issuer}/.well-known/openid-configuration\n\
+         OIDCClientID apache\n\
+         OIDCClientSecret {secret}\n\
+         OIDCCABundlePath {ca}\n\
+         OIDCRedirectURI {url}/callback\n\
+         OIDCCryptoPassphrase test\n\
+         <Location />\n\
+         AuthType openid-connect\n\
+         Require valid-user\n\
+         </Location>\n\
+         <Location /page>\n\
+         Require claim sub:{sub}\n\
+         </Location>\n",
         issuer = provider.issuer,
         ca = provider.ca().display(),
         sub = provider.sub,
@@ -55,14 +71,17 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
 
     // When started as root, Apache reads the page and the CA certificate as the user `nobody`.
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o711)).unwrap();
+    // `-X` runs a single process in the foreground, and `-d` sets the server's root directory.
     let mut process = Process::spawn(command.args(["-X", "-f", "apache.conf", "-d"]).arg(dir), dir);
     process.wait_for_port(port).await;
 
     let mut web = provider.new_browser();
     let page = format!("{url}/page");
     assert_eq!(web.sign_in(&page).await.text, "protected");
-    let confirm = web.get(&format!("{}/oauth2/logout", provider.issuer)).await;
-    web.submit(&confirm, "/sign-out", &[]).await;
+
+    // Sign out at Aegis. This server has no background tasks, so the test sends the logout token itself.
+    let confirmation = web.get(&format!("{}/oauth2/logout", provider.issuer)).await;
+    web.submit(&confirmation, "/sign-out", &[]).await;
     assert_eq!(
         web.get(&page).await.text,
         "protected",

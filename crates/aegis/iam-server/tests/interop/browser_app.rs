@@ -12,6 +12,8 @@ use crate::common::browser::form;
 use crate::common::relying_party::CHALLENGE;
 use crate::common::tls::serve_plain;
 
+/// The application. Its buttons sign in, renew the tokens and sign out, and it shows each result as text. The
+/// test replaces `ISSUER`.
 const PAGE: &str = r#"<!doctype html><script src="/library.js"></script>
 <button id="in">in</button> <button id="renew">renew</button> <button id="out">out</button> <p id="status">ready</p>
 <script>
@@ -37,7 +39,8 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
         std::fs::read_to_string(modules.join("oidc-client-ts/dist/browser/oidc-client-ts.min.js")).unwrap();
     let page = Html(PAGE.replace("ISSUER", &provider.issuer));
 
-    // Applications redirect after the callback, often to another origin.
+    // `/post` receives the `form_post` response. Like many applications, it then redirects to another origin,
+    // whose page shows the posted fields.
     let other_origin =
         serve_plain(axum::Router::new().fallback(async |uri: axum::http::Uri| format!("posted {uri}"))).await;
     let handle_post = move |body: String| async move { Redirect::to(&format!("{other_origin}/?{body}")) };
@@ -46,9 +49,10 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
         .route("/library.js", get(library))
         .route("/post", post(handle_post));
     let url = serve_plain(routes).await;
-    let uris = [format!("{url}/"), format!("{url}/post")];
+    let post_uri = format!("{url}/post");
+    let redirect_uris = [format!("{url}/"), post_uri.clone()];
     provider
-        .register(json!({"name": "spa", "public": true, "redirect_uris": uris}))
+        .register(json!({"name": "spa", "public": true, "redirect_uris": redirect_uris}))
         .await;
 
     // Sign in, then renew the tokens without a prompt.
@@ -69,7 +73,7 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
     // With `form_post`, the browser posts the code and follows the application's redirect.
     let request = form(&[
         ("client_id", "spa"),
-        ("redirect_uri", &uris[1]),
+        ("redirect_uri", &post_uri),
         ("response_type", "code"),
         ("response_mode", "form_post"),
         ("scope", "openid"),
@@ -79,8 +83,10 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
     browser
         .open(&format!("{}/oauth2/authorize?{request}", provider.issuer))
         .await;
+    // Authorization codes start with `hearth-ac.`.
     browser.wait_for_text("posted /?code=hearth-ac.").await;
 
+    // Sign out from the application.
     browser.open(&url).await;
     browser.click("#out").await;
     browser.wait_for_text("Signed out").await;

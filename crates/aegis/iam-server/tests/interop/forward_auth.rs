@@ -1,5 +1,8 @@
 //! Forward authentication with nginx, Traefik and Caddy, using the configurations from
 //! `docs/guides/forward-auth.md`.
+//!
+//! For each request, the reverse proxy asks Aegis whether the user is signed in. It then either passes the
+//! request to the application, with the user's identity in `Remote-*` headers, or returns Aegis's refusal.
 
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
@@ -15,10 +18,10 @@ const GUIDE: &str = include_str!("../../../../../docs/guides/forward-auth.md");
 
 /// The protected application: responds with the `Remote-*` identity headers that it received.
 async fn echo(headers: HeaderMap) -> String {
-    let identity = headers
+    let identity_headers = headers
         .iter()
         .filter(|(name, value)| name.as_str().starts_with("remote") && !value.is_empty());
-    let mut lines: Vec<_> = identity
+    let mut lines: Vec<_> = identity_headers
         .map(|(name, value)| format!("{name}={}", String::from_utf8_lossy(value.as_bytes())))
         .collect();
     lines.sort();
@@ -36,14 +39,17 @@ async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Proc
     let mut command = find_program(proxy)?;
     let dir = provider.dir();
     let application = tls::serve_plain(axum::Router::new().fallback(echo)).await;
-    let api = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
+    // The reverse proxy reaches Aegis through Hearth's own API proxy.
+    let api_address = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
 
     // Adapt the guide's configuration to the test's addresses and certificates.
     let language = if proxy == "traefik" { "yaml" } else { proxy };
     let block = guide_code_block(language)
         .replace("http://127.0.0.1:3000", &application)
         .replace("/etc/hearth/ca.crt", "ca.crt");
-    let block = block.replace("cloud.example.org:8440", &api);
+    let block = block.replace("cloud.example.org:8440", &api_address);
+
+    // Complete the guide's block to a whole configuration. Every proxy reads it from the file `proxy.yml`.
     let (config, arguments) = match proxy {
         "nginx" => (
             super::nginx::config(port, &format!("proxy_ssl_name localhost;\n{block}")),
@@ -74,6 +80,8 @@ async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Proc
 
     std::fs::write(dir.join("proxy.yml"), config).unwrap();
     let mut process = Process::spawn(command.args(arguments.split(' ')).env("HOME", dir), dir);
+
+    // A proxy may listen before it has loaded its routes, and responds with 404 until then.
     let http = provider.new_browser().http;
     let url = format!("https://127.0.0.1:{port}/");
     let has_routes = async || {
@@ -86,7 +94,8 @@ async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Proc
     Some(process)
 }
 
-/// The group is `Büro,admins`. Its comma must not split it in the `Remote-Groups` header.
+/// Sets the members of the group `Büro,admins`. The name tests that a comma does not split a group in the
+/// `Remote-Groups` header.
 async fn set_members(provider: &Provider, members: Value) {
     let updated = call(
         &provider.server,
@@ -104,6 +113,7 @@ async fn assert_proxy_protects_application(proxy: &str) {
     let port = test_env::reserve_port().unwrap();
     let origin = format!("https://127.0.0.1:{port}");
 
+    // Only members of the group may use the application, and the group starts empty.
     set_members(&provider, json!([])).await;
     let settings = json!({"forward_auth_url": origin, "allowed_groups": ["Büro,admins"]});
     provider
@@ -130,24 +140,24 @@ async fn assert_proxy_protects_application(proxy: &str) {
     // A member reaches the application, and cannot forge the identity headers.
     let member = json!([format!("user/{USER}")]);
     set_members(&provider, member.clone()).await;
-    let identity = format!(
+    let expected_headers = format!(
         "remote-email=jane@example.org remote-groups=Büro%2Cadmins remote-name=Jane Doe remote-subject={} remote-user={USER}",
         provider.sub
     );
     let page = web.get(&url).await;
     assert_eq!(page.url.as_str(), url.as_str());
-    assert_eq!(page.text, identity);
-    assert_eq!(web.get_with_headers(&url, &forged).await.text, identity);
+    assert_eq!(page.text, expected_headers);
+    assert_eq!(web.get_with_headers(&url, &forged).await.text, expected_headers);
     // Some applications read `_` in a header name as `-`, so this header must be refused or dropped.
     let page = web.get_with_headers(&url, &[("remote_user", "root")]).await;
-    assert!(page.status == 403 || page.text == identity, "{page:?}");
+    assert!(page.status == 403 || page.text == expected_headers, "{page:?}");
 
     // Leaving the group ends the access immediately.
     set_members(&provider, json!([])).await;
     assert_eq!(web.get(&url).await.status, 403);
     set_members(&provider, member).await;
 
-    check_sign_outs(&provider, &mut web, &origin, &url, &identity).await;
+    check_sign_outs(&provider, &mut web, &origin, &url, &expected_headers).await;
 }
 
 /// Each way of signing out also invalidates copies of the cookie.
@@ -156,8 +166,9 @@ async fn check_sign_outs(
     web: &mut HttpBrowser,
     origin: &str,
     url: &str,
-    identity: &str,
+    expected_headers: &str,
 ) {
+    // A request from the application's own page signs out without a confirmation.
     let mut old_session = web.clone();
     web.get_with_headers(
         &format!("{origin}/.hearth/sign-out"),
@@ -165,11 +176,13 @@ async fn check_sign_outs(
     )
     .await;
     assert!(old_session.get(url).await.is_sign_in());
+
+    // Otherwise the user confirms the sign-out, at the application's address or at Aegis's.
     for sign_out in [
         format!("{origin}/.hearth/sign-out"),
         format!("{}/oauth2/logout", provider.issuer),
     ] {
-        assert_eq!(web.sign_in(url).await.text, identity);
+        assert_eq!(web.sign_in(url).await.text, expected_headers);
         let mut old_session = web.clone();
         let confirmation = web.get(&sign_out).await;
         web.submit(&confirmation, "/sign-out", &[]).await;
@@ -199,6 +212,8 @@ struct AuthResponse {
     cookie: String,
 }
 
+/// Asks Aegis about a request for `uri` with `cookie`, as a reverse proxy does. `client` is the application's
+/// name, optionally followed by `/check`.
 async fn forward_auth(
     http: &reqwest::Client,
     provider: &Provider,
@@ -243,27 +258,25 @@ async fn a_session_is_for_one_browser_and_one_application() {
     // A request without a session gets a redirect to the sign-in, and a cookie with the PKCE verifier.
     let start = forward_auth(&http, &provider, "wiki", "/", "").await;
     let verifier = start.cookie;
-    let request = start.location.strip_prefix(&provider.issuer).unwrap();
-    let page = browser.get(server, request).await;
+    let authorize_path = start.location.strip_prefix(&provider.issuer).unwrap();
+    let page = browser.get(server, authorize_path).await;
     browser.sign_in(server, &page, USER).await;
 
     // Returns a callback path with a new authorization code.
-    let mut callback = async |request: &str, state: &str| {
-        let code = parameter(
-            &redirect_target(&browser.get(server, request).await).unwrap(),
-            "code",
-        )
-        .unwrap();
+    let mut new_callback = async |authorize_path: &str, state: &str| {
+        let redirect = browser.get(server, authorize_path).await;
+        let code = parameter(&redirect_target(&redirect).unwrap(), "code").unwrap();
         format!("/.hearth/callback?code={code}&state={}", encode(state))
     };
 
     // The callback needs this browser's verifier, even if the PKCE challenge was stripped from the request.
-    let other_browser = forward_auth(&http, &provider, "wiki", "/", "").await.cookie;
-    let request_without_pkce = request.split("&code_challenge").next().unwrap();
-    for request in [request, request_without_pkce] {
-        for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
-            let response =
-                forward_auth(&http, &provider, "wiki", &callback(request, "/").await, cookie).await;
+    let other_verifier = forward_auth(&http, &provider, "wiki", "/", "").await.cookie;
+    let path_without_pkce = authorize_path.split("&code_challenge").next().unwrap();
+    for path in [authorize_path, path_without_pkce] {
+        // The verifier's cookie is missing, empty or that of another browser.
+        for cookie in ["", "__Host-hearth-pkce-wiki=", &other_verifier] {
+            let callback = new_callback(path, "/").await;
+            let response = forward_auth(&http, &provider, "wiki", &callback, cookie).await;
             assert_eq!(response.status, 403);
         }
     }
@@ -275,18 +288,13 @@ async fn a_session_is_for_one_browser_and_one_application() {
         "@other.invalid",
         ".other.invalid",
     ] {
-        let AuthResponse { location, cookie, .. } = forward_auth(
-            &http,
-            &provider,
-            "wiki",
-            &callback(request, state).await,
-            &verifier,
-        )
-        .await;
+        let callback = new_callback(authorize_path, state).await;
+        let AuthResponse { location, cookie, .. } =
+            forward_auth(&http, &provider, "wiki", &callback, &verifier).await;
         assert!(location.starts_with("https://wiki.example/"), "{location}");
 
-        // The cookie is valid for the wiki, but neither for the shop nor as a refresh token.
-        let value = cookie
+        // The callback has set a session cookie. It is valid for the wiki, even next to a non-ASCII cookie.
+        let session_token = cookie
             .strip_prefix("__Host-hearth-app-wiki=")
             .unwrap()
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
@@ -294,20 +302,17 @@ async fn a_session_is_for_one_browser_and_one_application() {
         let with_non_ascii_cookie = format!("name=Jörg; {cookie}");
         let response = forward_auth(&http, &provider, "wiki", "/", &with_non_ascii_cookie).await;
         assert_eq!(response.status, 200);
-        // Without a session, `/check` responds with 401 instead of a redirect.
-        let response = forward_auth(
-            &http,
-            &provider,
-            "shop/check",
-            "/",
-            &cookie.replace("app-wiki", "app-shop"),
-        )
-        .await;
+
+        // It is not valid for the shop. Without a session, `/check` responds with 401 instead of a redirect.
+        let shop_cookie = cookie.replace("app-wiki", "app-shop");
+        let response = forward_auth(&http, &provider, "shop/check", "/", &shop_cookie).await;
         assert_eq!(response.status, 401);
+
+        // Nor can it be redeemed as a refresh token.
         let client = RelyingParty {
             name: "wiki",
             secret: None,
         };
-        assert_eq!(client.refresh(server, value).await.status, 401);
+        assert_eq!(client.refresh(server, session_token).await.status, 401);
     }
 }

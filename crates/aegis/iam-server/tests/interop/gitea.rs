@@ -18,40 +18,47 @@ async fn signs_in_with_its_defaults() {
 
     let config = format!(
         "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n\
-         [server]\nHTTP_ADDR = 127.0.0.1\nHTTP_PORT = {port}\nROOT_URL = {url}/\nDISABLE_SSH = true\n\
-         [database]\nDB_TYPE = sqlite3\n[security]\nINSTALL_LOCK = true\n[cron.update_checker]\nENABLED = false\n"
+         [server]\n\
+         HTTP_ADDR = 127.0.0.1\n\
+         HTTP_PORT = {port}\n\
+         ROOT_URL = {url}/\n\
+         DISABLE_SSH = true\n\
+         [database]\n\
+         DB_TYPE = sqlite3\n\
+         [security]\n\
+         INSTALL_LOCK = true\n\
+         [cron.update_checker]\n\
+         ENABLED = false\n"
     );
     std::fs::write(dir.join("app.ini"), config).unwrap();
-    let gitea = |arguments: &str| {
+    let spawn_gitea = |arguments: &str| {
         let mut command = find_program("gitea").unwrap();
         command
             .env("SSL_CERT_FILE", provider.ca())
             .env("HOME", dir)
             .env("GITEA_WORK_DIR", dir);
-        Process::spawn(
-            command
-                .arg("--config")
-                .arg(dir.join("app.ini"))
-                .args(arguments.split(' ')),
-            dir,
-        )
+        command
+            .arg("--config")
+            .arg(dir.join("app.ini"))
+            .args(arguments.split(' '));
+        Process::spawn(&mut command, dir)
     };
 
     // Create Gitea's database, add Aegis as an authentication source, and start the server.
-    gitea("migrate").assert_succeeds().await;
+    spawn_gitea("migrate").assert_succeeds().await;
     let discovery = format!("{}/.well-known/openid-configuration", provider.issuer);
-    let source =
+    let source_options =
         format!("--provider openidConnect --key gitea --secret {secret} --auto-discover-url {discovery}");
-    gitea(&format!("admin auth add-oauth --name hearth {source}"))
+    spawn_gitea(&format!("admin auth add-oauth --name hearth {source_options}"))
         .assert_succeeds()
         .await;
-    let mut process = gitea("web");
+    let mut process = spawn_gitea("web");
     process.wait_for_port(port).await;
 
     // By default, Gitea asks a new user to complete the account.
     let mut web = provider.new_browser();
-    let start = format!("{url}/user/oauth2/hearth");
-    let page = web.sign_in(&start).await;
+    let sign_in_url = format!("{url}/user/oauth2/hearth");
+    let page = web.sign_in(&sign_in_url).await;
     assert_eq!(page.url.path(), "/user/link_account", "{page:?}");
     web.submit(
         &page,
@@ -62,7 +69,7 @@ async fn signs_in_with_its_defaults() {
 
     // Later sign-ins lead straight to that account.
     let mut second_browser = provider.new_browser();
-    second_browser.sign_in(&start).await;
+    second_browser.sign_in(&sign_in_url).await;
     let settings = second_browser.get(&format!("{url}/user/settings")).await;
     assert!(settings.url.path() == "/user/settings", "{settings:?}");
     assert!(settings.text.contains("value=\"jane\""), "{settings:?}");

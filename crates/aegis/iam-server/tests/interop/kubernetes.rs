@@ -7,6 +7,7 @@ use super::Provider;
 use super::process::{Process, find_program};
 use crate::common::relying_party::RelyingParty;
 
+/// Registers a public client `name`, signs the test's user in with the device flow, and returns the ID token.
 async fn id_token(provider: &Provider, name: &'static str) -> String {
     provider
         .register(
@@ -41,12 +42,14 @@ async fn accepts_an_id_token_with_its_defaults() {
         return;
     };
     let provider = Provider::start().await;
+    // kube-apiserver does not start without a key for its own service accounts.
     Process::spawn(openssl.args(["genrsa", "-out", "accounts.key"]), provider.dir())
         .assert_succeeds()
         .await;
     let token = id_token(&provider, "kubernetes").await;
     let other_client_token = id_token(&provider, "other").await;
 
+    // Start etcd, and then kube-apiserver.
     let etcd_port = test_env::reserve_port().unwrap();
     let peer_port = test_env::reserve_port().unwrap();
     let port = test_env::reserve_port().unwrap();
@@ -83,18 +86,20 @@ async fn accepts_an_id_token_with_its_defaults() {
             "--service-account-signing-key-file=accounts.key",
         ])
         .arg("--service-account-issuer=kubernetes");
-    let mut apiserver = Process::spawn(&mut apiserver, provider.dir());
-    apiserver.wait_for_port(port).await;
+    let mut apiserver_process = Process::spawn(&mut apiserver, provider.dir());
+    apiserver_process.wait_for_port(port).await;
 
     let http = provider.new_browser().http;
     let whoami = async |token: &str| review_self(&http, port, token).await;
 
     // kube-apiserver reads the discovery document a few seconds after it starts.
-    apiserver
+    apiserver_process
         .wait_for("the token to be accepted", async || {
             whoami(&token).await["kind"] == "SelfSubjectReview"
         })
         .await;
+
+    // By default, the username is `ISSUER#SUB`. An ID token for another client is refused.
     assert_eq!(
         whoami(&token).await["status"]["userInfo"]["username"],
         format!("{}#{}", provider.issuer, provider.sub)

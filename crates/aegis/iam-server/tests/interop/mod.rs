@@ -1,5 +1,5 @@
-//! Real applications and libraries against Aegis, unmodified. Each is given the issuer, the client ID, the secret and the CA,
-//! and keeps its own defaults for everything about OpenID Connect.
+//! Real applications and libraries against Aegis, unmodified. Each is given the issuer, the client ID, the
+//! secret and the CA, and keeps its own defaults for everything about OpenID Connect.
 
 mod apache;
 mod browser_app;
@@ -79,7 +79,8 @@ impl Provider {
             .await
     }
 
-    /// Starts the API proxy in front of Aegis, with the certificate `api.crt`, and returns its port.
+    /// Starts Hearth's API proxy in front of Aegis, with the certificate `api.crt`, and returns its port. The
+    /// proxy believes the `X-Forwarded-For` header only from the addresses in `trusted_proxies`.
     async fn start_api_proxy(&self, trusted_proxies: &[&str]) -> u16 {
         let dir = self.dir();
         let api_port = test_env::reserve_port().unwrap();

@@ -7,20 +7,21 @@ use super::web::HttpBrowser;
 use super::{Provider, USER};
 use crate::common::PASSWORD;
 
-/// nginx's source address. It is inside the network that the test's binding allows, like a proxy in an
-/// office.
-const PROXY: &str = "127.0.10.1";
-const OFFICE: &str = "127.0.10.7";
-const OUTSIDE: &str = "127.0.99.5";
+// The test binds its clients to different loopback addresses. The office is the network 127.0.10.0/24.
+/// nginx's source address is in the office, so a server that took nginx for the client would admit outsiders.
+const NGINX_ADDRESS: &str = "127.0.10.1";
+const OFFICE_ADDRESS: &str = "127.0.10.7";
+const OUTSIDE_ADDRESS: &str = "127.0.99.5";
 
 /// Returns an nginx configuration with one HTTPS server that contains the directives in `server`.
 pub(super) fn config(port: u16, server: &str) -> String {
-    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+    // nginx's default temporary directories are outside the test's directory.
+    let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {name};"))
         .concat();
     format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
-         http {{ access_log off; {temporary}
+         http {{ access_log off; {temp_paths}
            server {{ listen 127.0.0.1:{port} ssl; ssl_certificate api.crt; ssl_certificate_key api.key; {server} }}
          }}"
     )
@@ -30,11 +31,11 @@ pub(super) fn config(port: u16, server: &str) -> String {
 async fn start(provider: &Provider) -> Option<(Process, String, String)> {
     let mut command = find_program("nginx")?;
     let dir = provider.dir();
-    let api_port = provider.start_api_proxy(&[PROXY]).await;
+    let api_port = provider.start_api_proxy(&[NGINX_ADDRESS]).await;
     let port = test_env::reserve_port().unwrap();
     let location = format!(
         "location / {{
-           proxy_pass https://127.0.0.1:{api_port}; proxy_bind {PROXY}; proxy_http_version 1.1;
+           proxy_pass https://127.0.0.1:{api_port}; proxy_bind {NGINX_ADDRESS}; proxy_http_version 1.1;
            proxy_ssl_verify on; proxy_ssl_trusted_certificate ca.crt; proxy_ssl_name localhost;
            proxy_set_header Host $http_host;
            proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
@@ -56,30 +57,39 @@ async fn start(provider: &Provider) -> Option<(Process, String, String)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn aegis_sees_the_real_client() {
     let provider = Provider::start().await;
-    let Some((_process, nginx, api)) = start(&provider).await else {
+    let Some((_process, nginx_url, api_url)) = start(&provider).await else {
         return;
     };
     let server = &provider.server;
     let root = &provider.root;
     let client_from = |address: &str| HttpBrowser::new(&provider.ca(), Some(address.parse().unwrap())).http;
-    let office = client_from(OFFICE);
-    let outside = client_from(OUTSIDE);
+    let office = client_from(OFFICE_ADDRESS);
+    let outside = client_from(OUTSIDE_ADDRESS);
 
-    let binding = json!({"subject": format!("user/{USER}"), "role": "viewer", "on": "root", "condition": {"networks": ["127.0.10.0/24"]}});
+    // The user may view the cluster only from the office.
+    let binding = json!({
+        "subject": format!("user/{USER}"),
+        "role": "viewer",
+        "on": "root",
+        "condition": {"networks": ["127.0.10.0/24"]},
+    });
     assert_eq!(
         server.post("/v1/bindings", Some(root), &binding).await.status,
         201
     );
     let token = server.sign_in(USER).await;
-    for url in [&nginx, &api, &provider.issuer] {
-        for (client, claimed, status) in [(&office, OUTSIDE, 200), (&outside, OFFICE, 403)] {
-            // An address that the client claims in a header is ignored on every route.
-            let request = client
+
+    // Each client claims the other's address in headers. That claim is ignored through nginx, through the API
+    // proxy and at Aegis itself.
+    for url in [&nginx_url, &api_url, &provider.issuer] {
+        for (client, claimed_address, status) in
+            [(&office, OUTSIDE_ADDRESS, 200), (&outside, OFFICE_ADDRESS, 403)]
+        {
+            let response = client
                 .get(format!("{url}/v1/users"))
                 .bearer_auth(&token)
-                .header("x-forwarded-for", claimed);
-            let response = request
-                .header(hearth_service::server::CLIENT_ADDRESS, claimed)
+                .header("x-forwarded-for", claimed_address)
+                .header(hearth_service::server::CLIENT_ADDRESS, claimed_address)
                 .send()
                 .await
                 .unwrap();
@@ -90,7 +100,7 @@ async fn aegis_sees_the_real_client() {
     // Password guessing is throttled by the client's address, not the proxy's.
     let sign_in = async |client: &reqwest::Client, password: &str| {
         let request = client
-            .post(format!("{nginx}/v1/sessions"))
+            .post(format!("{nginx_url}/v1/sessions"))
             .json(&json!({"username": USER, "password": password}));
         request.send().await.unwrap().status().as_u16()
     };
@@ -105,5 +115,5 @@ async fn aegis_sees_the_real_client() {
         "the owner is not locked out"
     );
     let log = server.get("/v1/audit?action=session.open&limit=1", root).await;
-    assert_eq!(log.str("/items/0/address"), OFFICE);
+    assert_eq!(log.str("/items/0/address"), OFFICE_ADDRESS);
 }

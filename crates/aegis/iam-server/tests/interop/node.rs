@@ -1,4 +1,5 @@
-//! npm's openid-client as a client, and npm's oidc-provider as an upstream provider. The scripts are in `tests/compat/npm`.
+//! npm's openid-client as a client, and npm's oidc-provider as an upstream provider. The scripts are in
+//! `tests/compat/npm`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,12 +24,13 @@ pub(super) fn npm_modules_dir() -> Option<PathBuf> {
     modules
 }
 
-/// Returns a command that runs the script `name`. The script is copied next to a link to the packages,
-/// because `import` does not search `NODE_PATH`.
+/// Returns a command that runs the script `name`, or `None` after reporting a skip. The script is copied next
+/// to a link to the packages, because `import` does not search `NODE_PATH`.
 fn script_command(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
     let mut command = find_program("node")?;
     let dir = provider.dir();
-    std::os::unix::fs::symlink(npm_modules_dir()?, dir.join("node_modules")).unwrap();
+    let modules_dir = npm_modules_dir()?;
+    std::os::unix::fs::symlink(modules_dir, dir.join("node_modules")).unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/npm");
     std::fs::copy(source.join(name), dir.join(name)).unwrap();
     command
@@ -65,6 +67,7 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
             .unwrap()
             .unwrap();
         let line = line.expect("the script ended early; its error is above");
+        // A line is either the result, which is JSON, or a URL to open.
         if let Ok(result) = serde_json::from_str::<Value>(&line) {
             assert_eq!(result, expected(&provider.sub));
             return;
@@ -79,16 +82,34 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openid_client_5_signs_in_with_its_defaults() {
-    // `active` has the results of introspection before and after the token is revoked.
-    let expected = |sub: &str| json!({"sub": sub, "email": EMAIL, "name": "Jane Doe", "refreshed": sub, "active": [true, false]});
+    let expected = |sub: &str| {
+        json!({
+            "sub": sub,
+            "email": EMAIL,
+            "name": "Jane Doe",
+            // The subject of the refreshed ID token.
+            "refreshed": sub,
+            // The results of introspection before and after the token is revoked.
+            "active": [true, false],
+        })
+    };
     run_client("openid-client-5.mjs", expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openid_client_6_signs_in_with_its_defaults() {
-    // Each way of authenticating the client reports the username, and whether the token is active before and
-    // after it is revoked.
-    let expected = |sub: &str| json!({"default": [USER, true, false], "basic": [USER, true, false], "device": sub, "afterLogout": "invalid_grant"});
+    let expected = |sub: &str| {
+        json!({
+            // Each way of authenticating the client reports the username, and whether the token is active
+            // before and after it is revoked.
+            "default": [USER, true, false],
+            "basic": [USER, true, false],
+            // The subject after the device flow.
+            "device": sub,
+            // The error of a refresh after the user has signed out.
+            "afterLogout": "invalid_grant",
+        })
+    };
     run_client("openid-client-6.mjs", expected).await;
 }
 
@@ -97,15 +118,19 @@ async fn openid_client_6_signs_in_with_its_defaults() {
 async fn federate(provider: &Provider, directory: Value, settings: Value, login: &str) -> Option<String> {
     let port = test_env::reserve_port().unwrap();
     let callback = format!("{}/federation/corp/callback", provider.issuer);
+    // The secret has characters that must be encoded in the token request.
     let input = json!({"port": port, "secret": "se cret+%", "callback": callback, "directory": directory});
-    let mut process = Process::spawn(
-        &mut script_command(provider, "oidc-provider.mjs", &input)?,
-        provider.dir(),
-    );
+    let mut command = script_command(provider, "oidc-provider.mjs", &input)?;
+    let mut process = Process::spawn(&mut command, provider.dir());
     process.wait_for_port(port).await;
 
     let client = json!({"id": "hearth", "secret": input["secret"], "creates_users": true});
-    let upstream = json!({"issuer": format!("https://127.0.0.1:{port}"), "ca": provider.server.ca_cert, "client": client, "settings": settings});
+    let upstream = json!({
+        "issuer": format!("https://127.0.0.1:{port}"),
+        "ca": provider.server.ca_cert,
+        "client": client,
+        "settings": settings,
+    });
     let response = call(
         &provider.server,
         &provider.root,
@@ -135,7 +160,9 @@ async fn oidc_provider_with_its_defaults_is_an_upstream() {
 
     // By default, oidc-provider's only claim is `sub`, which equals the login name.
     let provider = Provider::start().await;
-    let Some(page) = federate(&provider, Value::Null, json!({}), "kim").await else {
+    let no_directory = Value::Null;
+    let default_settings = json!({});
+    let Some(page) = federate(&provider, no_directory, default_settings, "kim").await else {
         return;
     };
     assert!(page.contains("kim"), "{page}");
@@ -164,8 +191,9 @@ async fn oidc_providers_userinfo_gives_the_name_and_the_groups() {
     let directory =
         json!({"4711": {"preferred_username": name, "email": "jm@corp.example", "groups": ["Engineering"]}});
     let settings = json!({"group_mappings": [{"external": "Engineering", "group": "developers"}]});
-    if federate(&provider, directory, settings, "4711").await.is_some() {
-        let group = provider.server.get("/v1/groups/developers", &provider.root).await;
-        assert_eq!(group.json()["members"], json!([format!("user/{name}")]));
-    }
+    let Some(_account_page) = federate(&provider, directory, settings, "4711").await else {
+        return;
+    };
+    let group = provider.server.get("/v1/groups/developers", &provider.root).await;
+    assert_eq!(group.json()["members"], json!([format!("user/{name}")]));
 }

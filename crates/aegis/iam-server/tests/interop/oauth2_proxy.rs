@@ -9,8 +9,8 @@ use super::process::{Process, find_program};
 use super::{EMAIL, Provider};
 use crate::common::tls::serve_plain;
 
-/// Starts oauth2-proxy and returns its process and URL. The application behind it responds with the user's
-/// email address.
+/// Starts oauth2-proxy and returns its process and URL, or `None` if it is not installed. The application
+/// behind it responds with the user's email address.
 async fn start(provider: &Provider, extra_args: &[&str]) -> Option<(Process, String)> {
     let mut command = find_program("oauth2-proxy")?;
     let application = async |headers: HeaderMap| headers["x-forwarded-email"].to_str().unwrap().to_owned();
@@ -62,11 +62,11 @@ async fn refreshes_in_parallel_and_signs_out_from_its_server() {
         return;
     }
     let provider = Provider::start().await;
-    let logout = format!(
+    let logout_option = format!(
         "--backend-logout-url={}/oauth2/logout?id_token_hint={{id_token}}",
         provider.issuer
     );
-    let Some((process, url)) = start(&provider, &["--cookie-refresh=1s", &logout]).await else {
+    let Some((process, url)) = start(&provider, &["--cookie-refresh=1s", &logout_option]).await else {
         return;
     };
     let mut web = provider.new_browser();
@@ -75,15 +75,22 @@ async fn refreshes_in_parallel_and_signs_out_from_its_server() {
     // Once the cookie is due for a refresh, four concurrent requests use the same refresh token.
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(2100)).await;
-        let mut a = web.clone();
-        let mut b = web.clone();
-        let mut c = web.clone();
-        let pages = tokio::join!(a.get(&url), b.get(&url), c.get(&url), web.get(&url));
-        for page in <[_; 4]>::from(pages) {
+        let mut second_tab = web.clone();
+        let mut third_tab = web.clone();
+        let mut fourth_tab = web.clone();
+        let pages = tokio::join!(
+            second_tab.get(&url),
+            third_tab.get(&url),
+            fourth_tab.get(&url),
+            web.get(&url)
+        );
+        let pages: [_; 4] = pages.into();
+        for page in pages {
             assert_eq!(page.text, EMAIL);
         }
     }
 
+    // Each of the eight requests refreshed successfully, and Aegis took none of them for a stolen token.
     let log = process.log();
     assert!(log.matches("Refreshing session").count() >= 8);
     assert!(!log.contains("Unable to refresh"));
@@ -93,6 +100,7 @@ async fn refreshes_in_parallel_and_signs_out_from_its_server() {
         .await;
     assert_eq!(reuses.json()["items"], json!([]));
 
+    // Signing out at the proxy also ends the session at Aegis, so the next sign-in asks for the password.
     web.get(&format!("{url}/oauth2/sign_out")).await;
     assert!(web.get(&format!("{url}/oauth2/start")).await.is_sign_in());
 }

@@ -27,9 +27,12 @@ pub(super) struct Page {
     pub(super) text: String,
 }
 
+/// Returns the attribute `name` of an HTML tag. `tag` is the page's text after the tag's name.
 fn attribute(tag: &str, name: &str) -> Option<String> {
-    let (_, rest) = tag.split('>').next()?.split_once(&format!(" {name}=\""))?;
-    Some(unescape(rest.split_once('"')?.0))
+    let attributes = tag.split('>').next()?;
+    let (_, rest) = attributes.split_once(&format!(" {name}=\""))?;
+    let (value, _) = rest.split_once('"')?;
+    Some(unescape(value))
 }
 
 fn meta_refresh_target(html: &str) -> Option<String> {
@@ -39,6 +42,7 @@ fn meta_refresh_target(html: &str) -> Option<String> {
 }
 
 impl HttpBrowser {
+    /// Creates a browser that trusts `ca`. If `source` is given, it connects from that address.
     pub(super) fn new(ca: &Path, source: Option<IpAddr>) -> Self {
         let tls = hearth_service::tls::anonymous_client_config(ca).unwrap();
         let http = hearth_service::http_client::direct_with_tls(&tls)
@@ -71,8 +75,8 @@ impl HttpBrowser {
         self.cookies.retain(|_, value| !value.is_empty());
     }
 
-    /// Sends `request` and follows redirects. A URL on any host but 127.0.0.1 is not fetched; the returned
-    /// page then has that URL and status 0.
+    /// Sends `request` and follows redirects. A URL on any host but 127.0.0.1, such as a client's made-up
+    /// callback, is not fetched. The returned page then has that URL and status 0.
     async fn load(&mut self, mut url: Url, mut request: RequestBuilder) -> Page {
         for _ in 0..MAX_REDIRECTS {
             if url.host_str() != Some("127.0.0.1") {
@@ -127,15 +131,17 @@ impl HttpBrowser {
         let form = forms.find(|form| attribute(form, "action").is_some_and(|target| target.contains(action)));
         let form = form.unwrap_or_else(|| panic!("no form for `{action}` in {page:?}"));
 
-        let inputs = form.split("<input").skip(1);
-        let mut values: BTreeMap<String, String> = inputs
-            .filter_map(|input| attribute(input, "name").zip(attribute(input, "value")))
-            .collect();
-        values.extend(
-            fields
-                .iter()
-                .map(|&(name, value)| (name.to_owned(), value.to_owned())),
-        );
+        let mut values = BTreeMap::new();
+        for input in form.split("<input").skip(1) {
+            if let Some(name) = attribute(input, "name")
+                && let Some(value) = attribute(input, "value")
+            {
+                values.insert(name, value);
+            }
+        }
+        for &(name, value) in fields {
+            values.insert(name.to_owned(), value.to_owned());
+        }
 
         let url = page.url.join(&attribute(form, "action").unwrap()).unwrap();
         let request = self
