@@ -1,8 +1,8 @@
 //! The configuration of one process: derived settings, then the spec's overrides, then edits in its file.
 //!
-//! `conf/NAME.toml` is a complete file that release 0.1.0 can read. Its baseline,
-//! `conf/.generated/NAME.toml`, is the same file without edits, so the difference between the two is what the
-//! operator changed.
+//! `conf/NAME.toml` is a complete file that the first release, 0.1.0, can still read after a rollback. Its
+//! baseline, `conf/.generated/NAME.toml`, is the same file without edits, so the difference between the two
+//! is what the operator changed.
 
 use std::path::PathBuf;
 
@@ -68,9 +68,13 @@ impl Layout {
         let edits = self.edits(process)?;
         let touches =
             |changes: &[Change], key: &Key| changes.iter().any(|(changed, _)| merge::overlap(changed, key));
-        let removed = edits.iter().filter(|(_, value)| value.is_none()).cloned();
-        let entries = merge::leaves(&self.config(process)?).into_iter().chain(removed);
-        let setting = |(key, value): Change| {
+
+        // The effective configuration lacks the settings that an edit removed, so those are appended.
+        let mut entries = merge::leaves(&self.config(process)?);
+        entries.extend(edits.iter().filter(|(_, value)| value.is_none()).cloned());
+
+        let mut settings = vec![];
+        for (key, value) in entries {
             let source = if touches(&edits, &key) {
                 Source::FileEdit
             } else if touches(&overrides, &key) {
@@ -78,13 +82,13 @@ impl Layout {
             } else {
                 Source::Derived
             };
-            Setting {
-                key: dotted(process, &key),
+            settings.push(Setting {
+                key: dotted_key(process, &key),
                 value,
                 source,
-            }
-        };
-        Ok(entries.map(setting).collect())
+            });
+        }
+        Ok(settings)
     }
 
     /// Returns the keys that differ between two results of [`Layout::config_from_spec`], but whose change has
@@ -98,23 +102,28 @@ impl Layout {
         let edits = self.edits(process)?;
         let mut changes = merge::diff(old, new);
         changes.retain(|(key, _)| edits.iter().any(|(edited, _)| merge::overlap(edited, key)));
-        Ok(changes.iter().map(|(key, _)| dotted(process, key)).collect())
+        Ok(changes.iter().map(|(key, _)| dotted_key(process, key)).collect())
     }
 
     /// Returns the configuration that follows from the spec, before overrides and edits.
     fn derived(&self, process: &Process) -> Table {
         let role = process.role;
-        // Aegis renews its own certificate. On a node without Aegis, `hearth up` renews all certificates.
-        let renews_via_aegis = role.name != "aegis" && (self.spec.joined || self.spec.runs("aegis"));
+        // Aegis, the identity service, renews its own certificate and those of the other processes. A node
+        // that neither runs Aegis nor has joined a cluster relies on `hearth up` to renew its certificates.
+        let can_reach_aegis = self.spec.joined || self.spec.runs("aegis");
+        let renews_via_aegis = role.name != "aegis" && can_reach_aegis;
+        let external_address = if role.exposed { self.spec.address } else { None };
         let is_client = is_chainfire_client(process);
+        // `None` becomes `null`, and `from_json` omits keys whose value is `null`.
         let config = json!({
             "service": {
+                // The process's cluster-wide name, not the name of the cluster.
                 "name": process.cluster_name,
                 "data_dir": self.state_dir(&process.name),
                 "log_level": "info",
                 "shutdown_grace_s": 10,
                 "renew_certificate_at": renews_via_aegis.then(|| self.url(roles::AEGIS)),
-                "address": self.spec.address.filter(|_| role.exposed),
+                "address": external_address,
             },
             "tls": self.tls(&process.name),
             "chainfire_client": is_client.then(|| json!({ "endpoints": self.chainfire_endpoints() })),
@@ -147,12 +156,14 @@ impl Layout {
     pub(crate) fn generated(&self, process: &Process) -> Table {
         let mut table = self.derived(process);
         let effective = self.config_from_spec(process);
+        // Remove the derived keys that release 0.1.0 does not know.
         for key in process.role.newer_keys {
             let path = [process.role.table.to_owned(), (*key).to_owned()];
-            let removed = None;
-            merge::put(&mut table, &path, removed);
+            let no_value = None;
+            merge::put(&mut table, &path, no_value);
         }
-        // Apply overrides only to the remaining keys, so that none adds a key that release 0.1.0 would reject.
+        // Copy the effective value of each remaining key. Applying the overrides directly could add a key
+        // that release 0.1.0 would reject.
         for (key, _) in merge::leaves(&table) {
             merge::put(&mut table, &key, merge::get(&effective, &key));
         }
@@ -163,13 +174,14 @@ impl Layout {
         self.data.join(format!("conf/.generated/{name}.toml"))
     }
 
-    /// Returns the layout that release 0.1.0 derives from this directory's `cluster.toml`.
+    /// Returns the layout that release 0.1.0 derives from `conf/cluster.toml`, which holds the settings that
+    /// the node was created with. Returns `None` if that file does not exist yet.
     pub(crate) fn first_release_layout(&self) -> Result<Option<Self>, NodeError> {
-        let Some(created) = ClusterFile::read(&self.data)? else {
+        let Some(cluster_file) = ClusterFile::read(&self.data)? else {
             return Ok(None);
         };
         Ok(Some(Self {
-            spec: created.to_spec()?,
+            spec: cluster_file.to_spec()?,
             first_release_only: true,
             ..self.clone()
         }))
@@ -206,26 +218,30 @@ fn is_chainfire_client(process: &Process) -> bool {
 }
 
 /// Formats a key of a process's file in the form that `hearth config set` takes.
-fn dotted(process: &Process, key: &[String]) -> String {
+fn dotted_key(process: &Process, key: &[String]) -> String {
     let is_in_role_table = key.first().is_some_and(|table| table == process.role.table);
     let parts = if is_in_role_table { &key[1..] } else { key };
-    parts
-        .iter()
-        .fold(process.name.clone(), |dotted, part| format!("{dotted}.{part}"))
+    let mut dotted = process.name.clone();
+    for part in parts {
+        dotted.push('.');
+        dotted.push_str(part);
+    }
+    dotted
 }
 
 /// Maps the override `target.key` to a key in the process's file. Returns `None` if the override does not
 /// apply to the process.
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
-    let first = key.first()?.as_str();
+    let first_part = key.first()?.as_str();
     if ![ALL_TARGET, process.role.name, &process.name].contains(&target) {
         return None;
     }
-    if target == ALL_TARGET && first == "chainfire_client" && !is_chainfire_client(process) {
+    // An override for all processes skips those that have no `[chainfire_client]` table.
+    if target == ALL_TARGET && first_part == "chainfire_client" && !is_chainfire_client(process) {
         return None;
     }
     let mut path = key.to_vec();
-    if !SHARED_TABLES.contains(&first) {
+    if !SHARED_TABLES.contains(&first_part) {
         path.insert(0, process.role.table.to_owned());
     }
     Some(path)

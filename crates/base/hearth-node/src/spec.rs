@@ -1,4 +1,7 @@
 //! The node spec, `conf/node.toml`, from which every process's configuration is derived, and its validation.
+//!
+//! A *role* is one kind of process, such as `chainfire` or `agent`. The operator selects roles in *role
+//! sets*, such as `control-plane`, which the spec's `roles` key lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -206,9 +209,9 @@ impl NodeSpec {
     /// dependencies.
     #[must_use]
     pub fn active_roles(&self) -> Vec<&'static Role> {
-        let selected =
+        let is_selected =
             |role: &&Role| role.sets.iter().any(|set| self.roles.contains(set)) && (role.enabled_if)(self);
-        let mut pending: Vec<&Role> = ROLES.iter().filter(selected).collect();
+        let mut pending: Vec<&Role> = ROLES.iter().filter(is_selected).collect();
         let mut names = BTreeSet::new();
         while let Some(role) = pending.pop() {
             if names.insert(role.name) {
@@ -218,7 +221,8 @@ impl NodeSpec {
         ROLES.iter().filter(|role| names.contains(role.name)).collect()
     }
 
-    /// Returns the peers that the node starts with. The cluster's first node starts alone.
+    /// Returns the peers that belong in the node's initial Chainfire member list. The cluster's first node
+    /// starts alone, so it has none, even after other nodes have been added to `peers`.
     pub(crate) fn initial_peers(&self) -> &[Peer] {
         if self.joined { &self.peers } else { &[] }
     }
@@ -237,13 +241,16 @@ impl NodeSpec {
         let stem_len = name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
         let (stem, digits) = name.split_at(stem_len);
         // A name without a number counts as the first, and its successors are not padded with zeroes.
-        let (stem, width, first) = match digits.parse::<u32>() {
-            Ok(first) => (stem, digits.len(), u64::from(first)),
+        let (stem, width, first_number) = match digits.parse::<u32>() {
+            Ok(number) => (stem, digits.len(), u64::from(number)),
             Err(_) => (name, 0, 1),
         };
-        let other_names = (1..self.local_nodes.min(MAX_LOCAL_NODES))
-            .map(|n| format!("{stem}{:0width$}", first + u64::from(n)));
-        std::iter::once(name.to_owned()).chain(other_names).collect()
+        let mut names = vec![name.to_owned()];
+        for offset in 1..self.local_nodes.min(MAX_LOCAL_NODES) {
+            let number = first_number + u64::from(offset);
+            names.push(format!("{stem}{number:0width$}"));
+        }
+        names
     }
 
     /// Returns the names of a role's processes on this node.
@@ -253,11 +260,18 @@ impl NodeSpec {
                 .map(|n| format!("{stem}-{n}"))
                 .collect()
         };
+        // Only a node that other machines can join has an address.
+        let is_multi_machine = self.address.is_some();
         match role.scale {
+            // `aegis`
             Scale::One => vec![role.name.to_owned()],
-            Scale::Members if self.address.is_some() => vec![format!("{}-{}", role.name, self.name)],
+            // `chainfire-node01`
+            Scale::Members if is_multi_machine => vec![format!("{}-{}", role.name, self.name)],
+            // `chainfire-1`, `chainfire-2`
             Scale::Members => numbered(role.name),
+            // `flaredb-1`, `flaredb-2`, after the role's TOML table
             Scale::Stores => numbered(role.table),
+            // `agent-node01`, `agent-node02`
             Scale::Nodes => self
                 .node_names()
                 .iter()
@@ -359,11 +373,13 @@ impl NodeSpec {
             "peers",
             "a joined node needs at least one control-plane node to connect to",
         )?;
-        let mut names = BTreeSet::from([&self.name]);
+        let mut seen_names = BTreeSet::from([&self.name]);
+        let are_peers_distinct = self
+            .peers
+            .iter()
+            .all(|peer| seen_names.insert(&peer.name) && peer.address != address);
         require(
-            self.peers
-                .iter()
-                .all(|peer| names.insert(&peer.name) && peer.address != address),
+            are_peers_distinct,
             "peers",
             "list each other node once, and do not list this node",
         )
@@ -444,21 +460,23 @@ impl Networks {
     }
 
     fn validate_routed4(self, address: Option<IpAddr>) -> Result<(), NodeError> {
-        let first = self.routed.addr();
-        let is_unicast = (1..224).contains(&first.octets()[0]);
+        let first_address = self.routed.addr();
+        // 0.0.0.0/8 is reserved, and multicast begins at 224.0.0.0.
+        let is_unicast = (1..224).contains(&first_address.octets()[0]);
         require(
-            is_unicast && !first.is_loopback() && !first.is_link_local(),
+            is_unicast && !first_address.is_loopback() && !first_address.is_link_local(),
             "networks.routed",
             format!(
                 "{} is not routable; use a private range such as 10.77.0.0/16",
                 self.routed
             ),
         )?;
-        // The default range is exempt, because some 0.1.0 nodes have an address inside it and must still
-        // start.
+        // The range must not contain the node's own address. The default range is exempt, because some nodes
+        // created by release 0.1.0 have an address inside it and must still start.
+        let is_default_range = self.routed == Self::default().routed;
+        let excludes_own_address = address.is_none_or(|address| !IpNet::V4(self.routed).contains(&address));
         require(
-            self.routed == Self::default().routed
-                || address.is_none_or(|address| !IpNet::V4(self.routed).contains(&address)),
+            is_default_range || excludes_own_address,
             "networks.routed",
             format!(
                 "{} contains this node's own address; use a separate range",

@@ -63,24 +63,20 @@ impl SpecFile {
     /// if there is none. Writes nothing.
     pub fn from_spec(data: &Path, spec: &NodeSpec) -> Result<Self, NodeError> {
         let path = Self::path(data);
-        let table = |spec: &NodeSpec| Table::try_from(spec).map_err(|error| NodeError::parse(&path, error));
-        let (mut file, changes) = match Self::read(&path)? {
-            Some(file) => {
-                let changes = merge::diff(&table(&file.parse()?)?, &table(spec)?);
-                (file, changes)
-            }
-            None => {
-                let text = format!("{HEADER}version = {VERSION}\n");
-                (
-                    Self {
-                        path: path.clone(),
-                        text,
-                    },
-                    merge::leaves(&table(spec)?),
-                )
-            }
+        let to_table =
+            |spec: &NodeSpec| Table::try_from(spec).map_err(|error| NodeError::parse(&path, error));
+        if let Some(mut file) = Self::read(&path)? {
+            let old = to_table(&file.parse()?)?;
+            let changes = merge::diff(&old, &to_table(spec)?);
+            file.edit(|table| merge::apply(table, &changes))?;
+            return Ok(file);
+        }
+        let mut file = Self {
+            path: path.clone(),
+            text: format!("{HEADER}version = {VERSION}\n"),
         };
-        file.change(|table| merge::apply(table, &changes))?;
+        let all_settings = merge::leaves(&to_table(spec)?);
+        file.edit(|table| merge::apply(table, &all_settings))?;
         Ok(file)
     }
 
@@ -112,7 +108,7 @@ impl SpecFile {
     /// Fails, leaving the text unchanged, if the key is malformed or the value has the wrong type.
     pub fn set(&mut self, key: &str, value: &Value) -> Result<(), NodeError> {
         let path = full_key(key)?;
-        self.change_key(key, |table| merge::put(table, &path, Some(value)))
+        self.edit_checked(key, |table| merge::put(table, &path, Some(value)))
     }
 
     /// Removes a dotted key, and returns whether it was set.
@@ -120,33 +116,26 @@ impl SpecFile {
     /// # Errors
     /// Fails if the key is malformed or required.
     pub fn unset(&mut self, key: &str) -> Result<bool, NodeError> {
-        let mut path = full_key(key)?;
+        let path = full_key(key)?;
         let mut was_set = false;
-        self.change_key(key, |table| {
+        self.edit_checked(key, |table| {
             was_set = merge::get(table, &path).is_some();
-            merge::put(table, &path, None);
-            // Also remove parent tables that have become empty.
-            while path.pop().is_some()
-                && merge::get(table, &path)
-                    .and_then(Value::as_table)
-                    .is_some_and(Table::is_empty)
-            {
-                merge::put(table, &path, None);
-            }
+            remove_with_empty_parents(table, &path);
         })?;
         Ok(was_set)
     }
 
     /// Applies `change` only if the result still parses as a spec. Errors are attributed to `key`.
-    fn change_key(&mut self, key: &str, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
+    fn edit_checked(&mut self, key: &str, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
         let mut changed = self.clone();
-        changed.change(change)?;
+        changed.edit(change)?;
         parse_toml::<NodeSpec>(&changed.text).map_err(|error| NodeError::invalid(key, error.message()))?;
         *self = changed;
         Ok(())
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
+    /// Applies `change` to the parsed text, and rewrites only the parts of the text that then differ.
+    fn edit(&mut self, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
         let old: Table = self
             .text
             .parse()
@@ -161,24 +150,43 @@ impl SpecFile {
     }
 }
 
+/// Removes the key at `path`, and then each parent table that has become empty.
+fn remove_with_empty_parents(table: &mut Table, path: &[String]) {
+    let no_value = None;
+    merge::put(table, path, no_value);
+    for len in (1..path.len()).rev() {
+        let parent = &path[..len];
+        let is_empty = merge::get(table, parent)
+            .and_then(Value::as_table)
+            .is_some_and(Table::is_empty);
+        if !is_empty {
+            break;
+        }
+        merge::put(table, parent, no_value);
+    }
+}
+
 /// Resolves a dotted key to its path in the spec, adding the `overrides` prefix where it is implied.
 pub(crate) fn full_key(key: &str) -> Result<Key, NodeError> {
     let parts = toml_edit::Key::parse(key)
         .map_err(|_| NodeError::invalid(key, "use a dotted key, such as `agent.vcpus`"))?;
     let mut path: Key = parts.iter().map(|part| part.get().to_owned()).collect();
-    match path.as_slice() {
-        [first, ..] if first == "version" => {
-            return Err(NodeError::invalid(key, "the format version is not a setting"));
-        }
-        [first, ..] if KEYS.contains(&first.as_str()) => {}
-        [_] => {
-            let reason = format!(
-                "no such setting; use ROLE.KEY, such as `agent.vcpus`, or one of {}",
-                KEYS[1..].join(", ")
-            );
-            return Err(NodeError::invalid(key, reason));
-        }
-        _ => path.insert(0, "overrides".to_owned()),
+    let first_part = path.first().map_or("", String::as_str);
+    if first_part == "version" {
+        return Err(NodeError::invalid(key, "the format version is not a setting"));
     }
+    if KEYS.contains(&first_part) {
+        return Ok(path);
+    }
+    // Any other key is an override, which needs a target and a key.
+    if path.len() == 1 {
+        let keys_without_version = &KEYS[1..];
+        let reason = format!(
+            "no such setting; use ROLE.KEY, such as `agent.vcpus`, or one of {}",
+            keys_without_version.join(", ")
+        );
+        return Err(NodeError::invalid(key, reason));
+    }
+    path.insert(0, "overrides".to_owned());
     Ok(path)
 }

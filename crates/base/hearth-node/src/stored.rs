@@ -1,9 +1,10 @@
 //! Detects data that a node once had and that is now missing, for example because a file system is not
 //! mounted yet.
 //!
-//! An empty directory could mean either a first start or a lost disk. To tell them apart, `conf/.stores/`
-//! holds an empty marker file (a record) for each process that has created its store. A recorded store is
-//! never created again until an administrator accepts the loss.
+//! A *store* is the data that a process keeps on disk and cannot rebuild by itself. An empty directory could
+//! mean either a first start or a lost disk. To tell them apart, `conf/.stores/` holds a *record*, an empty
+//! file, for each process that has created its store. A recorded store is never created again until an
+//! administrator accepts the loss.
 //!
 //! A part of a store is *absent* if it is not on disk, as before the first start. It is *missing* if it is also
 //! known to have existed.
@@ -17,8 +18,8 @@ use hearth_disk::durable;
 use crate::{Layout, NodeError, Process};
 
 const RECORDS_DIR: &str = "conf/.stores";
-/// A file in the records directory. Once it exists, the records also cover the stores that earlier releases
-/// created.
+/// A file in the records directory. Releases that kept no records may have created stores too. This file
+/// shows that records have been written for those stores.
 const RECORDS_COMPLETE_FILE: &str = ".complete";
 /// On a node from an earlier release, any of these paths shows that its processes have run.
 const EARLIER_RUN_PATHS: [&str; 5] = [
@@ -28,6 +29,10 @@ const EARLIER_RUN_PATHS: [&str; 5] = [
     "log/supervisor.log",
     "run/chainfire-1.toml",
 ];
+/// The file in which a Chainfire member keeps its identity.
+const CHAINFIRE_IDENTITY_FILE: &str = "member";
+/// The file in which a FlareDB store keeps its identity.
+const FLAREDB_IDENTITY_FILE: &str = "store";
 
 /// The kinds of data that a process keeps in its data directory and cannot rebuild by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +56,7 @@ fn has_entry(dir: &Path, predicate: impl Fn(&str) -> bool) -> bool {
     }
 }
 
-/// Returns whether a directory is missing or empty. `lost+found`, which a new file system has, is ignored.
+/// Returns whether a directory is absent or empty. `lost+found`, which a new file system has, is ignored.
 #[must_use]
 pub fn is_empty(dir: &Path) -> bool {
     !has_entry(dir, |name| name != "lost+found")
@@ -77,11 +82,16 @@ impl StoreKind {
         } else {
             &["raft", "state"]
         };
-        let mut directories = std::iter::once(dir.to_owned()).chain(parts.iter().map(|part| dir.join(part)));
-        if let Some(empty) = directories.find(|path| is_empty(path)) {
-            return Some(empty);
+        if is_empty(dir) {
+            return Some(dir.to_owned());
         }
-        let identity_file = dir.join("store");
+        for part in parts {
+            let part_dir = dir.join(part);
+            if is_empty(&part_dir) {
+                return Some(part_dir);
+            }
+        }
+        let identity_file = dir.join(FLAREDB_IDENTITY_FILE);
         if self == Self::FlareDb && matches!(identity_file.try_exists(), Ok(false)) {
             return Some(identity_file);
         }
@@ -91,8 +101,9 @@ impl StoreKind {
     /// Returns the missing part of a store whose remaining files prove that it was once complete.
     #[must_use]
     pub fn missing_part(self, dir: &Path) -> Option<PathBuf> {
-        // Each of these files proves that the first start finished: the log files are created last, and
-        // Chainfire writes `raft/DISK` before its state.
+        // Each of the files below exists only after the first start has created all parts of the store. The
+        // Raft log files are created last, and Chainfire writes its state only once `raft/` has contents.
+        // `reserve` is Chainfire's ballast file, and `rules` holds FlareDB's access rules.
         let has_log = has_entry(&dir.join("raft"), |name| name.ends_with(".raftlog"));
         let was_complete = match self {
             Self::Chainfire => has_log || !is_empty(&dir.join("state")) || dir.join("reserve").exists(),
@@ -106,14 +117,14 @@ impl StoreKind {
 /// A store or key that once existed and is now missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingNodeData {
-    /// The process that owns the store. Empty for a key.
+    /// The process that owns the store. Empty if a key is missing, because no single process owns a key.
     pub process: String,
     /// A description of what is missing.
     pub cause: String,
     /// How to recover the data, and what to do if it is lost.
     pub fix: String,
-    /// Whether the process may start anyway. It then creates nothing unless its cluster has added it as a new
-    /// member.
+    /// Whether the process may start despite the missing data. This applies to a Chainfire member of an
+    /// existing cluster, which creates a new store only if the cluster has added it as a new member.
     pub may_join: bool,
 }
 
@@ -143,7 +154,8 @@ impl MissingNodeData {
     #[must_use]
     pub fn in_directory(role: &str, process: &str, dir: &Path) -> Option<Self> {
         let kind = StoreKind::of(role)?;
-        Some(Self::store(kind, process, &kind.missing_part(dir)?))
+        let missing_path = kind.missing_part(dir)?;
+        Some(Self::store(kind, process, &missing_path))
     }
 }
 
@@ -159,7 +171,7 @@ impl Layout {
     }
 
     /// Returns the kind and directory of a process's store.
-    fn store(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
+    fn store_location(&self, process: &Process) -> Option<(StoreKind, PathBuf)> {
         let kind = StoreKind::of(process.role.name)?;
         let dir = match self.text_setting(process, "service", "data_dir") {
             Some(configured) => PathBuf::from(configured),
@@ -180,33 +192,34 @@ impl Layout {
         }
         let has_run = self.conf(&process.name).exists()
             && EARLIER_RUN_PATHS.iter().any(|path| self.data.join(path).exists());
-        // A store that still has its identity file is left out, because its own files show whether it was
-        // complete.
-        let identity_files = ["member", "store"];
+        // If the identity file is still there, the directory was not lost as a whole. The first start may
+        // merely have been interrupted, so `StoreKind::missing_part` decides from the remaining files.
+        let identity_files = [CHAINFIRE_IDENTITY_FILE, FLAREDB_IDENTITY_FILE];
         has_run && !identity_files.iter().any(|file| dir.join(file).exists())
     }
 
     /// Returns what is missing from a process's store, if anything.
     #[must_use]
     pub fn missing_store(&self, process: &Process) -> Option<MissingNodeData> {
-        let (kind, dir) = self.store(process)?;
-        let partial = kind.missing_part(&dir);
-        // A joined Chainfire member without any leftover files can get its data from the cluster.
-        let state = self.text_setting(process, "chainfire", "initial_cluster_state");
-        let may_join = partial.is_none() && state.as_deref() == Some("existing");
-        let path = match partial {
-            Some(path) => path,
-            None => {
-                let absent = kind.absent_part(&dir)?;
-                if !self.has_created_store(process, &dir) {
-                    return None;
-                }
-                absent
-            }
-        };
+        let (kind, dir) = self.store_location(process)?;
+        let missing_part = kind.missing_part(&dir);
+        let initial_state = self.text_setting(process, "chainfire", "initial_cluster_state");
+        let is_joined_member = initial_state.as_deref() == Some("existing");
+
+        // Leftover files prove that the store was once complete.
+        if let Some(path) = missing_part {
+            return Some(MissingNodeData::store(kind, &process.name, &path));
+        }
+
+        // Without such proof, an absent part is missing only if the process is known to have had a store.
+        let absent_part = kind.absent_part(&dir)?;
+        if !self.has_created_store(process, &dir) {
+            return None;
+        }
         Some(MissingNodeData {
-            may_join,
-            ..MissingNodeData::store(kind, &process.name, &path)
+            // A joined Chainfire member without leftover files can get its data from the cluster.
+            may_join: is_joined_member,
+            ..MissingNodeData::store(kind, &process.name, &absent_part)
         })
     }
 
@@ -234,6 +247,7 @@ impl Layout {
             .into_iter()
             .filter(|file| matches!(self.pki(file).try_exists(), Ok(false)))
             .collect();
+        // A node that is still being created does not have its keys yet.
         if missing.is_empty() || !Self::exists(&self.data) {
             return None;
         }
@@ -254,43 +268,49 @@ impl Layout {
 
     /// Writes a record for each store that exists now or was created by an earlier release.
     pub fn record_stores(&self) -> Result<(), NodeError> {
-        let needs_record = |process: &Process| {
-            !self.is_store_recorded(process)
-                && self.store(process).is_some_and(|(kind, dir)| {
-                    kind.absent_part(&dir).is_none() || self.has_created_store(process, &dir)
-                })
-        };
-        let names = self
-            .processes()
-            .into_iter()
-            .filter(needs_record)
-            .map(|process| process.name);
-        let records = self.data.join(RECORDS_DIR);
-        // The completion marker is written last, so that a crash cannot leave it in place while records are
-        // missing.
-        for name in names.chain([RECORDS_COMPLETE_FILE.to_owned()]) {
-            let path = self.record_path(&name);
-            if path.exists() {
-                continue;
+        for process in self.processes() {
+            if self.needs_record(&process) {
+                self.ensure_record(&process.name)?;
             }
-            durable::create_dir_all(&records, durable::DEFAULT_DIR_MODE)
-                .and_then(|()| create_record(&path))
-                .map_err(NodeError::io("create", &path))?;
         }
+        // This file is written last, so that a crash cannot leave it in place while records are missing.
+        self.ensure_record(RECORDS_COMPLETE_FILE)
+    }
+
+    fn needs_record(&self, process: &Process) -> bool {
+        if self.is_store_recorded(process) {
+            return false;
+        }
+        let Some((kind, dir)) = self.store_location(process) else {
+            return false;
+        };
+        let is_complete = kind.absent_part(&dir).is_none();
+        is_complete || self.has_created_store(process, &dir)
+    }
+
+    fn ensure_record(&self, name: &str) -> Result<(), NodeError> {
+        let path = self.record_path(name);
+        if path.exists() {
+            return Ok(());
+        }
+        durable::create_dir_all(&self.data.join(RECORDS_DIR), durable::DEFAULT_DIR_MODE)
+            .and_then(|()| create_record(&path))
+            .map_err(NodeError::io("create", &path))?;
         Ok(())
     }
 
     /// Lets a process whose store is missing start with an empty store. Any remaining log or state files are
     /// moved to a subdirectory.
     pub fn accept_loss(&self, process: &Process) -> Result<(), NodeError> {
-        let Some((kind, dir)) = self.store(process) else {
+        let Some((kind, dir)) = self.store_location(process) else {
             return Ok(());
         };
         if self.missing_store(process).is_none() {
             return Ok(());
         }
         self.record_stores()?;
-        // The record keeps the process from starting until all files have been moved, even after a crash.
+        // While the record exists, the store counts as missing and the process does not start. So the record
+        // is created first and removed last, and a crash cannot let the process start on half-moved files.
         let record = self.record_path(&process.name);
         create_record(&record).map_err(NodeError::io("create", &record))?;
         if kind != StoreKind::Images && !is_empty(&dir) {
@@ -312,7 +332,8 @@ fn move_contents_aside(dir: &Path) -> io::Result<()> {
     let archive_dir = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));
     durable::create_dir_all(&archive_dir, durable::DEFAULT_DIR_MODE)?;
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
-        if !entry.file_name().to_string_lossy().starts_with(PREFIX) && !is_empty(&entry.path()) {
+        let is_archive = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        if !is_archive && !is_empty(&entry.path()) {
             durable::rename(&entry.path(), &archive_dir.join(entry.file_name()))?;
         }
     }

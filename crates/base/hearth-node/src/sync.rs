@@ -21,6 +21,7 @@ use crate::{Layout, NodeError, Process, SpecFile, document};
 
 const HEADER: &str = "# Generated from node.toml. Edits here are kept and take precedence over it.\n\
                       # `hearth config show PROCESS` lists the effective settings.\n\n";
+/// The name of `conf/processes.toml`, the *plan*: the supervisor's list of processes.
 const PLAN_NAME: &str = "processes";
 
 impl Layout {
@@ -51,6 +52,7 @@ impl Layout {
             }
         }
         self.write_plan()?;
+        // `conf/cluster.toml` marks the node as created, so it is written last.
         if !Self::exists(&self.data) {
             self.write_cluster_file()?;
         }
@@ -60,12 +62,9 @@ impl Layout {
     pub(crate) fn write_cluster_file(&self) -> Result<(), NodeError> {
         let path = ClusterFile::path(&self.data);
         let header = ClusterFile::header(&self.spec.name);
-        write_table(
-            &path,
-            &header,
-            &to_table(&path, &ClusterFile::from_layout(self))?,
-            &[],
-        )
+        let contents = to_table(&path, &ClusterFile::from_layout(self))?;
+        let key_order = [];
+        write_table(&path, &header, &contents, &key_order)
     }
 
     /// Writes `self.spec` to `conf/node.toml`, preserving the file's comments. Call [`Layout::sync`]
@@ -101,22 +100,22 @@ impl Layout {
     /// Returns each process whose file has an edit of the override `key`, together with its other edits.
     fn processes_editing(&self, key: &str) -> Result<Vec<(Process, Vec<Change>)>, NodeError> {
         let path = full_key(key)?;
-        let (target, rest) = match path.as_slice() {
-            [overrides, target, rest @ ..] if overrides == "overrides" => (target, rest),
+        let (target, override_key) = match path.as_slice() {
+            [table, target, override_key @ ..] if table == "overrides" => (target, override_key),
             // `key` is a setting of the spec itself, not an override.
             _ => return Ok(vec![]),
         };
         let mut edited = vec![];
         for process in self.processes() {
-            let Some(key) = file_key(&process, target, rest) else {
+            let Some(key_in_file) = file_key(&process, target, override_key) else {
                 continue;
             };
-            let (dropped, remaining_edits): (Vec<_>, Vec<_>) = self
+            let (edits_of_key, other_edits): (Vec<_>, Vec<_>) = self
                 .edits(&process)?
                 .into_iter()
-                .partition(|(edited, _)| merge::overlap(edited, &key));
-            if !dropped.is_empty() {
-                edited.push((process, remaining_edits));
+                .partition(|(edited_key, _)| merge::overlap(edited_key, &key_in_file));
+            if !edits_of_key.is_empty() {
+                edited.push((process, other_edits));
             }
         }
         Ok(edited)
@@ -172,8 +171,8 @@ impl Layout {
         self.write_with_baseline(&process.name, &edited, &generated)
     }
 
-    /// Writes `conf/processes.toml`, the supervisor's list of processes, and keeps the operator's edits. The file
-    /// lists only roles that release 0.1.0 has, so that the node still starts after a rollback.
+    /// Writes the plan and keeps the operator's edits. The file lists only the roles that the first release,
+    /// 0.1.0, has, so that the node still starts after a rollback.
     fn write_plan(&self) -> Result<(), NodeError> {
         let path = self.conf(PLAN_NAME);
         let generated = Plan::derive(&Self {
@@ -185,8 +184,9 @@ impl Layout {
             // Release 0.1.0 wrote no baseline, so reconstruct the plan that it generated.
             None => self.first_release_layout()?.as_ref().map(Plan::derive),
         };
+        let baseline = baseline.as_ref().unwrap_or(&generated);
         let edited = match document::load::<Plan>(&path)? {
-            Some(current) => current.rebased(baseline.as_ref().unwrap_or(&generated), &generated),
+            Some(current) => current.rebased(baseline, &generated),
             None => generated.clone(),
         };
         self.write_with_baseline(
@@ -204,9 +204,9 @@ impl Layout {
         if path.is_symlink() && path.exists() {
             return Ok(());
         }
-        // Write the file before its baseline. After a crash in between, the file's new values count as edits
-        // only until the next sync finds that they equal the generated values. In the opposite order, its old
-        // values would count as edits permanently.
+        // The file is written before its baseline, because a crash in between makes the two differ, and
+        // differences count as edits. In this order, the false edits equal the generated values, so they
+        // vanish at the next sync. In the opposite order, they would pin the old values permanently.
         write_table(&path, HEADER, edited, &SHARED_TABLES)?;
         write_table(
             &baseline,
@@ -221,15 +221,22 @@ fn to_table(path: &Path, value: &impl Serialize) -> Result<Table, NodeError> {
     Table::try_from(value).map_err(|error| NodeError::parse(path, error))
 }
 
-/// Writes `contents` to a TOML file, changing as little of the existing text as possible. `header` is used
-/// only for a new file.
-fn write_table(path: &Path, header: &str, contents: &Table, order: &[&str]) -> Result<(), NodeError> {
-    let (header, text, old) = match document::read(path)?.zip(document::load::<Table>(path)?) {
-        Some((_, old)) if old == *contents => return Ok(()),
-        Some((text, old)) => ("", text, old),
-        None => (header, String::new(), Table::new()),
-    };
-    let text =
-        document::update(&text, &old, contents, order).map_err(|error| NodeError::parse(path, error))?;
+/// Writes `contents` to a TOML file, changing as little of the existing text as possible. New top-level keys
+/// are added in `key_order`.
+fn write_table(
+    path: &Path,
+    new_file_header: &str,
+    contents: &Table,
+    key_order: &[&str],
+) -> Result<(), NodeError> {
+    let existing = document::read(path)?.zip(document::load::<Table>(path)?);
+    let is_new_file = existing.is_none();
+    let (old_text, old_contents) = existing.unwrap_or_default();
+    if !is_new_file && old_contents == *contents {
+        return Ok(());
+    }
+    let header = if is_new_file { new_file_header } else { "" };
+    let text = document::update(&old_text, &old_contents, contents, key_order)
+        .map_err(|error| NodeError::parse(path, error))?;
     Ok(write_private(path, format!("{header}{text}").as_bytes())?)
 }

@@ -15,8 +15,8 @@ use hearth_node::{Layout, NodeError, NodeSpec, RoleSet, Source, SpecFile};
 use tempfile::TempDir;
 use toml::Table;
 
-// The `conf/` directories that release 0.1.0 wrote: for a single machine, for the first node of a cluster, and
-// for a joined node.
+// The `conf/` directories that the first release, 0.1.0, wrote: for a single machine, for the first node of
+// a cluster, and for a joined node.
 const SINGLE: &str = include_str!("fixtures/single.txt");
 const FIRST: &str = include_str!("fixtures/first.txt");
 const JOINED: &str = include_str!("fixtures/joined.txt");
@@ -27,11 +27,9 @@ const FIXTURE_MEMORY_MIB: u64 = 24102;
 fn unpack(fixture: &str) -> TempDir {
     let data = tempfile::tempdir().unwrap();
     fs::create_dir(data.path().join("conf")).unwrap();
-    for file in fixture
-        .replace("/DATA", data.path().to_str().unwrap())
-        .split("==> ")
-        .skip(1)
-    {
+    let fixture = fixture.replace("/DATA", data.path().to_str().unwrap());
+    // The text before the first file describes the fixture.
+    for file in fixture.split("==> ").skip(1) {
         let (name, text) = file.split_once('\n').unwrap();
         fs::write(data.path().join("conf").join(name), text).unwrap();
     }
@@ -44,15 +42,16 @@ fn load(data: &TempDir) -> Layout {
     layout
 }
 
-fn spec(text: &str) -> Result<NodeSpec, NodeError> {
+fn parse_spec(text: &str) -> Result<NodeSpec, NodeError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     fs::write(&path, text).unwrap();
     SpecFile::read(&path)?.unwrap().spec()
 }
 
+/// Returns the layout of the spec `text`, for a data directory that is never accessed.
 fn layout(text: &str) -> Layout {
-    Layout::new(Path::new("/d"), spec(text).unwrap()).unwrap()
+    Layout::new(Path::new("/d"), parse_spec(text).unwrap()).unwrap()
 }
 
 fn first_release_process_names(layout: &Layout) -> String {
@@ -98,30 +97,34 @@ fn setting(layout: &Layout, key: &str) -> (String, Source) {
     )
 }
 
+/// Returns the text of each file directly in `conf/`, by file name.
 fn conf_files(data: &TempDir) -> BTreeMap<String, String> {
-    let entries = fs::read_dir(data.path().join("conf"))
-        .unwrap()
-        .map(Result::unwrap);
-    let read = |entry: fs::DirEntry| {
-        Some((
-            entry.file_name().into_string().ok()?,
-            fs::read_to_string(entry.path()).ok()?,
-        ))
-    };
-    entries.filter_map(read).collect()
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(data.path().join("conf")).unwrap() {
+        let entry = entry.unwrap();
+        // Reading fails for subdirectories.
+        if let Ok(name) = entry.file_name().into_string()
+            && let Ok(text) = fs::read_to_string(entry.path())
+        {
+            files.insert(name, text);
+        }
+    }
+    files
 }
 
 /// Returns every `TABLE.KEY` of a TOML text.
 fn keys(text: &str) -> BTreeSet<String> {
-    let tables = text.parse::<Table>().unwrap().into_iter();
-    let qualified_keys = |(name, value): (String, toml::Value)| {
-        let keys = value.as_table().into_iter().flat_map(Table::keys);
-        keys.map(|key| format!("{name}.{key}")).collect::<Vec<_>>()
-    };
-    tables.flat_map(qualified_keys).collect()
+    let mut keys = BTreeSet::new();
+    for (name, value) in text.parse::<Table>().unwrap() {
+        if let Some(table) = value.as_table() {
+            keys.extend(table.keys().map(|key| format!("{name}.{key}")));
+        }
+    }
+    keys
 }
 
-/// Fails if a derived value changes, or a new derived key is missing from `newer_keys`.
+/// Fails if a derived value differs from what the first release wrote, or if a new derived key is not listed
+/// in its role's `newer_keys`.
 #[test]
 fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
     for fixture in [SINGLE, FIRST, JOINED] {
@@ -151,6 +154,7 @@ fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() 
         assert_eq!(after["processes.toml"], before["processes.toml"]);
         assert_eq!(after["cluster.toml"], before["cluster.toml"]);
         assert!(after["aegis.toml"].contains("public_url = \"https://cloud.example.com:"));
+        // The supervisor still runs all processes, including those that `processes.toml` does not list.
         assert_eq!(
             Plan::prepare(data.path()).unwrap().process.len(),
             layout.processes().len()
@@ -199,6 +203,8 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     set(&data, "agent.memory_mib", "2");
     let layout = set(&data, "agent.vcpus", "4");
 
+    // An edit wins over an override, and an override for a process wins over one for its role. The empty
+    // value stands for the table that the edit removed.
     for (key, value, source) in [
         ("agent-node01.vcpus", "8", Source::FileEdit),
         ("agent-node01.memory_mib", "1", Source::Override),
@@ -216,6 +222,7 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
     }
     assert!(conf_files(&data)["agent-node01.toml"].contains("# Measured.\nvcpus = 8 # not more"));
 
+    // Once the edit is reverted, the override that it hid takes effect.
     assert!(layout.drop_edits("agent.vcpus").unwrap());
     assert_eq!(
         setting(&layout, "agent-node01.vcpus"),
@@ -262,6 +269,8 @@ fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
     );
     set(&data, "public.trusted_proxies", "['192.0.2.1']");
     assert!(conf_files(&data)["node.toml"].contains("# Agreed with the network team.\n[networks]\n"));
+
+    // Each of these edits makes the spec fail to load.
     for (from, to, expected) in [
         (
             "name = \"rack-b\"",
@@ -282,7 +291,7 @@ fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
 #[test]
 fn a_single_machine_remembers_its_name() {
     let data = tempfile::tempdir().unwrap();
-    let mut layout = Layout::new(data.path(), spec("name = 'lab'").unwrap()).unwrap();
+    let mut layout = Layout::new(data.path(), parse_spec("name = 'lab'").unwrap()).unwrap();
     layout.sync().unwrap();
     assert_eq!(Layout::as_created(data.path()).unwrap().spec, load(&data).spec);
     layout.spec.name = "node01".parse().unwrap();
@@ -299,6 +308,7 @@ fn a_linked_spec_is_never_replaced() {
     .unwrap();
     std::os::unix::fs::symlink("../spec", SpecFile::path(data.path())).unwrap();
     let mut layout = load(&data);
+    // Saving an unchanged spec succeeds, because nothing has to be written.
     layout.save_spec().unwrap();
     layout.sync().unwrap();
     layout.spec.roles = vec![RoleSet::ControlPlane];
@@ -341,10 +351,11 @@ fn local_nodes_and_processes_are_named_after_the_node() {
 
 #[test]
 fn the_role_table_is_consistent() {
-    let three_nodes = "name = 'a'\nlocal_nodes = 3\nlocal_members = 3";
+    let three_nodes_spec = "name = 'a'\nlocal_nodes = 3\nlocal_members = 3";
+    // No two processes share a port.
     for text in [
-        three_nodes,
-        &format!("{three_nodes}\nbase_port = 20000"),
+        three_nodes_spec,
+        &format!("{three_nodes_spec}\nbase_port = 20000"),
         "name = 'a'\naddress = '10.0.0.1'",
     ] {
         let ports: Vec<u16> = layout(text)
@@ -358,7 +369,9 @@ fn the_role_table_is_consistent() {
             "{ports:?}"
         );
     }
-    let three_nodes = layout(three_nodes);
+
+    // Further processes of a role count up from the role's standard ports.
+    let three_nodes = layout(three_nodes_spec);
     assert_eq!(
         three_nodes.chainfire_endpoints(),
         ["127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383"]
@@ -407,7 +420,9 @@ fn errors_for_invalid_specs_name_the_invalid_key() {
         ("overrides.agnet.vcpus = 1", "`agnet`"),
         ("colour = 1", "line 2"),
     ] {
-        let error = spec(&format!("name = 'a'\n{text}")).unwrap_err().to_string();
+        let error = parse_spec(&format!("name = 'a'\n{text}"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
 }
@@ -415,7 +430,7 @@ fn errors_for_invalid_specs_name_the_invalid_key() {
 #[test]
 fn a_spec_may_have_a_byte_order_mark_and_windows_line_endings() {
     assert_eq!(
-        spec("\u{feff}version = 1\r\nname = 'a'\r\n").unwrap(),
-        spec("name = 'a'").unwrap()
+        parse_spec("\u{feff}version = 1\r\nname = 'a'\r\n").unwrap(),
+        parse_spec("name = 'a'").unwrap()
     );
 }

@@ -1,4 +1,8 @@
 //! Tests that a node's spec, certificates and store records survive a power cut.
+//!
+//! `power_cut::begin` runs the test again under `strace` and checks the trace. It returns a scenario only in
+//! the traced run. Everything that was written before an `acknowledge` must be durable by then, except for
+//! the setup that precedes an `assume_durable`.
 
 use std::fs;
 use std::time::SystemTime;
@@ -34,6 +38,7 @@ fn the_spec_the_certificates_and_a_new_address_are_durable() {
     layout.sync().unwrap();
     scenario.acknowledge("write the configuration");
 
+    // Setting the first address renames the Chainfire member, which moves its directory.
     fs::create_dir(layout.state_dir("chainfire-1")).unwrap();
     scenario.assume_durable();
     let moved = Layout::with_address(scenario.dir(), [192, 0, 2, 1].into()).unwrap();
@@ -49,16 +54,17 @@ fn the_records_of_stores_and_an_accepted_loss_are_durable() {
     };
     let layout = new_node(&scenario);
     layout.sync().unwrap();
-    let member = layout.state_dir("chainfire-1");
+    let member_dir = layout.state_dir("chainfire-1");
     for part in ["raft", "state"] {
-        fs::create_dir_all(member.join(part)).unwrap();
-        fs::write(member.join(part).join("file"), "data").unwrap();
+        fs::create_dir_all(member_dir.join(part)).unwrap();
+        fs::write(member_dir.join(part).join("file"), "data").unwrap();
     }
     scenario.assume_durable();
     layout.record_stores().unwrap();
     scenario.acknowledge("record the stores");
 
-    fs::remove_dir_all(member.join("raft")).unwrap();
+    // Lose the Raft log. Accepting the loss moves the remaining files aside and removes the store's record.
+    fs::remove_dir_all(member_dir.join("raft")).unwrap();
     scenario.assume_durable();
     layout
         .accept_loss(&layout.process("chainfire-1").unwrap())

@@ -47,6 +47,7 @@ impl Keyring {
 
     /// Parses the contents of a seal key file.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
+        // A keyring that was never rotated is one raw key.
         if let Ok(key) = bytes.try_into() {
             return Some(Self::new(key));
         }
@@ -69,10 +70,10 @@ impl Keyring {
         if self.later.is_empty() {
             return self.first.to_vec();
         }
-        let index = self.keys().take_while(|key| **key != self.current).count() as u32;
+        let current_index = self.keys().take_while(|key| **key != self.current).count() as u32;
         [
             HEADER,
-            &index.to_be_bytes(),
+            &current_index.to_be_bytes(),
             &self.first,
             self.later.as_flattened(),
         ]
@@ -103,11 +104,11 @@ impl Keyring {
 
     /// Makes `key` the current key. Does nothing unless it was added after the current key.
     pub fn activate(&mut self, key: &Key) {
-        if self
+        let is_current_or_newer = self
             .keys()
             .skip_while(|existing| **existing != self.current)
-            .any(|existing| existing == key)
-        {
+            .any(|existing| existing == key);
+        if is_current_or_newer {
             self.current = *key;
         }
     }

@@ -1,5 +1,7 @@
 //! Encryption of data at rest: AES-256-GCM with random nonces, and key derivation with HMAC-SHA256.
 //!
+//! Every message is sealed with a *context*, the additional authenticated data, which ties it to its purpose.
+//!
 //! This crate does not know what is sealed, or how a caller encodes and stores the result.
 //!
 //! Entry points: [`Sealer`], [`Keyring`].
@@ -44,6 +46,7 @@ pub fn hmac_sha256(key: &[u8], data: &[u8]) -> [u8; KEY_LEN] {
 /// randomness.
 pub struct Sealer {
     keyring: RwLock<Keyring>,
+    /// The key file to reload, unless the sealer has a fixed key.
     file: Option<PathBuf>,
 }
 
@@ -70,12 +73,15 @@ impl Sealer {
         })
     }
 
-    /// Reloads the key file and returns the keys. The file is ignored if it is unreadable or lacks a key that
-    /// was loaded earlier, so existing data can still be opened.
+    /// Reloads the key file and returns the keys. The previously loaded keys stay in use if the file is
+    /// unreadable or has lost one of them, so that existing data can still be opened.
     pub fn keyring(&self) -> Keyring {
-        if let Some(Ok(loaded)) = self.file.as_deref().map(Keyring::load) {
+        if let Some(path) = &self.file
+            && let Ok(loaded) = Keyring::load(path)
+        {
             let mut cached = self.keyring.write().unwrap_or_else(PoisonError::into_inner);
-            if cached.keys().all(|key| loaded.keys().any(|other| other == key)) {
+            let has_all_cached_keys = cached.keys().all(|key| loaded.keys().any(|other| other == key));
+            if has_all_cached_keys {
                 *cached = loaded;
             }
         }
@@ -102,7 +108,7 @@ impl Sealer {
 
     /// Decrypts the result of [`Self::seal`], trying all keys from newest to oldest.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let open = |keyring: Keyring| {
+        let open_with_any_key = |keyring: Keyring| {
             keyring
                 .keys()
                 .rev()
@@ -110,7 +116,7 @@ impl Sealer {
         };
 
         // If no cached key fits, the file may have gained one.
-        open(self.cached()).or_else(|| open(self.keyring()))
+        open_with_any_key(self.cached()).or_else(|| open_with_any_key(self.keyring()))
     }
 
     /// Like [`Self::open`], but tries only the current key. Use this for input from clients, who may know a
@@ -122,18 +128,21 @@ impl Sealer {
 
     /// Encrypts in place. Returns the nonce, and the ciphertext with its tag.
     pub fn seal_detached(&self, context: &[u8], mut data: Vec<u8>) -> Option<([u8; NONCE_LEN], Vec<u8>)> {
-        let nonce = self
-            .cipher()?
-            .seal_in_place_append_tag(Aad::from(context), &mut data);
-        Some((*nonce.ok()?.as_ref(), data))
+        let cipher = self.cipher()?;
+        let nonce = cipher
+            .seal_in_place_append_tag(Aad::from(context), &mut data)
+            .ok()?;
+        Some((*nonce.as_ref(), data))
     }
 
     /// Opens the result of [`Self::seal_detached`] in place, with the current key.
     pub fn open_detached(&self, context: &[u8], nonce: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-        let plain = self.cipher()?.open_in_place(nonce, Aad::from(context), &mut data);
-        let length = plain.ok()?.len();
-        data.truncate(length);
+        let cipher = self.cipher()?;
+        let plain = cipher.open_in_place(nonce, Aad::from(context), &mut data).ok()?;
+        // The plaintext is at the start of `data`, and the tag still follows it.
+        let plain_len = plain.len();
+        data.truncate(plain_len);
         Some(data)
     }
 
@@ -171,33 +180,41 @@ mod tests {
 
     #[test]
     fn follows_a_rotation_of_its_file_and_still_opens_everything() {
+        let old_key = [7; 32];
+        let new_key = [8; 32];
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut keyring = Keyring::new([7; 32]);
+        let mut keyring = Keyring::new(old_key);
         std::fs::write(&file, keyring.to_bytes()).unwrap();
-        let [writer, reader] = [(); 2].map(|()| Sealer::load(file.path()).unwrap());
+        let writer = Sealer::load(file.path()).unwrap();
+        let reader = Sealer::load(file.path()).unwrap();
         let seal_with = |keyring: &Keyring| {
             std::fs::write(&file, keyring.to_bytes()).unwrap();
             writer.seal(b"a", b"secret").unwrap()
         };
 
         // A new key seals nothing until it is activated. An older key cannot be activated again.
-        keyring.add([8; 32]);
-        let before = seal_with(&keyring);
-        keyring.activate(&[8; 32]);
-        keyring.activate(&[7; 32]);
-        let after = seal_with(&keyring);
+        keyring.add(new_key);
+        let sealed_with_old = seal_with(&keyring);
+        keyring.activate(&new_key);
+        keyring.activate(&old_key);
+        let sealed_with_new = seal_with(&keyring);
+        let old_key_sealer = Sealer::new(old_key);
+        assert!(old_key_sealer.open(b"a", &sealed_with_old).is_some());
+        assert!(old_key_sealer.open(b"a", &sealed_with_new).is_none());
 
-        let old_key_sealer = Sealer::new([7; 32]);
-        assert!(old_key_sealer.open(b"a", &before).is_some() && old_key_sealer.open(b"a", &after).is_none());
-        assert!(reader.open(b"a", &after).is_some() && reader.open(b"a", &before).is_some());
-        assert_eq!(reader.open_current(b"a", &before), None);
+        // A sealer that was loaded before the rotation picks up the new key.
+        assert!(reader.open(b"a", &sealed_with_new).is_some());
+        assert!(reader.open(b"a", &sealed_with_old).is_some());
+        assert_eq!(reader.open_current(b"a", &sealed_with_old), None);
         assert_eq!(reader.derive_key("a"), old_key_sealer.derive_key("a"));
 
-        // No truncated keyring parses.
+        // No truncated keyring parses. The first `KEY_LEN` bytes are left out: they pass for a single raw
+        // key.
         let bytes = keyring.to_bytes();
         assert!((KEY_LEN + 1..bytes.len()).all(|length| Keyring::parse(&bytes[..length]).is_none()));
     }
 
+    /// The services Aegis and FlashDNS have stored data in this layout: nonce, ciphertext, tag.
     #[test]
     fn opens_the_released_layout_of_aegis_and_flashdns() {
         let sealed = hex::decode("000102030405060708090a0b6be48a02787d9adaf8b4566e136c14a4ac9d34bbbd49");

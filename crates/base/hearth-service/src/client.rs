@@ -70,10 +70,10 @@ enum ConnectError {
 pub fn never_sent(status: &tonic::Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        if error.is::<tonic::ConnectError>()
-            || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
-            || error.downcast_ref().is_some_and(is_unprocessed)
-        {
+        let failed_to_connect = error.is::<tonic::ConnectError>();
+        let was_never_dispatched = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
+        let was_not_processed = error.downcast_ref().is_some_and(is_unprocessed);
+        if failed_to_connect || was_never_dispatched || was_not_processed {
             return true;
         }
         source = error.source();
@@ -84,12 +84,12 @@ pub fn never_sent(status: &tonic::Status) -> bool {
 /// Returns whether the server guarantees that it did not process the stream: it refused the stream, or the
 /// stream came after the last one named in a graceful GOAWAY (RFC 9113, section 8.7).
 fn is_unprocessed(error: &h2::Error) -> bool {
-    let reason = if error.is_go_away() {
+    let unprocessed_reason = if error.is_go_away() {
         h2::Reason::NO_ERROR
     } else {
         h2::Reason::REFUSED_STREAM
     };
-    error.is_remote() && error.reason() == Some(reason)
+    error.is_remote() && error.reason() == Some(unprocessed_reason)
 }
 
 /// Creates a channel to `endpoint` (`host:port`). The channel connects on first use and reconnects after a
@@ -146,8 +146,8 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
 struct Connector {
     security: Security,
     expected_identity: Option<&'static str>,
-    /// The connect timeout. It is applied here because tonic does not report its own connect timeout as a
-    /// connect error, which [`never_sent`] relies on.
+    /// The connect timeout. tonic has one too, but does not report it as a connect error, so [`never_sent`]
+    /// would not recognize it.
     timeout: Duration,
 }
 
@@ -172,8 +172,10 @@ impl tower::Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
         Box::pin(async move {
-            let result = tokio::time::timeout(connector.timeout, connector.connect(&uri)).await;
-            Ok(result.map_err(|_| ConnectError::Io(std::io::ErrorKind::TimedOut.into()))??)
+            match tokio::time::timeout(connector.timeout, connector.connect(&uri)).await {
+                Ok(connection) => Ok(connection?),
+                Err(_elapsed) => Err(ConnectError::Io(std::io::ErrorKind::TimedOut.into()).into()),
+            }
         })
     }
 }
@@ -185,7 +187,11 @@ impl Connector {
         let tcp = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         tcp.set_nodelay(true)?;
         let config = match &self.security {
-            Security::Plaintext => return Ok(TokioIo::new(Box::new(ConfirmedStream::new(tcp).await?))),
+            Security::Plaintext => {
+                // Nothing is sent until the server has shown that it accepted the connection.
+                let stream = ConfirmedStream::new(tcp).await?;
+                return Ok(TokioIo::new(Box::new(stream)));
+            }
             Security::Identity(identity) => identity.client_config(),
             Security::External(tls) => tls.client_config(),
         };

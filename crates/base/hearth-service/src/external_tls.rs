@@ -1,7 +1,9 @@
-//! TLS with certificates from the user's own CA, for a server that runs outside a Hearth cluster and for its clients.
+//! TLS with certificates from the user's own CA, for a server that runs outside a Hearth cluster and for its
+//! clients.
 //!
-//! Unlike [`crate::tls`], it needs no SPIFFE identity and accepts the certificates that Go programs accept. Changed files
-//! are picked up without a restart.
+//! Unlike [`crate::tls`], it needs no SPIFFE identity. Such a server replaces etcd, so it accepts the
+//! certificates and cipher suite names that Go programs accept. Changed files are picked up without a
+//! restart.
 
 mod chain;
 mod verifier;
@@ -84,6 +86,7 @@ struct Shared {
 #[derive(Debug)]
 struct LoadedConfigs {
     checked_at: Instant,
+    /// When each file was last modified before it was loaded, or `None` if that could not be read.
     modified_times: Vec<Option<SystemTime>>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
@@ -138,6 +141,7 @@ pub fn supports_cipher_suite(name: &str) -> bool {
 }
 
 fn is_named(suite: rustls::SupportedCipherSuite, name: &str) -> bool {
+    // rustls calls the TLS 1.3 suites `TLS13_...`, where IANA has `TLS_...`.
     let iana_name = suite
         .suite()
         .as_str()
@@ -160,10 +164,11 @@ impl TlsSettings {
     fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = rustls::crypto::aws_lc_rs::default_provider();
         if !self.cipher_suites.is_empty() {
-            let listed = |suite| self.cipher_suites.iter().any(|name| is_named(suite, name));
+            let is_listed = |suite| self.cipher_suites.iter().any(|name| is_named(suite, name));
+            // The list restricts only TLS 1.2.
             provider
                 .cipher_suites
-                .retain(|suite| suite.tls13().is_some() || listed(*suite));
+                .retain(|suite| suite.tls13().is_some() || is_listed(*suite));
         }
         Arc::new(provider)
     }
@@ -190,6 +195,7 @@ impl TlsSettings {
             .with_cert_resolver(certified_key.clone());
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
 
+        // `dangerous` is needed only to replace rustls's verifier with `Verifier`.
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)?
             .dangerous()
@@ -235,13 +241,13 @@ fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<Cert
         let reason = "the key must be RSA of at least 2048 bits, ECDSA (P-256, P-384, P-521) or Ed25519";
         file_error(&files.key, reason)
     })?;
-    // Check here that the key matches the certificate, because rustls cannot parse X.509 version 1
-    // certificates.
+    // rustls could check that the key matches the certificate, but it cannot parse X.509 version 1
+    // certificates. So the public keys are compared here.
     let (_, leaf) = X509Certificate::from_der(&certs[0]).map_err(|error| file_error(&files.cert, error))?;
-    if key
+    let is_mismatched = key
         .public_key()
-        .is_some_and(|public| *public != *leaf.public_key().raw)
-    {
+        .is_some_and(|public| *public != *leaf.public_key().raw);
+    if is_mismatched {
         let reason = format!(
             "it is not the key of the first certificate in `{}`",
             files.cert.display()

@@ -1,10 +1,10 @@
 //! Versions of stored formats: a reader checks the version first and refuses data from a newer build.
 //!
-//! A missing version marker means version 1, so data from before the markers needs no migration. The formats are listed
-//! in docs/guides/formats.md.
+//! A *marker* is the file, field or key that holds the version. A missing marker means version 1, so data
+//! from before the markers needs no migration. The formats are listed in docs/guides/formats.md.
 
 use std::fmt::Display;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use serde::Deserialize;
@@ -50,7 +50,7 @@ pub enum VersionError {
 
 impl From<VersionError> for io::Error {
     fn from(error: VersionError) -> Self {
-        Self::new(io::ErrorKind::InvalidData, error)
+        Self::new(ErrorKind::InvalidData, error)
     }
 }
 
@@ -89,14 +89,7 @@ impl Format {
     pub fn check_directory(self, directory: &Path) -> Result<(), VersionError> {
         match std::fs::read(directory.join(MARKER_FILE)) {
             Ok(marker) => self.check_text(directory.display(), &marker),
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-                ) =>
-            {
-                Ok(())
-            }
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(()),
             Err(error) => Err(self.unreadable(directory.display(), format!("{MARKER_FILE}: {error}"))),
         }
     }
@@ -121,6 +114,7 @@ impl Format {
             return Ok(());
         };
         match marker.get_ref() {
+            // A TOML integer can be negative, which `check_text` reports as unreadable.
             toml::Value::Integer(found) => self.check_text(path.display(), found.to_string().as_bytes()),
             other => Err(self.unreadable(
                 path.display(),
@@ -150,8 +144,9 @@ pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error>
     if let Some(marker) = toml_version(&text) {
         // Blank the line instead of removing it, so that errors keep their line numbers.
         let value = marker.span();
-        let line = text.get(..value.start).and_then(|before| before.rfind('\n'));
-        text.replace_range(line.map_or(0, |newline| newline + 1)..value.end, "");
+        let previous_newline = text.get(..value.start).and_then(|before| before.rfind('\n'));
+        let line_start = previous_newline.map_or(0, |newline| newline + 1);
+        text.replace_range(line_start..value.end, "");
     }
     toml::from_str(&text)
 }
@@ -164,14 +159,12 @@ fn toml_version(text: &str) -> Option<toml::Spanned<toml::Value>> {
     toml::from_str::<Marker>(text).ok()?.version
 }
 
-/// Fast path for records that begin with their version field, as Hearth's do. It avoids parsing every record
-/// twice.
+/// Returns `N` if the JSON starts with exactly `{"FIELD":N`, as Hearth's records do. This fast path avoids
+/// parsing every record twice.
 fn leading_version(field: &str, json: &[u8]) -> Option<u64> {
-    let rest = json.strip_prefix(b"{\"")?.strip_prefix(field.as_bytes())?;
-    let digits = rest
-        .strip_prefix(b"\":")?
-        .split(|byte| matches!(byte, b',' | b'}'))
-        .next()?;
+    let after_field = json.strip_prefix(b"{\"")?.strip_prefix(field.as_bytes())?;
+    let after_colon = after_field.strip_prefix(b"\":")?;
+    let digits = after_colon.split(|byte| matches!(byte, b',' | b'}')).next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 

@@ -1,7 +1,8 @@
-//! Revocation of users' client certificates at servers that do not read the policy.
+//! Revocation of users' client certificates at servers that do not read the cluster's access policy.
 //!
 //! Each such certificate names its grant (the credential and permissions that it was issued under) in the DNS
-//! name `ID.grant.invalid`. Aegis lists revoked grants in a file next to the CA certificate, one per line.
+//! name `ID.grant.invalid`. Aegis, the identity service, lists revoked grants in a file next to the CA
+//! certificate, one per line.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,7 +33,7 @@ pub(crate) fn grant_of(names: &PeerNames) -> Option<&str> {
 }
 
 /// The inode, length and modification time of the file.
-type Version = (u64, u64, SystemTime);
+type FileVersion = (u64, u64, SystemTime);
 
 /// A cache of the revoked grants, reloaded when the file changes.
 #[derive(Debug, Default)]
@@ -40,7 +41,7 @@ pub(crate) struct RevokedGrants(Mutex<CachedFile>);
 
 #[derive(Debug, Default)]
 struct CachedFile {
-    version: Option<Version>,
+    version: Option<FileVersion>,
     grants: BTreeSet<String>,
 }
 
@@ -48,8 +49,11 @@ impl RevokedGrants {
     /// Returns whether `grant` is revoked. Fails closed: if the file exists but cannot be read, every grant
     /// counts as revoked.
     pub(crate) fn contains(&self, ca: &Path, grant: &str) -> bool {
-        self.look_up(&revoked_file(ca), grant)
-            .unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound)
+        match self.look_up(&revoked_file(ca), grant) {
+            Ok(is_revoked) => is_revoked,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            Err(_) => true,
+        }
     }
 
     fn look_up(&self, file: &Path, grant: &str) -> io::Result<bool> {

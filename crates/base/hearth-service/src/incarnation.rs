@@ -30,7 +30,8 @@ const INTERNAL_IDENTITIES: [&str; 3] = ["service/", "node/", "operator/"];
 pub struct Incarnation(String);
 
 impl Incarnation {
-    /// Creates an incarnation from a random `id`.
+    /// Creates an incarnation from a random `id`. A drill is a trial restore, made while the original cluster
+    /// is still in use.
     #[must_use]
     pub fn new(id: u64, is_drill: bool) -> Self {
         let prefix = if is_drill { DRILL_PREFIX } else { RESTORE_PREFIX };
@@ -78,6 +79,7 @@ impl fmt::Display for Incarnation {
 /// A certificate verifier that wraps `V` and also rejects internal peers from another incarnation.
 #[derive(Debug)]
 pub(crate) struct IncarnationVerifier<V: ?Sized> {
+    /// `None` in the original cluster.
     own: Option<Incarnation>,
     inner: Arc<V>,
 }
@@ -91,15 +93,8 @@ impl<V: ?Sized> IncarnationVerifier<V> {
     }
 
     fn check(&self, peer: &CertificateDer<'_>) -> Result<(), Error> {
-        let is_internal = || {
-            peer_identity(peer).is_some_and(|identity| {
-                INTERNAL_IDENTITIES
-                    .iter()
-                    .any(|kind| identity.path.starts_with(kind))
-            })
-        };
         let peer_incarnation = Incarnation::of(&PeerNames::of(peer));
-        if peer_incarnation == self.own || !is_internal() {
+        if peer_incarnation == self.own || !is_internal(peer) {
             return Ok(());
         }
         let peer_name = peer_incarnation.as_ref().map_or("original", |peer| &peer.0);
@@ -108,6 +103,15 @@ impl<V: ?Sized> IncarnationVerifier<V> {
             "the peer belongs to another incarnation of this cluster (`{peer_name}`, not `{own_name}`); a restored cluster and its original refuse each other"
         )))
     }
+}
+
+fn is_internal(peer: &CertificateDer<'_>) -> bool {
+    let Some(identity) = peer_identity(peer) else {
+        return false;
+    };
+    INTERNAL_IDENTITIES
+        .iter()
+        .any(|prefix| identity.path.starts_with(prefix))
 }
 
 impl<V: ServerCertVerifier + ?Sized> ServerCertVerifier for IncarnationVerifier<V> {
@@ -122,7 +126,8 @@ impl<V: ServerCertVerifier + ?Sized> ServerCertVerifier for IncarnationVerifier<
         let verified = self
             .inner
             .verify_server_cert(leaf, intermediates, name, ocsp, now)?;
-        self.check(leaf).map(|()| verified)
+        self.check(leaf)?;
+        Ok(verified)
     }
 
     fn verify_tls12_signature(
@@ -156,7 +161,8 @@ impl<V: ClientCertVerifier + ?Sized> ClientCertVerifier for IncarnationVerifier<
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(leaf, intermediates, now)?;
-        self.check(leaf).map(|()| verified)
+        self.check(leaf)?;
+        Ok(verified)
     }
 
     fn client_auth_mandatory(&self) -> bool {
@@ -220,6 +226,7 @@ mod tests {
     #[test]
     fn only_user_certificates_are_accepted_across_incarnations() {
         let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+        // The original cluster, two restores, and a drill with the same id as the first restore.
         let incarnations = [
             None,
             Some(Incarnation::new(1, false)),

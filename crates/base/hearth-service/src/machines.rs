@@ -2,8 +2,9 @@
 //! cluster.
 //!
 //! A service has the same identity on all machines (such as `service/aegis`). To allow rejecting a single
-//! machine, its certificates also carry the DNS name `MACHINE.machine.DOMAIN`. Removed machines are listed in
-//! a file next to the CA certificate, one per line. This module only reads that file.
+//! machine, its certificates also carry the DNS name `MACHINE.machine.DOMAIN`. Removed machines are
+//! *refused*: they are listed in a file next to the CA certificate, one per line. This module only reads that
+//! file.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! The cluster's certificate authority, which creates the root certificate and signs leaf certificates.
 //!
-//! Identities are SPIFFE-style URIs (SPIFFE-ID specification, section 2): `spiffe://TRUST-DOMAIN/PATH` in the subject
-//! alternative names, for example `spiffe://hearth.internal/service/aegis`.
+//! Identities are SPIFFE-style URIs (SPIFFE-ID specification, section 2): `spiffe://TRUST-DOMAIN/PATH` in the
+//! subject alternative names, for example `spiffe://hearth.internal/service/aegis`.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -82,9 +82,10 @@ fn rcgen_error(action: &'static str) -> impl FnOnce(rcgen::Error) -> PkiError {
 }
 
 fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) -> Result<(), PkiError> {
-    let instant = |time: Option<SystemTime>| time.map(OffsetDateTime::from).ok_or(PkiError::Clock);
-    params.not_before = instant(now.checked_sub(CLOCK_SKEW_MARGIN))?;
-    params.not_after = instant(now.checked_add(lifetime))?;
+    let not_before = now.checked_sub(CLOCK_SKEW_MARGIN).ok_or(PkiError::Clock)?;
+    let not_after = now.checked_add(lifetime).ok_or(PkiError::Clock)?;
+    params.not_before = OffsetDateTime::from(not_before);
+    params.not_after = OffsetDateTime::from(not_after);
     Ok(())
 }
 
@@ -105,11 +106,9 @@ impl Authority {
         let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
         let mut params = CertificateParams::default();
         // The name has a random suffix, because two roots are trusted during a rotation and a leaf identifies
-        // its root by name.
-        let name = format!(
-            "{trust_domain} root {:08x}",
-            uuid::Uuid::now_v7().as_u128() as u32
-        );
+        // its root by name. The low 32 bits of a version 7 UUID are random.
+        let suffix = uuid::Uuid::now_v7().as_u128() as u32;
+        let name = format!("{trust_domain} root {suffix:08x}");
         params.distinguished_name = subject(&name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -129,20 +128,24 @@ impl Authority {
     /// Fails if the key is malformed, or no certificate in the bundle matches it.
     pub fn load(trusted_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(rcgen_error("read the authority's key"))?;
-        let if_key_matches = |text: &str| {
-            let (_, pem) = parse_x509_pem(text.as_bytes()).ok()?;
-            let cert = pem.parse_x509().ok()?;
-            if cert.public_key().subject_public_key.as_ref() != key.der_bytes() {
-                return None;
-            }
-            Some(Self {
-                name: crate::tls::common_name_of(cert.subject()),
-                cert_pem: format!("{}\n", text.trim()),
-                key_pem: key_pem.to_owned(),
-            })
-        };
-        let mut certificates = trusted_pem.split_inclusive("-----END CERTIFICATE-----");
-        certificates.find_map(if_key_matches).ok_or(PkiError::ForeignKey)
+        trusted_pem
+            .split_inclusive("-----END CERTIFICATE-----")
+            .find_map(|cert_pem| Self::if_key_matches(cert_pem, &key, key_pem))
+            .ok_or(PkiError::ForeignKey)
+    }
+
+    /// Returns the authority if `cert_pem` is a well-formed certificate for `key`.
+    fn if_key_matches(cert_pem: &str, key: &KeyPair, key_pem: &str) -> Option<Self> {
+        let (_, pem) = parse_x509_pem(cert_pem.as_bytes()).ok()?;
+        let cert = pem.parse_x509().ok()?;
+        if cert.public_key().subject_public_key.as_ref() != key.der_bytes() {
+            return None;
+        }
+        Some(Self {
+            name: crate::tls::common_name_of(cert.subject()),
+            cert_pem: format!("{}\n", cert_pem.trim()),
+            key_pem: key_pem.to_owned(),
+        })
     }
 
     /// Returns the common name of the root certificate.
@@ -186,7 +189,8 @@ impl Authority {
     }
 
     /// Generates a key and issues an etcd-style client certificate, which has a common name and no SPIFFE
-    /// identity. Only Chainfire's client port accepts it, as the etcd user of that name.
+    /// identity. Only the client port of Chainfire, the etcd-compatible store, accepts such a certificate. It
+    /// treats the common name as the etcd user.
     pub fn issue_named(
         &self,
         common_name: &str,
@@ -260,8 +264,8 @@ fn leaf_params(request: &LeafRequest, now: SystemTime) -> Result<CertificatePara
     Ok(params)
 }
 
-/// Generates a private key and a certificate signing request for it, and returns both in PEM format. A
-/// service sends the request to renew its certificate.
+/// Generates a private key and a certificate signing request for it, and returns them in this order, in PEM
+/// format. A service sends the request to renew its certificate.
 pub fn signing_request(path: &str) -> Result<(String, String), PkiError> {
     let key = KeyPair::generate().map_err(rcgen_error("make a key"))?;
     let mut params = CertificateParams::default();

@@ -1,8 +1,9 @@
 //! Confirms that a server has accepted a plain-text HTTP/2 connection before a call is sent on it.
 //!
-//! The kernel completes the TCP handshake on its own, and resets the connections still in its queue when the server stops
-//! listening. A call sent on one of them would have an unknown outcome. So the client first waits for the server's SETTINGS
-//! (RFC 9113, section 3.4), as grpc-go does. With TLS, the handshake is the confirmation.
+//! The kernel completes the TCP handshake on its own, and resets the connections still in its queue when the
+//! server stops listening. A call sent on such a connection would have an unknown outcome. So the client
+//! first waits for the server's SETTINGS (RFC 9113, section 3.4), as grpc-go does. With TLS, the handshake is
+//! the confirmation.
 
 use std::io;
 use std::pin::Pin;
@@ -30,10 +31,9 @@ impl ConfirmedStream {
             let message = "the server closed the connection: it is stopping, or requires TLS";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
         }
-        let skip = PREFACE.len();
         Ok(Self {
             stream,
-            bytes_to_skip: skip,
+            bytes_to_skip: PREFACE.len(),
         })
     }
 }
@@ -61,9 +61,9 @@ impl AsyncWrite for ConfirmedStream {
         if self.bytes_to_skip == 0 {
             return Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         }
-        let skipped = self
-            .bytes_to_skip
-            .min(slices.iter().map(|slice| slice.len()).sum());
+        // Report hyper's copy of the preface as written, without sending it.
+        let offered: usize = slices.iter().map(|slice| slice.len()).sum();
+        let skipped = self.bytes_to_skip.min(offered);
         self.bytes_to_skip -= skipped;
         Poll::Ready(Ok(skipped))
     }

@@ -1,4 +1,7 @@
 //! The core of every typed REST client: connections, bearer tokens, idempotency keys, retries and failover.
+//!
+//! An *endpoint* is one base URL of a service. A *round* tries each endpoint once. The client also downloads
+//! *files* from URLs outside the API, without the bearer token or failover.
 
 mod endpoints;
 pub mod refusal;
@@ -133,20 +136,14 @@ impl RestClient {
         timeout: Duration,
     ) -> Result<Self, RestError> {
         let endpoints = Arc::new(Endpoints::parse(url));
-        let api_endpoints = endpoints.clone();
-        // Follow redirects for files on other hosts, which may have moved. Do not follow the API's own
-        // redirects, which are meant for browsers.
-        let redirects = Policy::custom(move |attempt| match attempt.previous().first() {
-            Some(first) if api_endpoints.path_and_query(first).is_some() => attempt.stop(),
-            _ => Policy::default().redirect(attempt),
-        });
+        let connect_timeout = if endpoints.len() > 1 {
+            FAILOVER_CONNECT_TIMEOUT
+        } else {
+            CONNECT_TIMEOUT
+        };
         let http = http_client::direct_with_tls(&tls)
-            .connect_timeout(if endpoints.len() > 1 {
-                FAILOVER_CONNECT_TIMEOUT
-            } else {
-                CONNECT_TIMEOUT
-            })
-            .redirect(redirects)
+            .connect_timeout(connect_timeout)
+            .redirect(redirect_policy(endpoints.clone()))
             .build()
             .map_err(|source| RestError::Unreachable {
                 server,
@@ -215,9 +212,10 @@ impl RestClient {
     /// Returns [`RestError::Unreachable`] if there are several endpoints and none responds.
     pub async fn reachable_url(&self) -> Result<&str, RestError> {
         if self.endpoints.len() > 1 {
-            let probe = self.file(&format!("{}/healthz", self.url())).build();
-            self.fail_over(probe.map_err(|error| self.unreachable(error))?)
-                .await?;
+            // A response with any status makes its endpoint the current one.
+            let probe = self.file(&format!("{}/healthz", self.url()));
+            let probe = probe.build().map_err(|error| self.unreachable(error))?;
+            self.fail_over(probe).await?;
         }
         Ok(self.url())
     }
@@ -258,15 +256,18 @@ impl RestClient {
         if is_streamed {
             self.reachable_url().await?;
         }
+
         // If the body sends back a resource that was read earlier, restore the fields that decoding dropped.
-        let target = self.endpoints.path_and_query(request.url()).unwrap_or_default();
-        let path = target.split('?').next().unwrap_or_default();
-        let body = request.body().and_then(reqwest::Body::as_bytes);
+        // The path is empty for a URL outside the API, and then matches no resource.
+        let path_and_query = self.endpoints.path_and_query(request.url()).unwrap_or_default();
+        let path = path_and_query.split('?').next().unwrap_or_default();
         let method = request.method().as_str();
-        if let Some(completed) = body.and_then(|body| self.decoder.restore_unknown_parts(method, path, body))
+        if let Some(body) = request.body().and_then(reqwest::Body::as_bytes)
+            && let Some(restored_body) = self.decoder.restore_unknown_parts(method, path, body)
         {
-            *request.body_mut() = Some(completed.into());
+            *request.body_mut() = Some(restored_body.into());
         }
+
         let is_read = request.method() == Method::GET;
         let mut response = self.fail_over(request).await?;
         if is_read {
@@ -286,7 +287,7 @@ impl RestClient {
                 .await
                 .map_err(|error| self.unreachable(error));
         };
-        let repeatable = request.method().is_safe() || request.headers().contains_key(IDEMPOTENCY_KEY);
+        let is_repeatable = request.method().is_safe() || request.headers().contains_key(IDEMPOTENCY_KEY);
         let first_index = self.endpoints.current();
         let mut index = first_index;
         let mut round = 1;
@@ -298,14 +299,16 @@ impl RestClient {
             if let Ok(url) = format!("{}{path}", self.endpoints.get(index)).parse() {
                 *request.url_mut() = url;
             }
-            // `None` for a streamed body, which is therefore never retried.
-            let copy = request.try_clone();
+            // A streamed body cannot be cloned, so such a request is never retried.
+            let request_copy = request.try_clone();
             let outcome = self.http.execute(request).await;
-            let retry = should_retry(&outcome, repeatable);
+
             let next_index = (index + 1) % self.endpoints.len();
-            let exhausted = next_index == first_index && round == self.rounds;
-            let next_attempt = if retry && !exhausted { copy } else { None };
-            let Some(next_request) = next_attempt else {
+            let is_end_of_round = next_index == first_index;
+            let is_last_attempt = is_end_of_round && round == self.rounds;
+            let may_retry = should_retry(&outcome, is_repeatable) && !is_last_attempt;
+            let next_request = if may_retry { request_copy } else { None };
+            let Some(next_request) = next_request else {
                 return match outcome {
                     Ok(response) => {
                         self.endpoints.set_current(index);
@@ -315,8 +318,10 @@ impl RestClient {
                 };
             };
 
-            last_response = outcome.ok().or(last_response);
-            if next_index == first_index {
+            if let Ok(response) = outcome {
+                last_response = Some(response);
+            }
+            if is_end_of_round {
                 tokio::time::sleep(backoff.next_delay()).await;
                 round += 1;
             }
@@ -404,14 +409,28 @@ impl RestClient {
     }
 }
 
-/// A request that is not `repeatable` is retried only if it cannot have reached a server.
-fn should_retry(outcome: &reqwest::Result<Response>, repeatable: bool) -> bool {
+/// Follows redirects for files on other hosts, which may have moved. Does not follow the API's own redirects,
+/// which are meant for browsers.
+fn redirect_policy(endpoints: Arc<Endpoints>) -> Policy {
+    Policy::custom(move |attempt| {
+        let requested_url = attempt.previous().first();
+        let is_api_request = requested_url.is_some_and(|url| endpoints.path_and_query(url).is_some());
+        if is_api_request {
+            attempt.stop()
+        } else {
+            Policy::default().redirect(attempt)
+        }
+    })
+}
+
+/// A request that is not safe to repeat is retried only if it cannot have reached a server.
+fn should_retry(outcome: &reqwest::Result<Response>, is_repeatable: bool) -> bool {
     match outcome {
         Ok(response) => {
             let status = response.status();
-            repeatable && matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
+            is_repeatable && matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
         }
-        Err(error) => repeatable || error.is_connect(),
+        Err(error) => is_repeatable || error.is_connect(),
     }
 }
 

@@ -65,7 +65,8 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default time that in-flight requests get to finish after shutdown begins.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long after it opens a connection may still send its first request if the server starts to shut down.
+/// If shutdown begins this soon after a connection has opened, the server still waits for the connection's
+/// first request.
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 /// How long a stopping server waits for an HTTP/1 client to close. Idle ones often never do.
 const HTTP1_LINGER: Duration = Duration::from_secs(1);
@@ -105,7 +106,8 @@ pub struct Listener {
     address: SocketAddr,
     /// A second socket on the same port, bound to the address that other hosts use.
     external_socket: Option<TcpListener>,
-    /// The server's data directory, if plain-text clients are identified.
+    /// Set only if the users behind plain-text connections are identified. The owner of the server's data
+    /// directory then counts as [`LoopbackUser::Owner`].
     data_dir: Option<PathBuf>,
     /// Replaces the TLS configuration of the server's identity.
     tls_config: Option<Arc<rustls::ServerConfig>>,
@@ -199,7 +201,11 @@ impl Listener {
     pub async fn bind_with(address: SocketAddr, external_ip: Option<IpAddr>) -> Result<Self, BindError> {
         let mut listener = Self::bind(address).await?;
         // No second socket is needed if the first one already covers the external address.
-        if let Some(ip) = external_ip.filter(|ip| *ip != address.ip() && !address.ip().is_unspecified()) {
+        let covers_all_addresses = address.ip().is_unspecified();
+        if let Some(ip) = external_ip
+            && ip != address.ip()
+            && !covers_all_addresses
+        {
             let address = SocketAddr::new(ip, listener.address.port());
             let bound = TcpListener::bind(address).await;
             listener.external_socket = Some(bound.map_err(|source| BindError { address, source })?);
@@ -283,6 +289,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let slots = Arc::new(Semaphore::new(options.max_connections));
     loop {
+        // Take a slot before accepting, so that excess connections wait in the kernel's queue.
         let slot = tokio::select! {
             slot = slots.clone().acquire_owned() => slot,
             () = tasks.stopping() => return Ok(()),
@@ -304,7 +311,7 @@ pub async fn serve(
         let settings = ListenerSettings {
             data_dir: listener.data_dir.clone(),
             tls_config: listener.tls_config.clone(),
-            limits: ConnectionOptions {
+            connection_options: ConnectionOptions {
                 max_streams: listener.max_streams,
                 drain: options.drain,
                 dispatch: listener.dispatch.clone(),
@@ -330,15 +337,15 @@ type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 struct ListenerSettings {
     data_dir: Option<PathBuf>,
     tls_config: Option<Arc<rustls::ServerConfig>>,
-    limits: ConnectionOptions,
+    connection_options: ConnectionOptions,
 }
 
 /// Authenticates the peer of an accepted connection, then serves the connection.
 ///
 /// Certificates are verified only in the handshake, so a long-lived connection is also monitored: it is
-/// dropped at once if the peer's grant is revoked or expires or its host is removed, and shut down gracefully
-/// if its CA is no longer trusted. A grant is the credential and permissions that a user's certificate
-/// was issued under.
+/// dropped at once if the peer's grant is revoked or expires or its machine is removed, and shut down
+/// gracefully if its CA is no longer trusted. A grant is the credential and permissions that a user's
+/// certificate was issued under.
 async fn handle_connection(
     stream: TcpStream,
     remote: SocketAddr,
@@ -350,22 +357,26 @@ async fn handle_connection(
     let ListenerSettings {
         data_dir,
         tls_config,
-        limits,
+        connection_options,
     } = settings;
     let reject = |reason: &'static str| {
         log_rejected(&remote, &reason);
         ConnectionError::from(reason)
     };
     stream.set_nodelay(true)?;
-    let plaintext_allowed = options.plaintext_loopback && remote.ip().to_canonical().is_loopback();
-    let encrypted = match &options.tls {
-        Some(_) if plaintext_allowed => starts_with_tls_handshake(&stream).await?,
-        Some(_) => true,
-        None if plaintext_allowed => false,
-        None => return Err(reject("plain text from another machine is refused")),
+
+    // Decide between TLS and plain text.
+    let is_tls_allowed = options.tls.is_some();
+    let is_plaintext_allowed = options.plaintext_loopback && remote.ip().to_canonical().is_loopback();
+    let is_encrypted = match (is_tls_allowed, is_plaintext_allowed) {
+        (true, true) => starts_with_tls_handshake(&stream).await?,
+        (true, false) => true,
+        (false, true) => false,
+        (false, false) => return Err(reject("plain text from another machine is refused")),
     };
 
-    if !encrypted {
+    if !is_encrypted {
+        // The listener has a data directory only if it identifies users, which works only on Linux.
         let user = match data_dir {
             #[cfg(target_os = "linux")]
             Some(data_dir) => Some(loopback_user::identify(&stream, data_dir).await),
@@ -375,36 +386,47 @@ async fn handle_connection(
         };
         let peer = Peer::Plaintext(user);
         let shutdown = Box::pin(tasks.stopping());
-        return serve_connection(Box::new(stream), remote, peer, router, limits, shutdown).await;
+        return serve_connection(
+            Box::new(stream),
+            remote,
+            peer,
+            router,
+            connection_options,
+            shutdown,
+        )
+        .await;
     }
 
+    // Perform the handshake, and identify the client by its certificate.
     let Some((identity, client_auth)) = &options.tls else {
         return Err("a TLS client on a plain-text port".into());
     };
-    let trusted = identity.trusted_ca_names();
+    let trusted_cas = identity.trusted_ca_names();
     let acceptor = TlsAcceptor::from(tls_config.unwrap_or_else(|| identity.server_config(*client_auth)));
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await?;
-    let stream = stream.inspect_err(|error| log_failed_handshake(&remote, error))?;
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await?;
+    let stream = handshake.inspect_err(|error| log_failed_handshake(&remote, error))?;
     let (_, session) = stream.get_ref();
-    let chain = session.peer_certificates().unwrap_or_default().to_vec();
-    let peer = match chain.first() {
+    let client_certs = session.peer_certificates().unwrap_or_default().to_vec();
+    let peer = match client_certs.first() {
         None => Peer::Anonymous,
         Some(cert) => certificate_peer(cert, options).map_err(reject)?,
     };
 
+    // Serve until the server stops or, if the client has a certificate, its CA is no longer trusted.
     let shutdown = async {
         tokio::select! {
             () = tasks.stopping() => {}
-            () = wait_for_ca_retirement(identity, trusted, &chain), if !chain.is_empty() => {}
+            () = wait_for_ca_retirement(identity, trusted_cas, &client_certs), if !client_certs.is_empty() => {}
         }
     };
     let stream = Box::new(stream);
     let shutdown = Box::pin(shutdown);
     let Peer::Certificate(_, names) = &peer else {
-        return serve_connection(stream, remote, peer, router, limits, shutdown).await;
+        return serve_connection(stream, remote, peer, router, connection_options, shutdown).await;
     };
 
-    // Only a certificate with an identity can be revoked, or belong to a removed machine.
+    // Only a certificate with a SPIFFE identity can be revoked, or belong to a removed machine. Check both
+    // now, and keep checking while the connection is served.
     let names = names.clone();
     let grant = crate::grants::grant_of(&names);
     if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
@@ -414,9 +436,13 @@ async fn handle_connection(
         return Err(reject("the client's machine was removed from the cluster"));
     }
     tokio::select! {
-        () = wait_for_revocation(identity, grant, &chain) => Err("the client's certificate was revoked or has expired".into()),
-        result = serve_connection(stream, remote, peer, router, limits, shutdown) => result,
-        () = wait_for_machine_removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
+        () = wait_for_revocation(identity, grant, &client_certs) => {
+            Err("the client's certificate was revoked or has expired".into())
+        }
+        result = serve_connection(stream, remote, peer, router, connection_options, shutdown) => result,
+        () = wait_for_machine_removal(identity, &names) => {
+            Err("the client's machine was removed from the cluster".into())
+        }
     }
 }
 
@@ -442,12 +468,19 @@ fn certificate_peer(cert: &CertificateDer<'_>, options: &ServeOptions) -> Result
 
 /// Resolves when the CA that issued the peer's certificate is no longer trusted. The peer may have a new
 /// certificate by then, so the caller closes the connection gracefully.
-async fn wait_for_ca_retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[CertificateDer<'_>]) {
+async fn wait_for_ca_retirement(
+    identity: &Identity,
+    mut trusted_cas: Vec<String>,
+    client_certs: &[CertificateDer<'_>],
+) {
+    // The certificates are verified as of the handshake, so that their expiry does not count here.
     let handshake_time = UnixTime::now();
     loop {
         crate::clock::next_tick(RELOAD_CHECK_INTERVAL).await;
-        let previously_trusted = std::mem::replace(&mut trusted, identity.trusted_ca_names());
-        if previously_trusted != trusted && !identity.trusts_client_chain(chain, handshake_time) {
+        let current_cas = identity.trusted_ca_names();
+        let have_cas_changed = current_cas != trusted_cas;
+        trusted_cas = current_cas;
+        if have_cas_changed && !identity.trusts_client_chain(client_certs, handshake_time) {
             return;
         }
     }
@@ -455,12 +488,12 @@ async fn wait_for_ca_retirement(identity: &Identity, mut trusted: Vec<String>, c
 
 /// Resolves when a user's certificate is revoked or expires. Never resolves if the certificate names no
 /// grant.
-async fn wait_for_revocation(identity: &Identity, grant: Option<&str>, chain: &[CertificateDer<'_>]) {
+async fn wait_for_revocation(identity: &Identity, grant: Option<&str>, client_certs: &[CertificateDer<'_>]) {
     const POLL_INTERVAL: Duration = Duration::from_secs(2);
     let Some(grant) = grant else {
         return std::future::pending().await;
     };
-    let Some((_, not_after)) = chain.first().and_then(crate::tls::validity) else {
+    let Some((_, not_after)) = client_certs.first().and_then(crate::tls::validity) else {
         return std::future::pending().await;
     };
     while !identity.is_grant_revoked(grant) && std::time::SystemTime::now() <= not_after {
@@ -468,8 +501,8 @@ async fn wait_for_revocation(identity: &Identity, grant: Option<&str>, chain: &[
     }
 }
 
-/// Resolves when the peer's host is removed from the cluster. Never resolves if the certificate names no
-/// host.
+/// Resolves when the peer's machine is removed from the cluster. Never resolves if the certificate names no
+/// machine.
 async fn wait_for_machine_removal(identity: &Identity, peer: &PeerNames) {
     if peer.machine().is_none() {
         return std::future::pending().await;
@@ -500,15 +533,16 @@ async fn serve_connection(
     remote: SocketAddr,
     peer: Peer,
     router: Router,
-    limits: ConnectionOptions,
+    connection_options: ConnectionOptions,
     shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
-    // How long to wait for the client to close its side. It is set below, once shutdown begins.
-    let linger = Arc::new(OnceLock::new());
-    let stream = linger::LingeringStream::new(stream, linger.clone());
+    // Wrap the stream. `linger_timeout` is how long to wait for the client to close its side, and is set
+    // below, once shutdown begins.
+    let linger_timeout = Arc::new(OnceLock::new());
+    let stream = linger::LingeringStream::new(stream, linger_timeout.clone());
     let stream = authority::AuthorityRepairStream::new(Box::new(stream));
     // Only inline dispatch has a driver, which polls the requests' futures along with the connection.
-    let (mut driver, stream, executor) = match limits.dispatch {
+    let (mut driver, stream, executor) = match connection_options.dispatch {
         Dispatch::Spawned => (
             None,
             Box::new(stream) as Box<dyn Stream>,
@@ -519,15 +553,17 @@ async fn serve_connection(
             (Some(driver), stream, executor)
         }
     };
+
     let first_request_deadline = Instant::now() + FIRST_REQUEST_GRACE;
-    let handler = Arc::new(Handler::new(router, remote, peer, &limits.dispatch));
+    let handler = Arc::new(Handler::new(router, remote, peer, &connection_options.dispatch));
     let service_handler = handler.clone();
     let service =
         hyper::service::service_fn(move |request: Request<Incoming>| service_handler.clone().handle(request));
-    let builder = connection_builder(executor, &limits);
+    let builder = connection_builder(executor, &connection_options);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
 
+    // Serve until the connection ends or must close.
     let ready_to_close = async {
         shutdown.await;
         // Closing a connection before its first request has arrived would lose a request that is already in
@@ -538,18 +574,28 @@ async fn serve_connection(
         result = poll_connection(&mut driver, connection.as_mut()) => return result,
         () = ready_to_close => connection.as_mut().graceful_shutdown(),
     }
-    // An HTTP/2 client keeps writing while it reads, so closing the socket first can make it lose a response.
+
+    // Drain. An HTTP/2 client keeps writing while it reads, so closing the socket first can make it lose a
+    // response. Such a client therefore gets the whole drain time to close its side.
     let is_http2 = handler.is_http2.load(Ordering::Relaxed);
-    linger.get_or_init(|| if is_http2 { limits.drain } else { HTTP1_LINGER });
-    // Streams that never end on their own are aborted when the drain timeout expires.
-    tokio::time::timeout(limits.drain, poll_connection(&mut driver, connection))
-        .await
-        .unwrap_or(Ok(()))
+    linger_timeout.get_or_init(|| {
+        if is_http2 {
+            connection_options.drain
+        } else {
+            HTTP1_LINGER
+        }
+    });
+    let draining = poll_connection(&mut driver, connection);
+    let Ok(result) = tokio::time::timeout(connection_options.drain, draining).await else {
+        // Streams that never end on their own are aborted, which is not an error.
+        return Ok(());
+    };
+    result
 }
 
 fn connection_builder(
     executor: inline::Executor,
-    limits: &ConnectionOptions,
+    connection_options: &ConnectionOptions,
 ) -> hyper_util::server::conn::auto::Builder<inline::Executor> {
     let mut builder = hyper_util::server::conn::auto::Builder::new(executor);
     builder
@@ -559,7 +605,7 @@ fn connection_builder(
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(limits.max_streams)
+        .max_concurrent_streams(connection_options.max_streams)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(MAX_SEND_BUFFER)
@@ -583,6 +629,7 @@ struct Handler {
     router: Router,
     remote: SocketAddr,
     peer: Peer,
+    /// The fast path that bypasses the router. Set only for [`Dispatch::Direct`].
     direct: Option<unary::DirectDispatcher>,
     /// Notified whenever a request arrives.
     request_received: Notify,
@@ -592,7 +639,8 @@ struct Handler {
 impl Handler {
     fn new(router: Router, remote: SocketAddr, peer: Peer, dispatch: &Dispatch) -> Self {
         let direct = match dispatch {
-            // The proxy forwards requests from many clients, so its connection cannot have one fixed origin.
+            // The fast path identifies the client once per connection, in `origin`. The API proxy forwards
+            // requests from many clients over one connection, so it cannot use that path.
             Dispatch::Direct(service) if !forwarded::is_proxy(&peer) => {
                 let mut origin = Extensions::new();
                 insert_client_extensions(&mut origin, remote, peer.clone());
@@ -611,7 +659,7 @@ impl Handler {
         }
     }
 
-    /// Returns a boxed future, because hyper moves it several times.
+    /// Handles one request. The future is boxed, because hyper moves it several times.
     fn handle(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -620,33 +668,36 @@ impl Handler {
         self.is_http2.store(is_http2, Ordering::Relaxed);
         self.request_received.notify_one();
         Box::pin(async move {
-            let request = match self.direct.as_ref().filter(|direct| direct.accepts(&request)) {
-                Some(direct) => match direct.try_handle(request).await {
+            let request = match &self.direct {
+                Some(direct) if direct.accepts(&request) => match direct.try_handle(request).await {
                     Ok(response) => return Ok(response),
                     // The service declined the request, so it goes to the router.
-                    Err(request) => *request,
+                    Err(declined_request) => *declined_request,
                 },
-                None => request.map(Body::new),
+                _ => request.map(Body::new),
             };
-            Ok(Box::pin(handle_request(
+            // The router's future has its own box, which keeps the box of a fast-path call small.
+            let routed = Box::pin(handle_request(
                 self.router.clone(),
                 request,
                 self.remote,
                 self.peer.clone(),
-            ))
-            .await)
+            ));
+            Ok(routed.await)
         })
     }
 }
 
 /// Routes one request inside its tracing span, and adds the request id to the response.
 async fn handle_request(router: Router, request: Request<Body>, remote: SocketAddr, peer: Peer) -> Response {
+    // Keep a handle to the body, so that the part that the handler leaves unread can be drained below.
     let (parts, body) = request.into_parts();
-    let (body, unread) = unread::ReadOnDemand::wrap(body);
+    let (body, unread_body) = unread::ReadOnDemand::wrap(body);
     let mut request = Request::from_parts(parts, body);
+
     let is_grpc = unknown_path::is_grpc(request.headers());
-    let client_id_header = request.headers().get(REQUEST_ID).cloned();
-    let id = request_id(&request).unwrap_or_else(next_request_id);
+    let id_header_from_client = request.headers().get(REQUEST_ID).cloned();
+    let id = loggable_request_id(&request).unwrap_or_else(next_request_id);
     let (remote, peer) = forwarded::resolve_client(request.headers(), remote, peer);
     insert_client_extensions(request.extensions_mut(), remote, peer);
     request.extensions_mut().insert(RequestId(id.clone()));
@@ -658,16 +709,18 @@ async fn handle_request(router: Router, request: Request<Body>, remote: SocketAd
 
     let mut response = route(router, request, is_grpc).instrument(span.clone()).await;
     // Read what the handler left of the body, so that a client that is still sending gets the response.
-    unread::drain(unread).await;
+    unread::drain(unread_body).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, &error, &id));
     }
-    // Every Chainfire read and write is a gRPC call, so to keep those cheap a generated id is sent only with
-    // gRPC errors.
-    let send_id = !is_grpc || response.headers().contains_key("grpc-status");
-    if let Some(value) = client_id_header {
+
+    // The client's own id is always echoed. To keep successful gRPC calls cheap, a generated id is sent only
+    // with gRPC errors, which have their status in the headers instead of the trailers.
+    let is_grpc_error = is_grpc && response.headers().contains_key("grpc-status");
+    let sends_generated_id = !is_grpc || is_grpc_error;
+    if let Some(value) = id_header_from_client {
         response.headers_mut().insert(REQUEST_ID, value);
-    } else if send_id && let Ok(value) = HeaderValue::from_str(&id) {
+    } else if sends_generated_id && let Ok(value) = HeaderValue::from_str(&id) {
         response.headers_mut().insert(REQUEST_ID, value);
     }
     response
@@ -681,6 +734,7 @@ async fn route(router: Router, request: Request<Body>, is_grpc: bool) -> Respons
     }
     let method = request.method().clone();
     let uri = request.uri().clone();
+    // Plain HTTP must not reach a gRPC method, because a web page could make a browser send such a request.
     if unknown_path::is_grpc_method(uri.path()) {
         return unknown_path::not_found(&method, &uri);
     }
@@ -719,11 +773,10 @@ fn insert_client_extensions(extensions: &mut Extensions, remote: SocketAddr, pee
 fn next_request_id() -> String {
     static PROCESS_ID: LazyLock<uuid::Uuid> = LazyLock::new(uuid::Uuid::now_v7);
     static NEXT: AtomicU64 = AtomicU64::new(1);
-    format!(
-        "{:x}-{:x}",
-        PROCESS_ID.as_u128() as u64,
-        NEXT.fetch_add(1, Ordering::Relaxed)
-    )
+    // The low 64 bits of a version 7 UUID are its random part.
+    let prefix = PROCESS_ID.as_u128() as u64;
+    let counter = NEXT.fetch_add(1, Ordering::Relaxed);
+    format!("{prefix:x}-{counter:x}")
 }
 
 /// Adds the request id to an error response and logs the error. This is the only place where it is logged.
@@ -740,7 +793,7 @@ fn finish_error(response: Response, error: &ApiError, id: &str) -> Response {
 }
 
 /// Returns the request id that the client sent, if it is safe to log: a plain token of at most 64 bytes.
-fn request_id<B>(request: &Request<B>) -> Option<String> {
+fn loggable_request_id<B>(request: &Request<B>) -> Option<String> {
     let id = request.headers().get(REQUEST_ID)?.to_str().ok()?;
     let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':');
     let is_safe = (1..=64).contains(&id.len()) && id.bytes().all(is_token_byte);

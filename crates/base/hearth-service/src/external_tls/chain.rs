@@ -1,7 +1,7 @@
 //! Path validation (RFC 5280 section 6.1) for leaf certificates that Go accepts but webpki rejects by policy.
 //!
-//! `openssl x509 -req` creates version 1 certificates, and `openssl req -x509` marks its output as a CA. All
-//! other certificates are verified by webpki alone.
+//! Such certificates are common: `openssl x509 -req` creates version 1 certificates, and `openssl req -x509`
+//! marks its output as a CA. All other certificates are verified by webpki alone.
 
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -28,8 +28,8 @@ pub(super) fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<
 
 /// Returns whether webpki rejects this leaf regardless of its issuer.
 pub(super) fn is_unsupported_by_webpki(leaf: &X509Certificate<'_>) -> bool {
-    let any_usage = matches!(leaf.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
-    leaf.version() == X509Version::V1 || leaf.is_ca() || any_usage
+    let allows_any_usage = matches!(leaf.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
+    leaf.version() == X509Version::V1 || leaf.is_ca() || allows_any_usage
 }
 
 /// Checks that `leaf` is one of `roots`, or chains to one.
@@ -43,18 +43,21 @@ pub(super) fn verify(
     let intermediates = intermediates.iter().take(MAX_INTERMEDIATES).map(parse);
     let intermediates: Vec<_> = intermediates.collect::<Result<_, _>>()?;
     let roots: Vec<_> = roots.iter().filter_map(|root| parse(root).ok()).collect();
+    // Walk from the leaf towards a root, one issuer at a time.
     let mut cert = leaf;
     for depth in 0..=MAX_INTERMEDIATES {
         check_certificate(cert, usage, now)?;
-        let is_root =
+        let is_same_as_cert =
             |root: &X509Certificate<'_>| root.tbs_certificate.as_ref() == cert.tbs_certificate.as_ref();
-        // A version 1 certificate has no extensions, so such a root cannot be marked as a CA.
-        let is_issuer = |root: &X509Certificate<'_>| {
-            (root.is_ca() || root.version() == X509Version::V1)
-                && is_valid_issuer(root, cert, depth)
-                && check_certificate(root, usage, now).is_ok()
+        let has_issued_cert = |root: &X509Certificate<'_>| {
+            // A version 1 certificate has no extensions, so such a root cannot be marked as a CA.
+            let may_be_ca = root.is_ca() || root.version() == X509Version::V1;
+            may_be_ca && is_valid_issuer(root, cert, depth) && check_certificate(root, usage, now).is_ok()
         };
-        if roots.iter().any(|root| is_root(root) || is_issuer(root)) {
+        if roots
+            .iter()
+            .any(|root| is_same_as_cert(root) || has_issued_cert(root))
+        {
             return Ok(());
         }
         cert = intermediates
@@ -78,6 +81,7 @@ fn check_certificate(
     if now > cert.validity().not_after.timestamp() {
         return Err(CertificateError::Expired);
     }
+    // Building the map fails if an extension appears twice.
     cert.extensions_map().map_err(|_| CertificateError::BadEncoding)?;
     for extension in cert.extensions() {
         match extension.parsed_extension() {
@@ -90,6 +94,7 @@ fn check_certificate(
                     return Err(CertificateError::InvalidPurpose);
                 }
             }
+            // These may be critical. They are evaluated where the issuer or the peer's name is checked.
             ParsedExtension::BasicConstraints(_)
             | ParsedExtension::KeyUsage(_)
             | ParsedExtension::SubjectAlternativeName(_) => {}
@@ -103,8 +108,8 @@ fn check_certificate(
     Ok(())
 }
 
-/// Returns whether `issuer` signed `cert` and is allowed to with `depth` CAs below it. SHA-1 signatures are
-/// rejected.
+/// Returns whether `issuer` signed `cert` and was allowed to. `depth` is the number of CA certificates
+/// between `issuer` and the leaf. SHA-1 signatures are rejected.
 fn is_valid_issuer(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>, depth: usize) -> bool {
     let constraints = issuer.basic_constraints().ok().flatten();
     let max_depth = constraints.and_then(|constraints| constraints.value.path_len_constraint);

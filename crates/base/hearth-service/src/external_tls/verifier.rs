@@ -1,4 +1,7 @@
 //! Verifies a peer's certificate according to [`TlsSettings`].
+//!
+//! webpki verifies most certificates. [`chain`] verifies those that webpki rejects by policy, such as X.509
+//! version 1.
 
 use std::sync::Arc;
 
@@ -41,13 +44,13 @@ impl TrustedRoots {
             store.add(cert.clone()).map_err(|error| file_error(path, error))?;
         }
         let store = Arc::new(store);
-        let clients = WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone())
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone())
             .build()
             .map_err(|error| file_error(path, error))?;
         Ok(Self {
             certs,
             store,
-            client_verifier: clients,
+            client_verifier,
         })
     }
 }
@@ -57,14 +60,17 @@ impl Verifier {
         settings: &TlsSettings,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, ExternalTlsError> {
-        let trust = settings
-            .ca
-            .as_deref()
-            .map(|path| TrustedRoots::load(path, provider));
-        let revoked = settings.crl.as_deref().map(read_revoked);
+        let trust = match &settings.ca {
+            Some(path) => Some(TrustedRoots::load(path, provider)?),
+            None => None,
+        };
+        let revoked_serials = match &settings.crl {
+            Some(path) => read_revoked(path)?,
+            None => Vec::new(),
+        };
         Ok(Self {
-            trust: trust.transpose()?,
-            revoked_serials: revoked.transpose()?.unwrap_or_default(),
+            trust,
+            revoked_serials,
             settings: settings.clone(),
             algorithms: provider.signature_verification_algorithms,
         })
@@ -87,19 +93,15 @@ impl Verifier {
         Ok(())
     }
 
+    /// Checks a client's certificate against both allow-lists. An empty list allows every client.
     fn check_allowed(&self, der: &CertificateDer<'_>, leaf: &X509Certificate<'_>) -> Result<(), Error> {
-        let names = &self.settings.allowed_common_names;
-        let hosts = &self.settings.allowed_hosts;
+        let allowed_names = &self.settings.allowed_common_names;
+        let allowed_hosts = &self.settings.allowed_hosts;
         let name = common_name_of(leaf.subject());
-        if !names.is_empty() && !names.contains(&name) {
+        if !allowed_names.is_empty() && !allowed_names.contains(&name) {
             return Err(Error::General(format!("the common name {name:?} is not allowed")));
         }
-        let is_valid_for_host = |host: &String| {
-            let parsed = ParsedCertificate::try_from(der).ok();
-            let cert_and_host = parsed.zip(server_name(host));
-            cert_and_host.is_some_and(|(cert, host)| verify_server_name(&cert, &host).is_ok())
-        };
-        if !hosts.is_empty() && !hosts.iter().any(is_valid_for_host) {
+        if !allowed_hosts.is_empty() && !allowed_hosts.iter().any(|host| is_valid_for_host(der, host)) {
             return Err(Error::General(format!(
                 "the certificate of {name:?} names no allowed host"
             )));
@@ -117,16 +119,16 @@ impl Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let cert = chain::parse(cert)?;
         let key = &cert.public_key().subject_public_key.data;
-        let matching_schemes = self
+        // One TLS 1.2 scheme can stand for several algorithms, because it does not name the ECDSA curve.
+        let algorithms = self
             .algorithms
             .mapping
             .iter()
-            .filter(|(scheme, _)| *scheme == signature.scheme);
-        for algorithm in matching_schemes.flat_map(|(_, algorithms)| algorithms.iter()) {
-            if algorithm
-                .verify_signature(key, message, signature.signature())
-                .is_ok()
-            {
+            .filter(|(scheme, _)| *scheme == signature.scheme)
+            .flat_map(|(_, algorithms)| algorithms.iter());
+        for algorithm in algorithms {
+            let result = algorithm.verify_signature(key, message, signature.signature());
+            if result.is_ok() {
                 return Ok(HandshakeSignatureValid::assertion());
             }
         }
@@ -147,6 +149,13 @@ impl Verifier {
             &self.algorithms,
         )
     }
+}
+
+fn is_valid_for_host(der: &CertificateDer<'_>, host: &str) -> bool {
+    let Ok(cert) = ParsedCertificate::try_from(der) else {
+        return false;
+    };
+    server_name(host).is_some_and(|name| verify_server_name(&cert, &name).is_ok())
 }
 
 impl ClientCertVerifier for Verifier {

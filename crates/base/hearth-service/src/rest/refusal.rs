@@ -28,16 +28,23 @@ pub fn parse(status: StatusCode, body: &[u8]) -> Option<ErrorDetail> {
         *kind = kind_of(status).as_str().into();
     }
     let detail = serde_json::from_value::<ErrorBody>(body).ok()?.error;
-    if let Some((request_id, reason)) = detail.request_id.clone().zip(detail.reason.clone()) {
+    if let Some(request_id) = &detail.request_id
+        && let Some(reason) = &detail.reason
+    {
         let mut recent = RECENT_ERRORS.lock().unwrap_or_else(PoisonError::into_inner);
         recent.truncate(MAX_RECENT_ERRORS - 1);
-        recent.push_front(RecentError { request_id, reason });
+        recent.push_front(RecentError {
+            request_id: request_id.clone(),
+            reason: reason.clone(),
+        });
     }
     Some(detail)
 }
 
-/// Returns the `reason` of a recent error response. This exists for the published error types of the
-/// PlasmaVMC and Aegis clients, which hold the request id but cannot gain another field.
+/// Returns the `reason` of a recent error response.
+///
+/// The error types of the PlasmaVMC and Aegis clients are published, so a new field would break programs that
+/// use them. They already hold the request id, and look the reason up here instead.
 #[must_use]
 pub fn reason_of(request_id: &str) -> Option<String> {
     let recent = RECENT_ERRORS.lock().unwrap_or_else(PoisonError::into_inner);

@@ -6,8 +6,8 @@ use super::*;
 use crate::server::{Listener, ServeOptions, serve};
 use crate::tasks::{Kind, Tasks};
 
-/// Starts a server that responds to every path with `status`. Returns its URL and a counter of the requests
-/// to `/v1/x`.
+/// Starts a server that responds to every path with `status`, and with the request's URI as the body. Returns
+/// its URL and a counter of the requests to `/v1/x`.
 async fn start_server(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();
@@ -52,10 +52,11 @@ fn client(urls: &[&str]) -> RestClient {
 #[tokio::test]
 async fn a_dead_endpoint_is_skipped_and_the_live_one_remembered() {
     let tasks = Tasks::new();
-    let closed = test_env::free_port().unwrap();
-    let dead = format!("http://127.0.0.1:{}/", closed.port());
+    let unused_port = test_env::free_port().unwrap();
+    let dead = format!("http://127.0.0.1:{}/", unused_port.port());
     let (live, calls) = start_server(&tasks, 200).await;
 
+    // Even a mutation fails over if the connection cannot be established.
     let rest = client(&[&dead, &live]);
     assert_eq!(
         rest.text(rest.request(Method::POST, "/v1/x?a=b")).await.unwrap(),
@@ -63,6 +64,8 @@ async fn a_dead_endpoint_is_skipped_and_the_live_one_remembered() {
     );
     assert_eq!(rest.url(), live);
 
+    // A streamed body is sent once, after a probe has found the live endpoint. The two calls are this upload
+    // and the POST above.
     let rest = client(&[&dead, &live]);
     let stream = futures::stream::iter([Ok::<_, std::io::Error>("data")]);
     let upload = rest
@@ -89,10 +92,12 @@ async fn a_mutation_is_repeated_only_with_an_idempotency_key() {
             .status()
     };
 
+    // Without a key, a 503 is final. With a key, the next endpoint is tried.
     assert_eq!(post(client(&[&busy, &live]).with_rounds(3)).await, 503);
     assert_eq!(live_calls.load(Ordering::SeqCst), 0);
     assert_eq!(post(client(&[&busy, &live]).with_idempotency_key("k")).await, 200);
 
+    // A single endpoint is tried once per round.
     busy_calls.store(0, Ordering::SeqCst);
     assert_eq!(
         post(client(&[&busy]).with_rounds(3).with_idempotency_key("k")).await,
@@ -120,6 +125,7 @@ async fn client_and_its_clones_write_back_unknown_fields() {
         write_backs: &[tolerance::WriteBack::body("/v1/{project}/limits", "")],
     };
     let tasks = Tasks::new();
+    // A GET returns `gpus`, which `Limits` does not know. A PUT echoes its body.
     let echo = axum::routing::get(async || r#"{"vms":1,"gpus":2}"#).put(async |body: String| body);
     let url = listen(&tasks, axum::Router::new().fallback_service(echo)).await;
     let rest = client(&[&format!("{url}/prefix")]).with_tolerance(TOLERANCE);
@@ -131,6 +137,8 @@ async fn client_and_its_clones_write_back_unknown_fields() {
     let get = || rest.request(Method::GET, "/v1/a/limits");
     assert!(rest.strict_json::<Limits>(get()).await.is_err());
     assert_eq!(rest.json::<Limits>(get()).await.unwrap().vms, 1);
+
+    // A clone of the client restores `gpus` for the project that was read, but not for another project.
     let echoed_body = put(rest.with_idempotency_key("k"), "/v1/a/limits").await;
     assert_eq!(echoed_body, serde_json::json!({"vms": 5, "gpus": 2}));
     assert_eq!(put(rest, "/v1/b/limits").await, serde_json::json!({"vms": 5}));

@@ -32,6 +32,8 @@ const PRIORITY_BYTES: usize = 5;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 const FLAG_HUFFMAN: u8 = 0x80;
+/// A string literal's length starts in the low bits of its first byte, after the Huffman flag.
+const STRING_LENGTH_PREFIX_BITS: u8 = 7;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
@@ -59,7 +61,8 @@ impl Filter {
             self.forward_preface();
         }
         while matches!(self.state, State::FirstRequest | State::Repairing) {
-            if self.forward_frame().is_none() {
+            let has_forwarded = self.forward_frame();
+            if !has_forwarded {
                 break;
             }
         }
@@ -79,30 +82,35 @@ impl Filter {
         }
     }
 
-    /// Moves one frame to the output. Returns `None` if the next frame is incomplete or too large.
-    fn forward_frame(&mut self) -> Option<()> {
-        let [high, middle, low, kind, ..] = *self.input.first_chunk::<FRAME_HEADER_BYTES>()?;
-        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+    /// Moves one frame to the output. Returns `false` if the next frame is incomplete or too large.
+    fn forward_frame(&mut self) -> bool {
+        let Some(header) = self.input.first_chunk::<FRAME_HEADER_BYTES>() else {
+            return false;
+        };
+        // The header starts with the 24-bit length and the type.
+        let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
+        let is_headers_frame = header[3] == FRAME_TYPE_HEADERS;
         if length > MAX_FRAME_BYTES {
             self.state = State::PassThrough;
-            return None;
+            return false;
         }
-        let frame = self.input.get(..FRAME_HEADER_BYTES + length)?;
-        let repaired = if kind == FRAME_TYPE_HEADERS {
-            repair(frame)
-        } else {
-            None
+        let Some(frame) = self.input.get(..FRAME_HEADER_BYTES + length) else {
+            return false;
         };
+
+        let repaired = if is_headers_frame { repair(frame) } else { None };
         self.output
             .extend_from_slice(repaired.as_deref().unwrap_or(frame));
         self.input.advance(FRAME_HEADER_BYTES + length);
-        if kind == FRAME_TYPE_HEADERS && self.state == State::FirstRequest {
+
+        // The first request decides whether later ones are inspected.
+        if is_headers_frame && self.state == State::FirstRequest {
             self.state = match repaired {
                 Some(_) => State::Repairing,
                 None => State::PassThrough,
             };
         }
-        Some(())
+        true
     }
 }
 
@@ -134,16 +142,18 @@ fn repair(frame: &[u8]) -> Option<Vec<u8>> {
     Some(repaired)
 }
 
-/// Encodes a string literal of `count` `0` characters. The Huffman code for `0`, five zero bits, is among the
-/// shortest, so the frame never grows.
+/// Encodes a string literal of `count` `0` characters, which is a valid host name. The Huffman code for `0`,
+/// five zero bits, is among the shortest, so the frame never grows.
 fn zeros_literal(count: usize) -> Vec<u8> {
-    let bits = 5 * count;
-    let mut literal = encode_integer(bits.div_ceil(8), 7);
+    let code_bits = 5 * count;
+    let mut literal = encode_integer(code_bits.div_ceil(8), STRING_LENGTH_PREFIX_BITS);
     literal[0] |= FLAG_HUFFMAN;
-    literal.resize(literal.len() + bits / 8, 0);
-    if !bits.is_multiple_of(8) {
-        // A Huffman string is padded with one bits.
-        literal.push(0xff >> (bits % 8));
+    let whole_bytes = code_bits / 8;
+    let remaining_bits = code_bits % 8;
+    literal.resize(literal.len() + whole_bytes, 0);
+    if remaining_bits != 0 {
+        // The last byte is padded with bits that are set.
+        literal.push(0xff >> remaining_bits);
     }
     literal
 }
@@ -158,49 +168,48 @@ impl HeaderBlockReader<'_> {
     /// Returns the first literal `:authority` value and the byte range of its encoding.
     fn authority(&mut self) -> Option<(Vec<u8>, Range<usize>)> {
         loop {
+            // The high bits of an entry's first byte give its kind. The other bits start an index or a size.
             let (prefix_bits, is_literal) = match self.frame.get(self.offset)? {
-                // An indexed field.
-                0x80.. => (7, false),
-                // A literal that is added to the table.
-                0x40.. => (6, true),
-                // A change of the table's size.
-                0x20.. => (5, false),
-                // A literal that is not added to the table.
-                _ => (4, true),
+                0x80..=0xff => (7, false), // An indexed field.
+                0x40..=0x7f => (6, true),  // A literal that is added to the table.
+                0x20..=0x3f => (5, false), // A change of the table's size.
+                0x00..=0x1f => (4, true),  // A literal that is not added to the table.
             };
-            let index = self.integer(prefix_bits)?;
+            let index = self.read_integer(prefix_bits)?;
             if !is_literal {
                 continue;
             }
 
             // Index 0 means that the name follows as a string.
             let is_authority = match index {
-                0 => self.string().and_then(decode)? == b":authority",
+                0 => self.read_string().and_then(decode)? == b":authority",
                 index => index == AUTHORITY_INDEX,
             };
             let start = self.offset;
-            let value = self.string()?;
+            let value = self.read_string()?;
             if is_authority {
                 return Some((decode(value)?, start..self.offset));
             }
         }
     }
 
-    fn byte(&mut self) -> Option<usize> {
+    fn read_byte(&mut self) -> Option<usize> {
+        let byte = *self.frame.get(self.offset)?;
         self.offset += 1;
-        self.frame.get(self.offset - 1).copied().map(usize::from)
+        Some(usize::from(byte))
     }
 
     /// Reads an integer that starts in the low `prefix_bits` of a byte. If those are all set, it continues
     /// with seven bits per byte.
-    fn integer(&mut self, prefix_bits: u8) -> Option<usize> {
+    fn read_integer(&mut self, prefix_bits: u8) -> Option<usize> {
         let mask = (1 << prefix_bits) - 1;
-        let mut value = self.byte()? & mask;
+        let mut value = self.read_byte()? & mask;
         if value < mask {
             return Some(value);
         }
+        // Four more bytes are enough for any length within a frame.
         for shift in [0, 7, 14, 21] {
-            let byte = self.byte()?;
+            let byte = self.read_byte()?;
             value += (byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Some(value);
@@ -210,11 +219,12 @@ impl HeaderBlockReader<'_> {
     }
 
     /// Reads a string literal. The caller decodes it only if it needs the text.
-    fn string(&mut self) -> Option<StringLiteral<'_>> {
+    fn read_string(&mut self) -> Option<StringLiteral<'_>> {
         let is_huffman_coded = self.frame.get(self.offset)? & FLAG_HUFFMAN != 0;
-        let length = self.integer(7)?;
+        let length = self.read_integer(STRING_LENGTH_PREFIX_BITS)?;
+        let start = self.offset;
         self.offset += length;
-        let bytes = self.frame.get(self.offset - length..self.offset)?;
+        let bytes = self.frame.get(start..self.offset)?;
         Some(StringLiteral {
             is_huffman_coded,
             bytes,
@@ -336,10 +346,10 @@ mod tests {
         )
     }
 
-    /// Feeds `input` to a new filter, `piece` bytes at a time.
-    fn filtered(input: &[u8], piece: usize) -> (Vec<u8>, State) {
+    /// Feeds `input` to a new filter, `piece_len` bytes at a time.
+    fn filtered(input: &[u8], piece_len: usize) -> (Vec<u8>, State) {
         let mut filter = Filter::default();
-        input.chunks(piece).for_each(|piece| filter.feed(piece));
+        input.chunks(piece_len).for_each(|piece| filter.feed(piece));
         (filter.output.to_vec(), filter.state)
     }
 
@@ -353,14 +363,18 @@ mod tests {
             &endpoint_list,
         ] {
             let input = [PREFACE, SETTINGS, &request(target), &request(target)].concat();
+            // The result does not depend on how the input is split.
             let (output, state) = filtered(&input, 1);
             assert_eq!((output.clone(), state), filtered(&input, 4096));
             assert_eq!(state, State::Repairing);
+
+            // Both requests are repaired in the same way.
             let frames = &output[PREFACE.len() + SETTINGS.len()..];
             let (first, second) = frames.split_at(frames.len() / 2);
             assert_eq!(first, second);
             // The frame's header has the repaired block's length.
             assert_eq!(first, headers(&first[FRAME_HEADER_BYTES..]));
+            // The headers are `:method`, `:authority` and `te`.
             let decoded = loona_hpack::Decoder::new()
                 .decode(&first[FRAME_HEADER_BYTES..])
                 .unwrap();
@@ -373,6 +387,7 @@ mod tests {
     fn input_that_needs_no_repair_passes_unchanged() {
         let http1 = b"PUT / HTTP/1.1\r\n\r\n".to_vec();
         let valid = [PREFACE, SETTINGS, &request("[::1]:2379"), b"rest"].concat();
+        // The length of the `:authority` value is an integer that never ends.
         let truncated = [PREFACE, &headers(b"\x41\x7f\xff\xff\xff\xff\xff")].concat();
         let oversized = [PREFACE, &[0xff; 20]].concat();
         for input in [http1, valid, truncated, oversized] {

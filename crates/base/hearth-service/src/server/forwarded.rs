@@ -23,11 +23,14 @@ pub(super) fn resolve_client(headers: &HeaderMap, remote: SocketAddr, peer: Peer
     if !is_proxy(&peer) {
         return (remote, peer);
     }
-    let header = headers.get(CLIENT_ADDRESS).and_then(|value| value.to_str().ok());
-    match header.and_then(|text| text.parse::<IpAddr>().ok()) {
-        Some(address) => (SocketAddr::new(address, 0), Peer::Anonymous),
+    let Some(header) = headers.get(CLIENT_ADDRESS) else {
         // Without the header, the request is the proxy's own, such as the renewal of its certificate.
-        None if !headers.contains_key(CLIENT_ADDRESS) => (remote, peer),
+        return (remote, peer);
+    };
+    let client_ip = header.to_str().ok().and_then(|text| text.parse::<IpAddr>().ok());
+    match client_ip {
+        // The client's port is unknown.
+        Some(ip) => (SocketAddr::new(ip, 0), Peer::Anonymous),
         None => (remote, Peer::Anonymous),
     }
 }
@@ -44,9 +47,12 @@ mod tests {
             trust_domain: "hearth.internal".into(),
             path: path.into(),
         };
-        let headers = header.map(|value| (CLIENT_ADDRESS, http::HeaderValue::from_static(value)));
+        let mut headers = HeaderMap::new();
+        if let Some(value) = header {
+            headers.insert(CLIENT_ADDRESS, http::HeaderValue::from_static(value));
+        }
         let peer = Peer::Certificate(identity, PeerNames::default());
-        let (remote, peer) = resolve_client(&headers.into_iter().collect(), ([127, 0, 0, 1], 1).into(), peer);
+        let (remote, peer) = resolve_client(&headers, ([127, 0, 0, 1], 1).into(), peer);
         (remote.ip().to_string(), matches!(peer, Peer::Anonymous))
     }
 

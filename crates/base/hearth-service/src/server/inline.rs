@@ -3,6 +3,9 @@
 //! With one task per stream, most of a short request's CPU time is spent on waking threads, on h2's
 //! connection lock and on one write per response. Here the streams are polled between two polls of the
 //! connection, and all their output is sent in a single write.
+//!
+//! The [`Driver`] polls two *parts*: hyper's connection future, and the set of stream futures, one for each
+//! request. Each part has its own waker, so that only a part with work is polled.
 
 use std::io;
 use std::pin::Pin;
@@ -53,8 +56,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 
 struct Shared {
     new_streams: Mutex<Vec<BoxFuture<'static, ()>>>,
-    /// Only HTTP/2 output is buffered, because an upgraded HTTP/1 connection outlives the driver that would
-    /// flush it.
+    /// Whether output is buffered, which is done only for HTTP/2. An upgraded HTTP/1 connection outlives the
+    /// driver, so nothing would flush its buffer.
     is_http2: AtomicBool,
     socket: Mutex<Socket>,
 }
@@ -71,12 +74,15 @@ struct Socket {
 }
 
 impl Socket {
+    /// Writes all buffered output to the stream.
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.buffer.len() {
-            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.buffer[self.written..]))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
+            let unwritten = &self.buffer[self.written..];
+            let count = ready!(Pin::new(&mut self.stream).poll_write(context, unwritten))?;
+            if count == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            self.written += count;
         }
         self.buffer.clear();
         self.written = 0;
@@ -155,8 +161,8 @@ impl AsyncWrite for BufferedSocket {
     }
 }
 
-/// Tracks whether the connection or the streams need to be polled. The task is not woken while it is running,
-/// because tokio would then move it to another thread.
+/// Tracks whether the connection or the streams need to be polled. A wake-up that arrives while the task is
+/// running only sets a bit, because tokio would move a task that is woken then to another thread.
 #[derive(Default)]
 struct Wakeups {
     state: AtomicU8,
@@ -164,9 +170,26 @@ struct Wakeups {
 }
 
 impl Wakeups {
+    /// Sets `bits` without waking the task.
+    fn set(&self, bits: u8) {
+        self.state.fetch_or(bits, Ordering::AcqRel);
+    }
+
     /// Clears the wake-up bit `part` and returns whether it was set.
     fn take(&self, part: u8) -> bool {
-        self.state.fetch_and(!part, Ordering::AcqRel) & part != 0
+        let previous = self.state.fetch_and(!part, Ordering::AcqRel);
+        previous & part != 0
+    }
+
+    /// Returns whether any part needs to be polled. Only the running task calls this.
+    fn has_work(&self) -> bool {
+        self.state.load(Ordering::Acquire) != RUNNING
+    }
+
+    /// Clears [`RUNNING`], and returns whether any part still needs to be polled.
+    fn stop_running(&self) -> bool {
+        let previous = self.state.fetch_and(!RUNNING, Ordering::AcqRel);
+        previous != RUNNING
     }
 }
 
@@ -183,6 +206,7 @@ impl Wake for PartWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
+        // If any bit was already set, the task is running or has been woken.
         let was_idle = self.wakeups.state.fetch_or(self.part, Ordering::AcqRel) == 0;
         if was_idle {
             self.wakeups.task.wake();
@@ -240,27 +264,30 @@ impl Driver {
     ) -> Poll<Result<(), E>> {
         let wakeups = &self.wakeups;
         wakeups.task.register(context.waker());
-        // The caller may have changed the connection, as a graceful shutdown does.
-        wakeups.state.fetch_or(RUNNING | CONNECTION, Ordering::AcqRel);
+        // Always poll the connection, because the caller may have changed it without a wake-up, as a graceful
+        // shutdown does.
+        wakeups.set(RUNNING | CONNECTION);
         let mut connection_context = Context::from_waker(&self.connection_waker);
         let mut streams_context = Context::from_waker(&self.streams_waker);
 
         // The streams and the connection wake each other, so alternate until neither has work.
         for _ in 0..MAX_ROUNDS {
             if wakeups.take(STREAMS) {
+                // Poll the streams until all remaining ones are pending.
                 while self.streams.poll_next_unpin(&mut streams_context) == Poll::Ready(Some(())) {}
             }
             if wakeups.take(CONNECTION) {
                 if let Poll::Ready(result) = connection.as_mut().poll(&mut connection_context) {
                     return Poll::Ready(result);
                 }
+                // Polling the connection may have handed new requests to the executor.
                 let mut new_streams = lock(&self.shared.new_streams);
                 if !new_streams.is_empty() {
                     self.streams.extend(new_streams.drain(..));
-                    wakeups.state.fetch_or(STREAMS, Ordering::AcqRel);
+                    wakeups.set(STREAMS);
                 }
             }
-            if wakeups.state.load(Ordering::Acquire) == RUNNING {
+            if !wakeups.has_work() {
                 break;
             }
         }
@@ -269,14 +296,16 @@ impl Driver {
         if self.shared.is_http2.load(Ordering::Relaxed) {
             let mut socket = lock(&self.shared.socket);
             let was_full = socket.buffer.len() == MAX_BUFFERED_BYTES;
-            // h2 may be waiting for buffer space, and the socket does not wake it when this flush frees some.
-            if socket.poll_flush(&mut connection_context)?.is_ready() && was_full {
-                wakeups.state.fetch_or(CONNECTION, Ordering::AcqRel);
+            let is_flushed = socket.poll_flush(&mut connection_context)?.is_ready();
+            // h2 may be waiting for space in the full buffer. Nothing else tells it that there is space now.
+            if was_full && is_flushed {
+                wakeups.set(CONNECTION);
             }
         }
 
         // A wake-up that arrived while `RUNNING` was set has not woken the task, so do that now.
-        if wakeups.state.fetch_and(!RUNNING, Ordering::AcqRel) != RUNNING {
+        let has_work_left = wakeups.stop_running();
+        if has_work_left {
             context.waker().wake_by_ref();
         }
         Poll::Pending

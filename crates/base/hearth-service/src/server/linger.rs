@@ -17,9 +17,11 @@ use crate::socket::Stream;
 
 pub(super) struct LingeringStream {
     stream: Box<dyn Stream>,
-    /// How long to wait for the client to close. Unset until the server shuts the connection down, because an
-    /// upgraded connection keeps reading after it has closed its sending side.
+    /// How long to wait for the client to close. The server sets this when it shuts the connection down.
+    /// While it is unset, the stream does not linger: an upgraded connection may close its sending side and
+    /// keep reading, and lingering would discard its data.
     timeout: Arc<OnceLock<Duration>>,
+    /// Set once the sending side is closed and lingering has begun.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -70,16 +72,18 @@ impl AsyncWrite for LingeringStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        // Close the sending side, and start to linger if the server has asked for it.
         if this.deadline.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            this.deadline = this
-                .timeout
-                .get()
-                .map(|timeout| Box::pin(tokio::time::sleep(*timeout)));
+            if let Some(timeout) = this.timeout.get() {
+                this.deadline = Some(Box::pin(tokio::time::sleep(*timeout)));
+            }
         }
         let Some(deadline) = &mut this.deadline else {
             return Poll::Ready(Ok(()));
         };
+
+        // Discard input until the client closes, the connection breaks or the deadline passes.
         let mut discarded = [0; 4096];
         while deadline.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut discarded);
@@ -108,12 +112,14 @@ mod tests {
             assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
             client.write_all(&[0; 64]).await.is_ok()
         };
-        tokio::join!(close, write).1
+        let ((), can_write) = tokio::join!(close, write);
+        can_write
     }
 
     #[tokio::test]
     async fn a_stopping_server_reads_until_the_client_closes() {
-        assert!(client_can_write(Duration::from_secs(60).into()).await);
+        assert!(client_can_write(OnceLock::from(Duration::from_secs(60))).await);
+        // Without a timeout, the server does not linger.
         assert!(!client_can_write(OnceLock::new()).await);
     }
 

@@ -19,15 +19,7 @@ const COMPLETE_UID_MAP: [&str; 3] = ["0", "0", "4294967295"];
 
 /// Identifies the client of a connection that was just accepted.
 pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackUser {
-    let lookup = async {
-        let client = stream.peer_addr()?;
-        let server = stream.local_addr()?;
-        let is_owner = tokio::task::spawn_blocking(move || is_owner(client, server, &data_dir)).await??;
-        // Check that the connection is still open. After a reset the client's port is free again, so the
-        // socket that was found could belong to a newer connection.
-        io::Result::Ok(is_owner && stream.peer_addr().is_ok())
-    };
-    match lookup.await {
+    match is_owners_connection(stream, data_dir).await {
         Ok(true) => LoopbackUser::Owner,
         Ok(false) => LoopbackUser::Other,
         Err(error) if error.kind() == io::ErrorKind::NotConnected => LoopbackUser::Other,
@@ -36,6 +28,16 @@ pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackU
             LoopbackUser::Other
         }
     }
+}
+
+async fn is_owners_connection(stream: &TcpStream, data_dir: PathBuf) -> io::Result<bool> {
+    let client = stream.peer_addr()?;
+    let server = stream.local_addr()?;
+    let lookup = tokio::task::spawn_blocking(move || is_owner(client, server, &data_dir));
+    let found_owner = lookup.await??;
+    // Check that the connection is still open. After a reset the client's port is free again, so the socket
+    // that was found could belong to a newer connection.
+    Ok(found_owner && stream.peer_addr().is_ok())
 }
 
 fn is_owner(client: SocketAddr, server: SocketAddr, data_dir: &Path) -> io::Result<bool> {
@@ -66,31 +68,37 @@ fn is_unmapped(uid: u32) -> io::Result<bool> {
         return Ok(false);
     }
     let map = fs::read_to_string("/proc/self/uid_map")?;
-    Ok(!map.split_ascii_whitespace().eq(COMPLETE_UID_MAP))
+    let maps_every_user = map.split_ascii_whitespace().eq(COMPLETE_UID_MAP);
+    Ok(!maps_every_user)
 }
 
 /// Returns whether `socket` may have been opened on behalf of a guest.
 ///
-/// On an unrestricted user-mode network, QEMU opens the guest's connections, including those to loopback, and
-/// QEMU runs as the owner. While such a QEMU exists, a socket counts as the owner's only if another process
-/// is found to hold it. Searching QEMU's descriptors instead would miss a socket that QEMU has just closed.
+/// On an unrestricted user-mode network, QEMU is a *relay*: it opens the guest's connections, including those
+/// to loopback, and it runs as the owner. While a relay exists, a socket counts as the owner's only if
+/// another process is found to hold it. Searching QEMU's descriptors instead would miss a socket that QEMU
+/// has just closed.
 fn may_belong_to_guest(socket: SocketOwner) -> io::Result<bool> {
     let mut processes = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
-        if entry
+        let is_process = entry
             .file_name()
             .to_str()
-            .is_some_and(|name| name.parse::<u32>().is_ok())
-        {
+            .is_some_and(|name| name.parse::<u32>().is_ok());
+        if is_process {
             processes.push(entry.path());
         }
     }
     let (relays, others): (Vec<_>, Vec<_>) = processes
         .iter()
         .partition(|process| is_guest_relay(process, socket.uid));
+    if relays.is_empty() {
+        return Ok(false);
+    }
     // Search the newest processes first, because the client has usually just started.
-    Ok(!relays.is_empty() && !others.iter().rev().any(|process| holds_socket(process, socket)))
+    let is_held_by_other = others.iter().rev().any(|process| holds_socket(process, socket));
+    Ok(!is_held_by_other)
 }
 
 /// Returns whether `process` is a live QEMU of user `uid` that may open connections for its guest.
@@ -101,12 +109,9 @@ fn is_guest_relay(process: &Path, uid: u32) -> bool {
     }
     let status = read("status");
     let status = String::from_utf8_lossy(&status);
-    let field = |name: &str| {
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
-    };
-    if field("Uid:") != Some(&uid.to_string()) || field("State:") == Some("Z") {
+    let is_same_user = status_field(&status, "Uid:") == Some(uid.to_string().as_str());
+    let is_zombie = status_field(&status, "State:") == Some("Z");
+    if !is_same_user || is_zombie {
         return false;
     }
     let arguments = read("cmdline");
@@ -118,6 +123,12 @@ fn is_guest_relay(process: &Path, uid: u32) -> bool {
             .any(is_unrestricted_netdev)
 }
 
+/// Returns the first word after `label` in the text of `/proc/PID/status`.
+fn status_field<'a>(status: &'a str, label: &str) -> Option<&'a str> {
+    let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+    value.split_whitespace().next()
+}
+
 /// Whether a QEMU argument describes a user-mode network from which the guest may open connections.
 fn is_unrestricted_netdev(argument: &str) -> bool {
     argument.starts_with("user,") && argument.split(',').any(|option| option == "restrict=off")
@@ -125,8 +136,12 @@ fn is_unrestricted_netdev(argument: &str) -> bool {
 
 fn holds_socket(process: &Path, socket: SocketOwner) -> bool {
     let target = PathBuf::from(format!("socket:[{}]", socket.inode));
-    let mut descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
-    descriptors.any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|link| link == target))
+    let Ok(descriptors) = fs::read_dir(process.join("fd")) else {
+        return false;
+    };
+    descriptors
+        .flatten()
+        .any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|link| link == target))
 }
 
 #[cfg(test)]
@@ -156,13 +171,13 @@ mod tests {
         let Ok(mut qemu) = qemu else {
             return test_env::skip("QEMU is not installed (apt install qemu-system-x86)");
         };
-        let from_qemu = next_client_is_owner(&listener);
+        let is_qemu_owner = next_client_is_owner(&listener);
         let _test_connection = TcpStream::connect(address).unwrap();
-        let from_test_process = next_client_is_owner(&listener);
+        let is_test_process_owner = next_client_is_owner(&listener);
         qemu.kill().unwrap();
         qemu.wait().unwrap();
-        assert!(!from_qemu);
-        assert!(from_test_process);
+        assert!(!is_qemu_owner);
+        assert!(is_test_process_owner);
     }
 
     #[test]

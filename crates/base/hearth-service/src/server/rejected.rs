@@ -16,9 +16,12 @@ static RECENT: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 pub fn log_rejected(remote: &dyn Display, reason: &dyn Display) {
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     let (start, count) = recent.get_or_insert_with(|| (Instant::now(), 0));
+    // The first line of a window reports how many rejections of the previous window were not logged, if any.
     let mut not_logged = None;
     if start.elapsed() >= WINDOW {
-        not_logged = count.checked_sub(MAX_LINES_PER_WINDOW).filter(|lines| *lines > 0);
+        if *count > MAX_LINES_PER_WINDOW {
+            not_logged = Some(*count - MAX_LINES_PER_WINDOW);
+        }
         *start = Instant::now();
         *count = 0;
     }

@@ -38,10 +38,13 @@ pub(super) struct SocketOwner {
 impl SocketOwner {
     /// Returns `self` only if it is a connected socket that a process still holds.
     ///
-    /// A closed socket lingers without an inode, and the kernel reports uid 0 for it. A lookup that finds no
-    /// connection returns the listener on the client's port, if there is one. Neither identifies the client.
+    /// Two kinds of result do not identify the client. A closed socket lingers without an inode, and the
+    /// kernel reports uid 0 for it. And if the connection is gone, a lookup may return a listener on the
+    /// client's port instead.
     fn if_connected(self, state: u8) -> Option<Self> {
-        (self.inode != 0 && CONNECTED_STATES.contains(&state)).then_some(self)
+        let is_held_by_process = self.inode != 0;
+        let is_connected = CONNECTED_STATES.contains(&state);
+        (is_held_by_process && is_connected).then_some(self)
     }
 }
 
@@ -73,12 +76,13 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
     let mut reply = [0_u8; 1024];
     let length = recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT)?;
     let (header, message) = reply.split_at(REPLY_HEADER_BYTES);
-    let message_type = &header[4..6];
-    if length < REPLY_HEADER_BYTES + REPLY_MESSAGE_BYTES || *message_type != SOCK_DIAG_BY_FAMILY.to_ne_bytes()
-    {
+    // `nlmsghdr` has the type after the 32-bit length. An error reply has another type.
+    let message_type = u16::from_ne_bytes([header[4], header[5]]);
+    let is_complete = length >= REPLY_HEADER_BYTES + REPLY_MESSAGE_BYTES;
+    if !is_complete || message_type != SOCK_DIAG_BY_FAMILY {
         return Err(io::ErrorKind::NotFound.into());
     }
-    let word = |offset: usize| {
+    let u32_at = |offset: usize| {
         u32::from_ne_bytes([
             message[offset],
             message[offset + 1],
@@ -87,8 +91,8 @@ fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<S
         ])
     };
     let owner = SocketOwner {
-        uid: word(UID_OFFSET),
-        inode: word(INODE_OFFSET),
+        uid: u32_at(UID_OFFSET),
+        inode: u32_at(INODE_OFFSET),
     };
     Ok(owner.if_connected(message[STATE_OFFSET]))
 }
@@ -101,6 +105,7 @@ fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     } else {
         libc::AF_INET6
     };
+    // An address field has 16 bytes. An IPv4 address fills the first four.
     let octets = |address: SocketAddr| match address.ip() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
@@ -141,6 +146,7 @@ fn from_proc(client: SocketAddr, server: SocketAddr) -> io::Result<Option<Socket
 
 fn owner_in_line(line: &str, client: SocketAddr, server: SocketAddr) -> Option<SocketOwner> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+    // The columns are those of `/proc/net/tcp`, in which the client's own address is the local one.
     let [_, local, remote, state, _, _, _, uid, _, inode, ..] = fields[..] else {
         return None;
     };
@@ -160,20 +166,15 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut octets = Vec::new();
     for offset in (0..words.len()).step_by(8) {
-        octets.extend(
-            u32::from_str_radix(words.get(offset..offset + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        );
+        let word = u32::from_str_radix(words.get(offset..offset + 8)?, 16).ok()?;
+        octets.extend(word.to_ne_bytes());
     }
     let ip = match <[u8; 4]>::try_from(octets.as_slice()) {
         Ok(octets) => IpAddr::from(octets),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
     };
-    Some(SocketAddr::new(
-        ip.to_canonical(),
-        u16::from_str_radix(port, 16).ok()?,
-    ))
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some(SocketAddr::new(ip.to_canonical(), port))
 }
 
 #[cfg(test)]
@@ -210,6 +211,7 @@ mod tests {
                 Ok((client, listener.accept()?.0))
             });
             let Ok((client, accepted)) = connected else {
+                // Only the IPv6 cases may fail, on a host without IPv6.
                 assert!(listen.starts_with('[') || connect.contains(':'), "{connected:?}");
                 test_env::unsupported("IPv6 on loopback");
                 continue;
@@ -219,6 +221,7 @@ mod tests {
                 inode: nix::sys::stat::fstat(&client).unwrap().st_ino.try_into().unwrap(),
             };
             assert_owner(&accepted, Some(owner));
+            // A client that has only closed its sending side still holds the socket.
             client.shutdown(Shutdown::Write).unwrap();
             assert_owner(&accepted, Some(owner));
             drop(client);
@@ -230,13 +233,8 @@ mod tests {
     fn a_listener_on_the_clients_port_is_not_the_client() {
         let client_port_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server_listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert_eq!(
-            find(
-                client_port_listener.local_addr().unwrap(),
-                server_listener.local_addr().unwrap()
-            )
-            .unwrap(),
-            None
-        );
+        let client = client_port_listener.local_addr().unwrap();
+        let server = server_listener.local_addr().unwrap();
+        assert_eq!(find(client, server).unwrap(), None);
     }
 }

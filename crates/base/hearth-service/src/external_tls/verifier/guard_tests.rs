@@ -35,7 +35,9 @@ struct Chain {
 impl Chain {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let [root_key, intermediate_key, leaf_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let root_key = KeyPair::generate().unwrap();
+        let intermediate_key = KeyPair::generate().unwrap();
+        let leaf_key = KeyPair::generate().unwrap();
         let root_params = ca_params("root", 1);
         let root_cert = root_params.self_signed(&root_key).unwrap();
         std::fs::write(directory.path().join("ca.crt"), root_cert.pem()).unwrap();
@@ -100,6 +102,7 @@ fn a_revoked_leaf_or_intermediate_is_refused_on_both_sides() {
         crl: Some(path.clone()),
         ..TlsSettings::default()
     };
+    // A missing or malformed list is an error, so that it cannot pass for an empty list.
     assert!(chain.verifier(settings.clone()).is_err());
     std::fs::write(&path, "no list").unwrap();
     assert!(chain.verifier(settings.clone()).is_err());
@@ -147,5 +150,6 @@ fn a_server_needs_the_trusted_ca_and_the_requested_name() {
     let verifier = chain.verifier(TlsSettings::default()).unwrap();
     assert!(chain.passes_as_server(&verifier, "app.test"));
     assert!(!chain.passes_as_server(&verifier, "other.test"));
+    // This chain has the same names, but another root.
     assert!(!Chain::new().passes_as_server(&verifier, "app.test"));
 }

@@ -1,6 +1,8 @@
 //! Decodes a response into a strict type by removing or replacing whatever the type rejects as unknown.
 //!
-//! The deserializer borrows its strings from the document, and reports an unknown one by its memory address.
+//! The deserializer stops at the first unknown key or enum value. Its strings are borrowed from the document,
+//! so it reports the unknown string by its memory address. This module finds the string at that address,
+//! repairs the document there, and tries again.
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
@@ -24,11 +26,31 @@ enum PathSegment {
     Items,
 }
 
-/// The position of an unknown string: a key of the object at `path` if `is_key` is set, otherwise the value
-/// at `path`.
+/// The position of an unknown string in the document.
 struct Location {
+    /// The path of the string value or, for a key, of the object that has the key.
     path: Vec<PathSegment>,
-    is_key: bool,
+    kind: StringKind,
+}
+
+enum StringKind {
+    Key,
+    Value,
+}
+
+impl Location {
+    const fn at_root(kind: StringKind) -> Self {
+        Self {
+            path: Vec::new(),
+            kind,
+        }
+    }
+
+    /// Returns the same location as seen from one level further out.
+    fn below(mut self, parent: PathSegment) -> Self {
+        self.path.insert(0, parent);
+        self
+    }
 }
 
 impl Document {
@@ -60,44 +82,56 @@ impl Document {
             expected,
         } = error
         else {
-            // A map entry of an unknown type causes an ordinary type error, which has no position.
+            // This ordinary type error has no position. It can be repaired only if a map has entries of a
+            // type that this version does not know.
             let is_repaired = remove_unknown_entries(&mut self.json);
             return if is_repaired { Ok(()) } else { Err(decode_error()) };
         };
 
-        // An unknown field is removed.
         let location = locate(&self.json, *address).ok_or_else(decode_error)?;
-        if location.is_key {
-            for_each_match(&mut self.json, &location.path, &|object| {
-                if let Value::Object(fields) = object {
-                    fields.retain(|key, _| key != text);
-                }
-            });
-            return Ok(());
+        match location.kind {
+            StringKind::Key => self.remove_key(&location.path, text),
+            StringKind::Value => {
+                let fallback = self.choose_fallback(expected).ok_or_else(decode_error)?;
+                self.replace_enum_value(&location.path, text, fallback);
+            }
         }
+        Ok(())
+    }
 
-        // An unknown enum value is replaced by a known one.
+    fn remove_key(&mut self, object_path: &[PathSegment], unknown_key: &str) {
+        for_each_match(&mut self.json, object_path, &|object| {
+            if let Value::Object(fields) = object {
+                fields.retain(|key, _| key.as_str() != unknown_key);
+            }
+        });
+    }
+
+    /// Returns the first preferred fallback that is one of an enum's `variants`, or else its first variant.
+    fn choose_fallback(&self, variants: &'static [&'static str]) -> Option<&'static str> {
         let preferred = self
             .fallback_values
             .iter()
-            .find(|candidate| expected.contains(candidate));
-        let fallback = *preferred.or(expected.first()).ok_or_else(decode_error)?;
-        for_each_match(&mut self.json, &location.path, &|value| {
-            if value.as_str() == Some(text) {
+            .find(|candidate| variants.contains(candidate));
+        preferred.or(variants.first()).copied()
+    }
+
+    fn replace_enum_value(&mut self, path: &[PathSegment], unknown_value: &str, fallback: &'static str) {
+        for_each_match(&mut self.json, path, &|value| {
+            if value.as_str() == Some(unknown_value) {
                 *value = fallback.into();
             }
         });
         // Report the value under the name of the innermost field that contains it.
-        let field = location.path.into_iter().rev().find_map(|step| match step {
-            PathSegment::Field(name) => Some(name),
+        let field = path.iter().rev().find_map(|segment| match segment {
+            PathSegment::Field(name) => Some(name.clone()),
             PathSegment::Items => None,
         });
         self.unknown_values.push(UnknownValue {
             field: field.unwrap_or_default(),
-            value: text.clone(),
+            value: unknown_value.to_owned(),
             fallback,
         });
-        Ok(())
     }
 }
 
@@ -141,27 +175,23 @@ fn retain_entries(map: &mut Value, is_known: fn(&Value) -> bool) -> bool {
 fn locate(json: &Value, address: usize) -> Option<Location> {
     // All empty strings share one address, so the address cannot identify them.
     let is_target = |text: &str| !text.is_empty() && text.as_ptr().addr() == address;
-    let current_location = |is_key| Location {
-        path: Vec::new(),
-        is_key,
-    };
-    let prepend = |step, mut location: Location| {
-        location.path.insert(0, step);
-        location
-    };
     match json {
-        Value::String(text) => is_target(text).then(|| current_location(false)),
+        Value::String(text) if is_target(text) => Some(Location::at_root(StringKind::Value)),
         Value::Array(items) => {
             let location = items.iter().find_map(|item| locate(item, address))?;
-            Some(prepend(PathSegment::Items, location))
+            Some(location.below(PathSegment::Items))
         }
-        Value::Object(fields) => fields.iter().find_map(|(key, value)| {
-            if is_target(key) {
-                return Some(current_location(true));
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                if is_target(key) {
+                    return Some(Location::at_root(StringKind::Key));
+                }
+                if let Some(location) = locate(value, address) {
+                    return Some(location.below(PathSegment::Field(key.clone())));
+                }
             }
-            let location = locate(value, address)?;
-            Some(prepend(PathSegment::Field(key.clone()), location))
-        }),
+            None
+        }
         _ => None,
     }
 }

@@ -1,8 +1,8 @@
 //! A JSON deserializer whose errors identify the key or string that a type does not know.
 //!
-//! A path to the value would not work: serde buffers the fields of a `flatten`ed struct and reports their
-//! errors at the outer struct. Strings stay borrowed through that buffer, so their memory address identifies
-//! them.
+//! An error identifies the string by its memory address in the document. A path would not work: serde buffers
+//! the fields of a `flatten`ed struct and reports their errors at the outer struct. Strings stay borrowed
+//! through that buffer, so their addresses remain the same.
 
 use std::fmt::Display;
 
@@ -86,7 +86,8 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
         visitor.visit_newtype_struct(self)
     }
 
-    // Forwarding to `deserialize_any` would also compile each struct's visitor for sequences.
+    // Forwarding to `deserialize_any` would make the compiler also generate the code that reads each struct
+    // from a sequence, which is never needed.
     fn deserialize_struct<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Error> {
         match self.0 {
             Value::Object(fields) => visitor.visit_map(entries(fields)),

@@ -86,18 +86,20 @@ impl Tolerance {
     /// # Errors
     /// Fails if `body` is not JSON, lacks a required field or has a value of the wrong type.
     pub fn decode<T: DeserializeOwned + Serialize>(&self, body: &[u8]) -> serde_json::Result<T> {
-        self.decode_and_record(body, None)
+        self.decode_and_report(body, None)
     }
 
-    fn decode_and_record<T: DeserializeOwned + Serialize>(
+    /// Decodes `body`, and passes the result to the process's observer and to `remember`, if they exist.
+    fn decode_and_report<T: DeserializeOwned + Serialize>(
         &self,
         body: &[u8],
-        record: Option<&dyn Fn(DecodedResponse)>,
+        remember: Option<&dyn Fn(DecodedResponse)>,
     ) -> serde_json::Result<T> {
         let mut document = Document::new(parse(body)?, self.fallback_values);
         let typed = document.decode()?;
-        if record.is_some() || OBSERVER.get().is_some() {
+        if remember.is_some() || OBSERVER.get().is_some() {
             let response = DecodedResponse {
+                // Decoding has changed the document, so the body is parsed again.
                 original: parse(body)?,
                 decoded: parse(&serde_json::to_vec(&typed)?)?,
                 unknown_values: document.unknown_values,
@@ -105,15 +107,15 @@ impl Tolerance {
             if let Some(observer) = OBSERVER.get() {
                 observer(&response);
             }
-            if let Some(record) = record {
-                record(response);
+            if let Some(remember) = remember {
+                remember(response);
             }
         }
         Ok(typed)
     }
 }
 
-/// Not generic, so that the parser is compiled once.
+/// Parses JSON. This function is not generic, so its generic callers share one compiled copy of the parser.
 fn parse(body: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_slice(body)
 }
@@ -139,23 +141,26 @@ impl Decoder {
         read_path: Option<&str>,
         body: &[u8],
     ) -> serde_json::Result<T> {
-        let mut rules = self.tolerance.write_backs.iter();
-        match read_path.filter(|path| rules.any(|rule| matches_template(rule.read_path, path))) {
-            Some(path) => {
-                let remember = |response| self.read_cache.remember(path, response);
-                self.tolerance.decode_and_record(body, Some(&remember))
-            }
-            None => self.tolerance.decode(body),
+        let rules = self.tolerance.write_backs;
+        // Only the responses that a later request may send back are remembered.
+        if let Some(path) = read_path
+            && rules.iter().any(|rule| matches_template(rule.read_path, path))
+        {
+            let remember = |response| self.read_cache.remember(path, response);
+            return self.tolerance.decode_and_report(body, Some(&remember));
         }
+        self.tolerance.decode(body)
     }
 
     /// Returns the request `body` with the unknown parts from the last read of its resource restored, or
     /// `None` if there is nothing to restore.
     pub(super) fn restore_unknown_parts(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
-        let rules = self.tolerance.write_backs.iter();
-        let mut rules = rules.filter(|rule| rule.applies_to(method, path)).peekable();
+        let all_rules = self.tolerance.write_backs.iter();
+        let rules: Vec<&WriteBack> = all_rules.filter(|rule| rule.applies_to(method, path)).collect();
         // Most requests have no rule, and their bodies need not be parsed.
-        rules.peek()?;
+        if rules.is_empty() {
+            return None;
+        }
         let original = parse(body).ok()?;
         let mut restored = original.clone();
         for rule in rules {

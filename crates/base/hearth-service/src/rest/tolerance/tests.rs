@@ -83,6 +83,7 @@ fn bytes(json: &impl Serialize) -> Vec<u8> {
 fn unknown_fields_are_dropped_and_unknown_values_get_fallbacks() {
     assert!(serde_json::from_value::<Details>(newer_response()).is_err());
     let details: Details = TOLERANCE.decode(&bytes(&newer_response())).unwrap();
+    // `State` has the preferred fallback `down`. `Protocol` has none, and falls back to its first variant.
     let expected = json!({
         "name": "later",
         "state": "down",
@@ -96,6 +97,7 @@ fn unknown_fields_are_dropped_and_unknown_values_get_fallbacks() {
     });
     assert_eq!(json!(details), expected);
 
+    // If the caller changes nothing, restoring yields the whole response again.
     let mut restored = expected.clone();
     restore(&mut restored, &expected, &newer_response());
     assert_eq!(restored, newer_response());
@@ -103,6 +105,7 @@ fn unknown_fields_are_dropped_and_unknown_values_get_fallbacks() {
 
 #[test]
 fn each_unknown_part_is_repaired_once_for_all_list_items() {
+    // The list has more items than the decoder has passes, so one pass per item would fail.
     let mut document = Document::new(json!(vec![newer_response(); 2000]), &[]);
     assert_eq!(document.decode::<Vec<Details>>().unwrap().len(), 2000);
     let fields = document.unknown_values.iter().map(|value| value.field.as_str());
@@ -153,17 +156,16 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
             .unwrap()
     };
     let request_body = |config: &Config| {
-        parse(
-            &decoder
-                .restore_unknown_parts("PUT", "/things/a", &bytes(config))
-                .unwrap(),
-        )
-        .unwrap()
+        let restored = decoder.restore_unknown_parts("PUT", "/things/a", &bytes(config));
+        parse(&restored.unwrap()).unwrap()
     };
+
+    // An unchanged configuration is sent back as the server sent it.
     let mut config = read(&newer_response()).basic.config;
     assert_eq!(request_body(&config), newer_response()["config"]);
 
-    // The caller's changes win. The moved rule gets its unknown protocol back, but the edited rule counts as new.
+    // The caller's changes win. The moved rule gets its unknown protocol back. The edited rule counts as new,
+    // so it loses its unknown field.
     config.limit = None;
     config.default = Protocol::Udp;
     config.rules[0].port = 3;
@@ -174,12 +176,14 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
         "rules": [{"protocol": "later", "port": 2}, {"protocol": "udp", "port": 3}],
     });
     assert_eq!(request_body(&config), expected);
+
+    // Nothing is restored in a resource that was never read.
     assert_eq!(
         decoder.restore_unknown_parts("PUT", "/things/b", &bytes(&config)),
         None
     );
 
-    // Another client has removed the unknown parts.
+    // Another client removes the unknown parts. After the next read, there is nothing left to restore.
     let known_parts_only = json!(read(&newer_response()));
     read(&known_parts_only);
     assert_eq!(

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::DecodedResponse;
 
@@ -18,7 +18,7 @@ pub struct WriteBack {
     pub write_path: &'static str,
     /// The request's method, if the path has several methods with different bodies.
     pub method: Option<&'static str>,
-    /// The JSON pointer to the part in the request.
+    /// The JSON pointer to the part in the request. The empty pointer means the whole body.
     pub request_part: &'static str,
     /// The path of the GET. Its parameters are at the same positions as those of `write_path`.
     pub read_path: &'static str,
@@ -71,17 +71,18 @@ impl WriteBack {
         self.method.is_none_or(|rule_method| rule_method == method) && matches_template(self.write_path, path)
     }
 
-    /// Returns the GET path of the resource that a request to `path` modifies.
+    /// Returns the GET path of the resource that a request to `path` modifies: `read_path`, with each
+    /// parameter replaced by the segment at the same position in `path`.
     fn resource_path(&self, path: &str) -> String {
-        let mut path_segments = path.split('/');
-        let segments = self
-            .read_path
-            .split('/')
-            .map(|segment| match path_segments.next() {
-                Some(value) if is_parameter(segment) => value,
-                _ => segment,
-            });
-        Vec::from_iter(segments).join("/")
+        let mut request_segments = path.split('/');
+        let mut segments = Vec::new();
+        for template_segment in self.read_path.split('/') {
+            match request_segments.next() {
+                Some(value) if is_parameter(template_segment) => segments.push(value),
+                _ => segments.push(template_segment),
+            }
+        }
+        segments.join("/")
     }
 }
 
@@ -136,44 +137,65 @@ impl ReadCache {
     }
 }
 
-/// Performs a three-way merge. `original` is the server's response, `decoded` is the part of it that this version
-/// understood, and `current` is the caller's modified copy of `decoded`. Wherever the caller changed nothing,
-/// `current` is reset to `original`.
-///
-/// Array items have no identity, so a changed item counts as a new one and nothing is restored in it. The
-/// same applies to an object whose `protocol` changed, such as a replaced health check.
+/// Performs a three-way merge. `original` is the server's response, `decoded` is the part of it that this
+/// version understood, and `current` is the caller's modified copy of `decoded`. Wherever the caller changed
+/// nothing, `current` is reset to `original`.
 pub fn restore(current: &mut Value, decoded: &Value, original: &Value) {
     match (current, decoded, original) {
         (Value::Object(current), Value::Object(decoded), Value::Object(original)) => {
-            if current.get("protocol") != decoded.get("protocol") {
-                return;
-            }
-            for (name, original) in original {
-                match (current.get_mut(name), decoded.get(name)) {
-                    (Some(current), Some(decoded)) => restore(current, decoded, original),
-                    (None, None) => {
-                        current.insert(name.clone(), original.clone());
-                    }
-                    // The caller has set or removed the field.
-                    _ => {}
-                }
-            }
+            restore_fields(current, decoded, original);
         }
+        // Decoded and original items can be paired by position only if the lengths are equal.
         (Value::Array(current), Value::Array(decoded), Value::Array(original))
             if decoded.len() == original.len() =>
         {
-            let mut unmatched = VecDeque::from_iter(decoded.iter().zip(original));
-            for item in current {
-                let index = unmatched.iter().position(|(decoded, _)| **decoded == *item);
-                if let Some((decoded, original)) = index.and_then(|index| unmatched.remove(index)) {
-                    restore(item, decoded, original);
-                }
-            }
+            restore_items(current, decoded, original);
         }
+        // Any other value is restored as a whole, or not at all.
         (current, decoded, original) => {
             if *current == *decoded {
                 current.clone_from(original);
             }
+        }
+    }
+}
+
+fn restore_fields(
+    current: &mut Map<String, Value>,
+    decoded: &Map<String, Value>,
+    original: &Map<String, Value>,
+) {
+    // In objects such as health checks, `protocol` determines which other fields are valid. If the caller
+    // changed it, the object counts as a new one, and the old unknown fields are left out.
+    if current.get("protocol") != decoded.get("protocol") {
+        return;
+    }
+    for (name, original_value) in original {
+        match (current.get_mut(name), decoded.get(name)) {
+            (Some(current_value), Some(decoded_value)) => {
+                restore(current_value, decoded_value, original_value);
+            }
+            // Decoding dropped this field, so the caller never saw it.
+            (None, None) => {
+                current.insert(name.clone(), original_value.clone());
+            }
+            // The caller has set or removed the field.
+            _ => {}
+        }
+    }
+}
+
+/// Array items have no identity, so an item is recognized only if it equals a decoded item, at any position.
+/// A changed item counts as a new one, and nothing is restored in it.
+fn restore_items(current: &mut [Value], decoded: &[Value], original: &[Value]) {
+    let mut unmatched = VecDeque::from_iter(decoded.iter().zip(original));
+    for item in current {
+        if let Some(index) = unmatched
+            .iter()
+            .position(|(decoded_item, _)| **decoded_item == *item)
+            && let Some((decoded_item, original_item)) = unmatched.remove(index)
+        {
+            restore(item, decoded_item, original_item);
         }
     }
 }
