@@ -1,4 +1,8 @@
 //! API keys over HTTP: creating, using, listing and revoking them, and what a leaked key cannot do.
+//!
+//! A key's `limit` restricts the key to the permissions of one role on one scope. Creating a credential
+//! needs an access token for the audience `hearth-credentials`. `bootstrapped` and `create_user` return
+//! such tokens.
 
 use std::time::{Duration, SystemTime};
 
@@ -33,10 +37,8 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
     let identity = server.get("/v1/whoami", &secret).await;
     assert_eq!(identity.str("/subject"), "user/root");
     assert_eq!(server.get("/v1/users", &secret).await.status, 200);
-    assert_eq!(
-        create_key(&server, &root, json!({"name": "laptop"})).await.status,
-        409
-    );
+    let same_name = create_key(&server, &root, json!({"name": "laptop"})).await;
+    assert_eq!(same_name.status, 409);
 
     let listed = server.get("/v1/keys", &root).await;
     assert_eq!(listed.json()["items"][0]["name"], "laptop");
@@ -55,12 +57,13 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
 
 /// Neither the store nor the audit log contains the secret. The audit log names the key that was used.
 async fn check_secret_is_not_recorded(server: &Server, root: &str, secret: &str, id: &str) {
-    let random = secret.rsplit('.').next().unwrap();
+    let random_part = secret.rsplit('.').next().unwrap();
     let dump = server.store.dump();
     assert!(
         dump.iter()
-            .all(|stored| !String::from_utf8_lossy(&stored.value).contains(random))
+            .all(|stored| !String::from_utf8_lossy(&stored.value).contains(random_part))
     );
+    // Creating a project with the key adds an entry to the audit log.
     server.create_project(secret, "made").await;
     let audit_log = server.get("/v1/audit?limit=2", root).await;
     assert_eq!(audit_log.json()["items"][0]["credential"], format!("key/{id}"));
@@ -109,9 +112,11 @@ async fn keys_are_restrictable_limited_in_number_and_revoked_by_a_password_chang
     let (server, root) = bootstrapped().await;
     let ada = server.create_user(&root, "ada").await;
     server.bind(&root, "user/ada", "admin", "project/default").await;
+
+    // Ada is an admin, but her restricted key can only read.
     let limit = json!({"role": "viewer", "on": "project/default"});
-    let restricted = create_key(&server, &ada, json!({"name": "less", "limit": limit})).await;
-    let restricted = restricted.str("/secret");
+    let created = create_key(&server, &ada, json!({"name": "less", "limit": limit})).await;
+    let restricted = created.str("/secret");
     let accounts_path = "/v1/projects/default/service-accounts";
     assert_eq!(server.get(accounts_path, &restricted).await.status, 200);
     let response = server
@@ -119,7 +124,7 @@ async fn keys_are_restrictable_limited_in_number_and_revoked_by_a_password_chang
         .await;
     assert_eq!(response.status, 403);
 
-    // A user can have ten keys.
+    // A user can have ten keys, and Ada already has one.
     for n in 1..10 {
         let response = create_key(&server, &ada, json!({"name": format!("key-{n}")})).await;
         assert_eq!(response.status, 201);
@@ -129,6 +134,7 @@ async fn keys_are_restrictable_limited_in_number_and_revoked_by_a_password_chang
         429
     );
 
+    // A password change revokes all of her keys.
     let change = json!({"old_password": PASSWORD, "new_password": "another fine phrase"});
     let response = server.post("/v1/whoami/password", Some(&ada), &change).await;
     assert_eq!(response.status, 204);
@@ -147,8 +153,10 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
         .await;
     let robot = "service-account/alpha/robot";
     let anna = server.create_user(&root, "anna").await;
-    let sten = server.create_user(&root, "sten").await;
+    let outsider = server.create_user(&root, "sten").await;
     server.bind(&root, "user/anna", "admin", "project/alpha").await;
+
+    // Anna is an admin of the project, so she can create a key for its service account.
     let robot_key = |name: &str| json!({"name": name, "subject": robot});
     let created = create_key(&server, &anna, robot_key("ci")).await;
     let secret = created.str("/secret");
@@ -156,22 +164,26 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
     assert_eq!(server.get("/v1/whoami", &secret).await.str("/subject"), robot);
 
     // A user without access cannot even tell whether the account or the key exists.
-    let hidden = create_key(&server, &sten, robot_key("x")).await;
+    let hidden = create_key(&server, &outsider, robot_key("x")).await;
     let missing = create_key(
         &server,
-        &sten,
+        &outsider,
         json!({"name": "x", "subject": "service-account/alpha/nobody"}),
     )
     .await;
     assert_eq!(hidden.status, 404);
     assert_eq!(hidden.text.replace("robot", "nobody"), missing.text);
-    assert_eq!(revoke(&server, &sten, &id).await, 404);
+    assert_eq!(revoke(&server, &outsider, &id).await, 404);
+
+    // Not even root can create a key for another user.
     let response = create_key(&server, &root, json!({"name": "x", "subject": "user/anna"})).await;
     assert_eq!(response.status, 403);
 
     // Anna cannot create a key once the account has more permissions than she does.
     let binding = server.bind(&root, robot, "viewer", "root").await;
     assert_eq!(create_key(&server, &anna, robot_key("more")).await.status, 403);
+
+    // Once that binding is deleted, she can replace the key.
     let auth = RequestAuth::Token(root.clone());
     let path = format!("/v1/bindings/{binding}");
     server.send_without_body("DELETE", &path, &auth).await;
@@ -201,7 +213,7 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
     assert!(remaining.iter().all(|stored| !stored.key.contains("/api-keys/")));
 }
 
-/// Moves the timestamp at the given JSON pointer far into the past, in every record under a key prefix.
+/// Sets the timestamp at `pointer` to the start of 1970, in every record under the key prefix `prefix`.
 async fn backdate(server: &Server, prefix: &str, pointer: &str) {
     let store = memory_store(server);
     for stored in store.list(prefix).await.unwrap() {
@@ -227,6 +239,7 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
     let ordinary = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
 
+    // Every request that creates or resets a credential is refused, and changes nothing.
     let before = server.store.dump();
     let robot_key = json!({"name": "ci", "subject": "service-account/default/robot"});
     for (method, path, body) in [
@@ -252,7 +265,8 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
     }
     assert_eq!(server.store.dump(), before);
 
-    // Other servers reject the token that can create credentials, so clients never send it to them.
+    // Other services reject a token for the audience `hearth-credentials`, so clients never send such a
+    // token to them.
     let credentials_tokens = server.token_for_credentials(&refresh).await;
     let snapshot = Snapshot::clone(&server.aegis.authorizer().snapshot());
     let other_service =
@@ -267,7 +281,8 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
     check_old_sign_in_creates_no_credentials(&server, &credentials_tokens).await;
 }
 
-/// A session with an old sign-in gets no token that creates credentials, but can still be refreshed.
+/// A session with an old sign-in gets no token for the audience `hearth-credentials`. The session can still
+/// be refreshed for an ordinary token.
 async fn check_old_sign_in_creates_no_credentials(server: &Server, credentials_tokens: &TestResponse) {
     backdate(server, "/aegis/v1/secret/sessions/", "/auth_at").await;
     let refresh = credentials_tokens.str("/refresh_token");
@@ -275,6 +290,8 @@ async fn check_old_sign_in_creates_no_credentials(server: &Server, credentials_t
     assert_eq!(refused.str("/error"), "insufficient_user_authentication");
     let form = format!("grant_type=refresh_token&refresh_token={refresh}");
     assert_eq!(server.post_form("/oauth2/token", &form).await.status, 200);
+
+    // An unknown audience is refused with a different error.
     let response = server
         .post_form("/oauth2/token", &format!("{form}&audience=else"))
         .await;
@@ -289,6 +306,7 @@ async fn a_device_can_ask_for_a_fresh_sign_in() {
     browser.sign_in(&server, &page, "root").await;
     backdate(&server, "/aegis/v1/secret/browsers/", "/proof/at_s").await;
 
+    // The device demands a sign-in from the last five minutes, so the user must sign in again to approve.
     let request_form = "client_id=hearth-cli&max_age=300";
     let authorization = server
         .post_form("/oauth2/device_authorization", request_form)

@@ -17,14 +17,15 @@ use crate::common::relying_party::{
 };
 use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 
+/// Changes for `authorize_path` that remove the PKCE parameters from the authorization request.
 const NO_PKCE: [(&str, Option<&str>); 2] = [("code_challenge", None), ("code_challenge_method", None)];
 
+/// Sends an authorization request, which must redirect back to the client. Returns the redirect's `error`
+/// parameter, or `None` if the request has succeeded.
 async fn authorization_error(server: &Server, browser: &mut Browser, request: &str) -> Option<String> {
     let response = browser.get(server, request).await;
-    parameter(
-        &redirect_target(&response).unwrap_or_else(|| panic!("{}", response.text)),
-        "error",
-    )
+    let redirect = redirect_target(&response).unwrap_or_else(|| panic!("{}", response.text));
+    parameter(&redirect, "error")
 }
 
 async fn send_with_headers(
@@ -50,7 +51,7 @@ async fn send_with_headers(
     (response.status().as_u16(), response.headers().clone())
 }
 
-/// Returns whether a key of the published JWKS verifies the ID token.
+/// Returns whether a key of the published JWKS verifies an ID token for the client `wiki`.
 async fn is_valid_id_token(server: &Server, token: &str) -> bool {
     let jwks = server.get("/jwks.json", "").await.json();
     let keys: Vec<_> = jwks["keys"]
@@ -67,6 +68,7 @@ async fn is_valid_id_token(server: &Server, token: &str) -> bool {
     iam_authn::federation::verify(token, &keys, expect, now_s).is_ok()
 }
 
+/// Returns the format version of the stored record of the client `wiki`.
 fn client_record_version(server: &Server) -> Value {
     let stored = server
         .store
@@ -81,13 +83,14 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
-    let first = wiki.sign_in(&server, &mut browser).await.str("/id_token");
-    assert_eq!(jwt_header(&first)["alg"], "RS256");
-    assert!(is_valid_id_token(&server, &first).await);
+    let first_id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
+    assert_eq!(jwt_header(&first_id_token)["alg"], "RS256");
+    assert!(is_valid_id_token(&server, &first_id_token).await);
+    // Version 2 makes an older release reject the record instead of ignoring settings that restrict access.
     assert_eq!(client_record_version(&server), 2);
 
-    // The RSA key rotates with the signing key: it is published before it is used, and withdrawn with that
-    // key.
+    // The RSA key rotates together with the signing key. A gradual rotation publishes the new key beside the
+    // old key, so earlier ID tokens stay valid. An immediate rotation withdraws all earlier keys.
     let rotate_and_count_rsa_keys = async |token: &str, options: Value| {
         let rotated = server.post("/v1/signing-keys", Some(token), &options).await;
         assert!(rotated.status.is_success(), "{}", rotated.text);
@@ -95,19 +98,15 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     };
     let rsa_keys_after_gradual_rotation = rotate_and_count_rsa_keys(&root, json!({"at_once": false})).await;
     assert_eq!(rsa_keys_after_gradual_rotation, 2);
-    assert!(is_valid_id_token(&server, &first).await);
+    assert!(is_valid_id_token(&server, &first_id_token).await);
     let rsa_keys_after_immediate_rotation = rotate_and_count_rsa_keys(&root, json!({"at_once": true})).await;
     assert_eq!(rsa_keys_after_immediate_rotation, 1);
-    assert!(!is_valid_id_token(&server, &first).await);
-    assert!(
-        is_valid_id_token(
-            &server,
-            &wiki.sign_in(&server, &mut browser).await.str("/id_token")
-        )
-        .await
-    );
+    assert!(!is_valid_id_token(&server, &first_id_token).await);
+    let new_id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
+    assert!(is_valid_id_token(&server, &new_id_token).await);
 
-    // Without its options record, the client looks like one that an older release created.
+    // Without its options record, the client looks as if an older release had created it. Such a client gets
+    // ES256 tokens and must use PKCE.
     let delete_options = Commit {
         delete_prefixes: vec!["/aegis/v1/secret/client-options/".to_owned()],
         ..Commit::default()
@@ -130,8 +129,11 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
     let mut browser = Browser::default();
     let code = wiki.authorization_code(&server, &mut browser, &NO_PKCE).await;
 
-    // The client sent a PKCE challenge, which an attacker stripped from the request.
+    // `redeem` sends a PKCE verifier, but this code has no challenge. That is refused, because an attacker
+    // may have stripped the challenge from the authorization request.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
+
+    // Without a verifier, the same code is accepted.
     let fields = [
         ("grant_type", "authorization_code"),
         ("code", &code),
@@ -149,6 +151,7 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
         "invalid_request"
     );
 
+    // A setting makes PKCE mandatory for this client too.
     wiki.configure(&server, &root, json!({"require_pkce": true}))
         .await;
     assert_eq!(
@@ -173,6 +176,8 @@ async fn scopes_release_the_profile_and_the_email_address() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.configure(&server, &root, json!({"first_party": true})).await;
     let mut browser = Browser::default();
+
+    // The login hint fills in the user name, and its quote does not end the HTML attribute.
     let page = browser
         .get(&server, &wiki.authorize_path(&[("login_hint", Some("jane\"<"))]))
         .await;
@@ -186,14 +191,15 @@ async fn scopes_release_the_profile_and_the_email_address() {
 
     let profile = json!({"preferred_username": "Jane.Doe@example.org", "name": "Jane Doe"});
     let email = json!({"email": "jane@example.org", "email_verified": true});
-    for (scope, defaults, expected) in [
+    // Each case: the requested scope, the client's default scopes, and the claims released besides `sub`.
+    for (scope, default_scopes, expected) in [
         ("openid profile", json!([]), &profile),
         ("openid email phone", json!([]), &email),
         ("openid", json!([]), &json!({})),
         ("openid", json!(["email"]), &email),
         ("profile", json!([]), &profile),
     ] {
-        wiki.configure(&server, &root, json!({"default_scopes": defaults}))
+        wiki.configure(&server, &root, json!({"default_scopes": default_scopes}))
             .await;
 
         // Parameters without a value count as omitted.
@@ -201,21 +207,17 @@ async fn scopes_release_the_profile_and_the_email_address() {
             .map(|name| (name, Some("")))
             .to_vec();
         changes.push(("scope", Some(scope)));
-        let tokens = wiki
-            .redeem(
-                &server,
-                &wiki.authorization_code(&server, &mut browser, &changes).await,
-            )
-            .await;
+        let code = wiki.authorization_code(&server, &mut browser, &changes).await;
+        let tokens = wiki.redeem(&server, &code).await;
 
         // The ID token and the userinfo endpoint release the same claims.
-        let in_form = form(&[("access_token", &tokens.str("/access_token"))]);
-        let mut info = server.post_form("/oauth2/userinfo", &in_form).await.json();
-        let id_token = tokens.json()["id_token"].as_str().map(claims);
-        assert_eq!(id_token.is_some(), scope.contains("openid"));
-        if let Some(id_token) = &id_token {
+        let userinfo_form = form(&[("access_token", &tokens.str("/access_token"))]);
+        let mut info = server.post_form("/oauth2/userinfo", &userinfo_form).await.json();
+        let id_claims = tokens.json()["id_token"].as_str().map(claims);
+        assert_eq!(id_claims.is_some(), scope.contains("openid"));
+        if let Some(id_claims) = &id_claims {
             for name in ["sub", "preferred_username", "name", "email", "email_verified"] {
-                assert_eq!(id_token[name], info[name], "{name} with {scope}");
+                assert_eq!(id_claims[name], info[name], "{name} with {scope}");
             }
         }
         info.as_object_mut().unwrap().remove("sub");
@@ -231,7 +233,7 @@ async fn basic_credentials_are_form_decoded() {
         .secret
         .unwrap();
     let encoded = secret.replace('-', "%2D").replace('.', "%2E").replace('_', "%5F");
-    for (pair, extra_params, status) in [
+    for (name_and_secret, extra_params, status) in [
         (format!("my%2Dwiki:{encoded}"), String::new(), 200),
         // The form may repeat the credentials or leave them empty, but not contradict them.
         (
@@ -252,16 +254,17 @@ async fn basic_credentials_are_form_decoded() {
         // The decoded secret is not UTF-8.
         (format!("my-wiki:{secret}%FF"), String::new(), 401),
     ] {
-        let basic = format!("Basic {}", STANDARD.encode(&pair));
+        let basic = format!("Basic {}", STANDARD.encode(&name_and_secret));
         let headers = [("authorization", basic.as_str())];
         let body = format!("token=x{extra_params}");
         let (actual_status, _) =
             send_with_headers(&server, "POST", "/oauth2/introspect", &headers, body).await;
-        assert_eq!(actual_status, status, "{pair}{extra_params}");
+        assert_eq!(actual_status, status, "{name_and_secret}{extra_params}");
     }
 }
 
-/// Returns the origin that CORS allows, which must be the same for the preflight and the request.
+/// Returns the origin that CORS allows for a request from `origin`, or `None` if CORS allows none. Asserts
+/// that the preflight and the request itself get the same answer.
 async fn allowed_origin(server: &Server, path: &str, origin: &str) -> Option<String> {
     let mut allowed = Vec::new();
     for method in ["OPTIONS", "POST"] {
@@ -282,10 +285,11 @@ async fn allowed_origin(server: &Server, path: &str, origin: &str) -> Option<Str
 async fn only_registered_origins_read_responses() {
     let (server, root) = bootstrapped().await;
 
-    let wiki = "https://wiki.example";
-    assert_eq!(allowed_origin(&server, "/oauth2/token", wiki).await, None);
+    let wiki_origin = "https://wiki.example";
+    assert_eq!(allowed_origin(&server, "/oauth2/token", wiki_origin).await, None);
 
-    // The origins of redirect URIs and those in `allowed_origins` can read the OAuth endpoints.
+    // The OAuth endpoints allow the origins in `allowed_origins` and those of the client's redirect URIs.
+    // `RelyingParty::public` registers a redirect URI at `wiki_origin`.
     let client = RelyingParty::public(&server, &root, "wiki").await;
     client
         .configure(
@@ -295,7 +299,7 @@ async fn only_registered_origins_read_responses() {
         )
         .await;
     for path in ["/oauth2/token", "/oauth2/userinfo", "/oauth2/revoke"] {
-        for origin in [wiki, "https://docs.example"] {
+        for origin in [wiki_origin, "https://docs.example"] {
             assert_eq!(
                 allowed_origin(&server, path, origin).await.as_deref(),
                 Some(origin)
@@ -311,7 +315,7 @@ async fn only_registered_origins_read_responses() {
         }
     }
 
-    // They cannot read pages or the API. The key set is public.
+    // Those origins cannot read pages or the API. Every origin can read the key set.
     for path in [
         "/oauth2/authorize",
         "/oauth2/introspect",
@@ -319,7 +323,7 @@ async fn only_registered_origins_read_responses() {
         "/sign-in",
         "/v1/sessions",
     ] {
-        assert_eq!(allowed_origin(&server, path, wiki).await, None, "{path}");
+        assert_eq!(allowed_origin(&server, path, wiki_origin).await, None, "{path}");
     }
     assert_eq!(
         allowed_origin(&server, "/jwks.json", "https://any.example")
@@ -328,8 +332,9 @@ async fn only_registered_origins_read_responses() {
         Some("*")
     );
 
+    // Deleting the client withdraws its origins.
     call(&server, &root, "DELETE", "/v1/clients/wiki", Value::Null).await;
-    assert_eq!(allowed_origin(&server, "/oauth2/token", wiki).await, None);
+    assert_eq!(allowed_origin(&server, "/oauth2/token", wiki_origin).await, None);
 }
 
 #[tokio::test]
@@ -345,9 +350,12 @@ async fn form_post_carries_the_response_as_text() {
             extra_param,
         ])
     };
+
+    // An error is returned in a form too. The browser has not signed in yet.
     let page = browser.get(&server, &request(("prompt", Some("none")))).await;
     assert_eq!(field(&page.text, "error").unwrap(), "login_required");
 
+    // The form posts to the callback, and the markup in `state` arrives as text.
     wiki.sign_in(&server, &mut browser).await;
     let page = browser.get(&server, &request(("prompt", None))).await;
     assert!(
@@ -360,6 +368,7 @@ async fn form_post_carries_the_response_as_text() {
     let response = wiki.redeem(&server, &field(&page.text, "code").unwrap()).await;
     assert_eq!(response.status, 200);
 
+    // No form is shown that would post to an unregistered URI.
     let unregistered_uri = browser
         .get(&server, &request(("redirect_uri", Some("https://evil.example/"))))
         .await;
@@ -367,7 +376,8 @@ async fn form_post_carries_the_response_as_text() {
     assert!(!unregistered_uri.text.contains("<form"));
 }
 
-/// Starts a device request, and lets the browser's user approve it. Returns the device code and the last page.
+/// Starts a device request, and lets the browser's user approve it. Returns the device code and the page
+/// that answers the approval.
 pub(crate) async fn approve_device(
     server: &Server,
     client: &RelyingParty,
@@ -380,23 +390,25 @@ pub(crate) async fn approve_device(
             &[("scope", "openid groups")],
         )
         .await;
-    let code = authorization.str("/user_code");
+    let user_code = authorization.str("/user_code");
 
-    // Even a form that submits `approve` leads to the review page, which names the client.
-    let review = browser.submit_device_decision(server, &code, "approve").await;
+    // The first form leads to the review page even if it submits `approve`. That page names the client and
+    // the address of the device, which is `0.0.0.0` because the harness uses no socket.
+    let review = browser
+        .submit_device_decision(server, &user_code, "approve")
+        .await;
     let client_label = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
     assert!(review.text.contains(&client_label), "{}", review.text);
     assert!(review.text.contains("group memberships"), "{}", review.text);
-    let token = field(&review.text, "token").unwrap();
+    let csrf_token = field(&review.text, "token").unwrap();
     let fields = [
-        ("user_code", code.as_str()),
-        ("token", &token),
+        ("user_code", user_code.as_str()),
+        ("token", &csrf_token),
         ("decision", "approve"),
     ];
-    (
-        authorization.str("/device_code"),
-        browser.submit(server, "/device", &fields).await,
-    )
+    let device_code = authorization.str("/device_code");
+    let result_page = browser.submit(server, "/device", &fields).await;
+    (device_code, result_page)
 }
 
 async fn poll(server: &Server, client: &RelyingParty, code: &str) -> TestResponse {
@@ -413,6 +425,7 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
     let (code, page) = approve_device(&server, &wiki, &mut Browser::default()).await;
     assert!(page.text.contains("Device approved"), "{}", page.text);
 
+    // To any other client the code looks expired. Its own client must present the secret.
     let without_secret = |name| RelyingParty { name, secret: None };
     for (client, error) in [
         (&other, "expired_token"),
@@ -427,12 +440,14 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
         );
     }
 
+    // The client gets its tokens once. The access token is not valid for the cluster's API.
     let tokens = poll(&server, &wiki, &code).await;
     assert!(is_valid_id_token(&server, &tokens.str("/id_token")).await);
     let response = server.get("/v1/whoami", &tokens.str("/access_token")).await;
     assert_eq!(response.status, 401);
     assert_eq!(poll(&server, &wiki, &code).await.str("/error"), "expired_token");
 
+    // A setting turns the device flow off for a client.
     other
         .configure(&server, &root, json!({"device_flow": false}))
         .await;
@@ -494,6 +509,8 @@ async fn allowed_groups_apply_to_every_grant() {
             .unwrap(),
         "access_denied"
     );
+
+    // An empty list admits every user.
     wiki.configure(&server, &root, json!({"allowed_groups": []}))
         .await;
     assert_eq!(
@@ -553,7 +570,7 @@ async fn check_invalid_update_changes_nothing(server: &Server, root: &str) {
     assert_eq!(server.get("/v1/clients", root).await.text, before);
 }
 
-/// These redirect URIs need `allow_http`. They replace the earlier ones.
+/// These redirect URIs are accepted only with the setting `allow_http`. They replace the registered URIs.
 async fn check_redirect_uris_are_replaced(server: &Server, root: &str, wiki: &RelyingParty) {
     let uris = json!([
         "oc://android.owncloud.com",
@@ -574,6 +591,8 @@ async fn check_redirect_uris_are_replaced(server: &Server, root: &str, wiki: &Re
     )
     .await;
     assert_eq!(updated.json()["redirect_uris"], uris);
+
+    // The callback that `authorize_path` sends by default is no longer registered, but the new URIs are.
     let mut browser = Browser::default();
     assert_eq!(browser.get(server, &wiki.authorize_path(&[])).await.status, 400);
     wiki.authorization_code(
@@ -584,7 +603,8 @@ async fn check_redirect_uris_are_replaced(server: &Server, root: &str, wiki: &Re
     .await;
 }
 
-/// Rotating the secret keeps the settings. The old secret works until it is revoked.
+/// Rotating the secret keeps the settings, here the `allow_http` that `check_redirect_uris_are_replaced` has
+/// set. The old secret, which `wiki` still holds, works until it is revoked.
 async fn check_secret_rotation(server: &Server, root: &str, wiki: &RelyingParty) {
     let rotated = server
         .post("/v1/clients/wiki/secrets", Some(root), &json!({"keep_old": true}))

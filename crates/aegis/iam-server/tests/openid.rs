@@ -1,6 +1,11 @@
 //! OpenID Connect sign-in for OAuth clients: the authorization code flow, and the attacks on it.
 //!
-//! A token family, stored as a "chain", is all the tokens that descend from one authorization code.
+//! A token family is all the tokens that descend from one authorization code. The store keeps one record for
+//! each family under `chains/`.
+//!
+//! `authorize_path` builds an authorization request with the state `a&b`, the nonce `n-1`, a PKCE challenge
+//! and the scope `openid profile groups`. Its argument replaces parameters, or removes them with `None`. The
+//! consent and sign-out pages have two hidden fields: `request`, and the CSRF token `token`.
 
 use crate::common;
 use crate::common::browser::{Browser, encode, field, form, has_sign_in_form, parameter, redirect_target};
@@ -10,6 +15,17 @@ use crate::common::relying_party::{
 use crate::common::{RequestAuth, Server, TestResponse, URL, bootstrapped};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
+
+/// Posts `body` to `path` as a page at `origin` would.
+async fn post_from(
+    server: &Server,
+    browser: &mut Browser,
+    origin: &str,
+    path: &str,
+    body: String,
+) -> TestResponse {
+    browser.send(server, "POST", path, Some(origin), body).await
+}
 
 async fn user_info(server: &Server, token: &str) -> TestResponse {
     server.get("/oauth2/userinfo", token).await
@@ -24,6 +40,7 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
 
+    // The user signs in and consents. The pages name the client, its origin and what it will learn.
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     assert!(page.text.contains("<strong>wiki</strong>"), "{}", page.text);
     let page = browser.sign_in(&server, &page, "root").await;
@@ -41,6 +58,7 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     assert_eq!(parameter(&redirect, "state").unwrap(), "a&b");
     assert_eq!(parameter(&redirect, "iss").unwrap(), URL);
 
+    // The client redeems the code. The ID token and the userinfo endpoint identify the user.
     let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert_eq!(tokens.headers["cache-control"], "no-store");
@@ -101,6 +119,7 @@ async fn browsers_are_redirected_only_to_registered_uris() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
+    // The user has signed in and consented, so a valid request would be redirected at once.
     wiki.sign_in(&server, &mut browser).await;
     for address in [
         "https://wiki.example/cb/",
@@ -213,18 +232,14 @@ async fn check_unsupported_grants(server: &Server, wiki: &RelyingParty) {
     }
 }
 
-/// The user denies consent.
+/// When the user refuses consent, the client gets `access_denied` and the next request needs consent again.
 async fn check_denied_consent(server: &Server, wiki: &RelyingParty, browser: &mut Browser) {
     let page = browser.get(server, &wiki.authorize_path(&[])).await;
     let page = browser.sign_in(server, &page, "root").await;
     let redirect = redirect_target(&browser.consent(server, &page, "refuse").await).unwrap();
     assert_eq!(parameter(&redirect, "error").unwrap(), "access_denied");
-    let redirect = redirect_target(
-        &browser
-            .get(server, &wiki.authorize_path(&[("prompt", Some("none"))]))
-            .await,
-    )
-    .unwrap();
+    let silent_request = wiki.authorize_path(&[("prompt", Some("none"))]);
+    let redirect = redirect_target(&browser.get(server, &silent_request).await).unwrap();
     assert_eq!(
         parameter(&redirect, "error").unwrap(),
         "consent_required",
@@ -248,6 +263,8 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
         "invalid_grant",
         "another client's code"
     );
+
+    // The verifier is missing, empty or wrong, or the redirect URI is missing or not the one of the request.
     for (fields, error) in [
         (with_fields(&[("redirect_uri", CALLBACK)]), "invalid_request"),
         (
@@ -274,6 +291,7 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
         .await;
     assert_eq!(without_uri.str("/error"), "invalid_request");
 
+    // The client's name without its secret is not enough.
     let thief = RelyingParty {
         name: "wiki",
         secret: None,
@@ -283,11 +301,12 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
     assert_eq!(refused.str("/error"), "invalid_client");
     assert!(refused.headers.contains_key("www-authenticate"));
 
+    // None of the failed attempts has used up the code.
     let tokens = wiki.redeem(&server, &code).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
 
-    // A replayed code means that one of the two requests is an attacker's, so the first one's tokens are
-    // revoked too.
+    // If a code is redeemed twice, either request may be an attacker's. The tokens of the first redemption
+    // are therefore revoked too.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     assert_eq!(
         user_info(&server, &tokens.str("/access_token")).await.status,
@@ -343,7 +362,10 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
             .filter(|stored| stored.key.contains("/secret/chains/"))
             .count()
     };
+    // Several rounds give the requests more chances to interleave.
     for _ in 0..5 {
+        // Within the grace period, all concurrent refreshes with one token succeed and the family does not
+        // fork.
         let mut browser = Browser::default();
         let refresh = app.sign_in(&server, &mut browser).await.str("/refresh_token");
         assert_eq!(family_count(), 1);
@@ -358,10 +380,12 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
         );
         assert_eq!(family_count(), 1);
 
+        // After the grace period, the same token counts as stolen.
         end_grace_period(&server).await;
         assert_eq!(count_concurrent_successes(&server, &form(&fields)).await, 0);
         assert_eq!(family_count(), 0, "a late reuse has ended the family");
 
+        // Of concurrent redemptions of one code, exactly one succeeds. The others count as reuse.
         let code = app.authorization_code(&server, &mut browser, &[]).await;
         let fields = [
             ("grant_type", "authorization_code"),
@@ -388,6 +412,7 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     check_tokens_end_with_their_client(&server, &root, &wiki, &mut browser).await;
 }
 
+/// A refresh keeps the identity and the time of the sign-in, and replaces the refresh token.
 async fn check_refresh_token_rotation(
     server: &Server,
     wiki: &RelyingParty,
@@ -404,13 +429,14 @@ async fn check_refresh_token_rotation(
 
     let second = wiki.refresh(server, &refresh).await;
     assert_eq!(second.status, StatusCode::OK, "{}", second.text);
-    let before = claims(&first.str("/id_token"));
-    let after = claims(&second.str("/id_token"));
-    assert_eq!(before["auth_time"], after["auth_time"]);
-    assert_eq!(before["sub"], after["sub"]);
-    assert!(after.get("nonce").is_none());
+    let first_claims = claims(&first.str("/id_token"));
+    let refreshed_claims = claims(&second.str("/id_token"));
+    assert_eq!(first_claims["auth_time"], refreshed_claims["auth_time"]);
+    assert_eq!(first_claims["sub"], refreshed_claims["sub"]);
+    assert!(refreshed_claims.get("nonce").is_none());
 
-    // Within the grace period the old token returns the same successor, so the family never forks.
+    // Within the grace period the old token returns the same successor, so the family never forks. The
+    // period is extended so that a slow test cannot miss it.
     edit_records(server, "chains/", |family| {
         family["rotation"]["until_ms"] = json!(u64::MAX)
     })
@@ -430,7 +456,8 @@ async fn check_refresh_token_rotation(
     assert_eq!(response.str("/error"), "invalid_grant");
 }
 
-/// After the browser signs out, only the family with `offline_access` stays valid.
+/// Starts two token families, one of them with `offline_access`, and signs the browser out. Checks that only
+/// the offline family stays valid, and returns its refreshed tokens.
 async fn sign_out_keeping_offline_tokens(
     server: &Server,
     wiki: &RelyingParty,
@@ -440,6 +467,7 @@ async fn sign_out_keeping_offline_tokens(
     let offline = [("scope", Some("openid offline_access"))];
     let code = wiki.authorization_code(server, browser, &offline).await;
     let offline_tokens = wiki.redeem(server, &code).await;
+
     let page = browser.get(server, "/oauth2/logout").await;
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
@@ -447,6 +475,7 @@ async fn sign_out_keeping_offline_tokens(
         .submit(server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
     assert_eq!(browser.cookie, None);
+
     let response = user_info(server, &online_tokens.str("/access_token")).await;
     assert_eq!(response.status, StatusCode::UNAUTHORIZED);
     let response = wiki.refresh(server, &online_tokens.str("/refresh_token")).await;
@@ -456,6 +485,7 @@ async fn sign_out_keeping_offline_tokens(
     offline_tokens
 }
 
+/// `offline_tokens` belong to `wiki`, so `other` cannot revoke them.
 async fn check_only_own_client_revokes(
     server: &Server,
     wiki: &RelyingParty,
@@ -489,30 +519,31 @@ async fn check_only_own_client_revokes(
     assert_eq!(response.status, StatusCode::UNAUTHORIZED);
 }
 
+/// Deleting a client ends its tokens and the consents that users gave it.
 async fn check_tokens_end_with_their_client(
     server: &Server,
     root: &str,
     wiki: &RelyingParty,
     browser: &mut Browser,
 ) {
-    let last = wiki.sign_in(server, browser).await;
+    let tokens = wiki.sign_in(server, browser).await;
     let auth = RequestAuth::Token(root.to_owned());
     let deleted = server
         .send_without_body("DELETE", "/v1/clients/wiki", &auth)
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
-        user_info(server, &last.str("/access_token")).await.status,
+        user_info(server, &tokens.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
     );
-    let response = wiki.refresh(server, &last.str("/refresh_token")).await;
+    let response = wiki.refresh(server, &tokens.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_client");
 
     // A new client with the same name needs the user's consent again.
     let recreated = RelyingParty::confidential(server, root, "wiki").await;
     let page = browser.get(server, &recreated.authorize_path(&[])).await;
     assert!(field(&page.text, "request").is_some(), "{}", page.text);
-    let response = recreated.refresh(server, &last.str("/refresh_token")).await;
+    let response = recreated.refresh(server, &tokens.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_grant");
 }
 
@@ -521,6 +552,8 @@ async fn disabled_user_is_signed_out_everywhere_immediately() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+
+    // Ada gets a browser session, tokens, and a second authorization code that is not yet redeemed.
     let mut browser = Browser::default();
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "ada").await;
@@ -528,7 +561,7 @@ async fn disabled_user_is_signed_out_everywhere_immediately() {
     let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
     let pending_redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&[])).await).unwrap();
 
-    // Enabling the user again revives nothing.
+    // Disabling her ends the access token and the browser session. Enabling her again revives neither.
     for disabled in [true, false] {
         let body = json!({"disabled": disabled}).to_string();
         let auth = RequestAuth::Token(root.clone());
@@ -545,6 +578,7 @@ async fn disabled_user_is_signed_out_everywhere_immediately() {
         );
     }
 
+    // The pending code and the refresh token stay invalid too.
     let code = parameter(&pending_redirect, "code").unwrap();
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
@@ -559,37 +593,35 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let tokens = wiki.sign_in(&server, &mut browser).await;
-    let access = tokens.str("/access_token");
-    let id = tokens.str("/id_token");
+    let access_token = tokens.str("/access_token");
+    let id_token = tokens.str("/id_token");
 
-    // `forge` gives a token another algorithm. With HS256 it signs with the public key; otherwise not at all.
+    // `forge` replaces the algorithm in a token's header. With HS256, it signs the token with the public key
+    // as the HMAC secret. With any other algorithm, it leaves the signature empty.
     let keys = server.get("/jwks.json", &root).await.json();
     let key = &keys["keys"][0];
     let b64 = |text: &[u8]| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(text);
     let forge = |token: &str, alg: &str| {
         let payload = token.split('.').nth(1).unwrap();
-        let typ = if token == id { "JWT" } else { "at+jwt" };
-        let header = b64(json!({"alg": alg, "typ": typ, "kid": key["kid"]})
-            .to_string()
-            .as_bytes());
-        let signed = format!("{header}.{payload}");
-        let secret = key["x"].as_str().unwrap().as_bytes();
-        let hmac = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secret);
-        let tag = aws_lc_rs::hmac::sign(&hmac, signed.as_bytes());
-        let signature = if alg == "HS256" {
-            b64(tag.as_ref())
-        } else {
-            String::new()
-        };
+        let typ = if token == id_token { "JWT" } else { "at+jwt" };
+        let header = json!({"alg": alg, "typ": typ, "kid": key["kid"]}).to_string();
+        let signed = format!("{}.{payload}", b64(header.as_bytes()));
+        if alg != "HS256" {
+            return format!("{signed}.");
+        }
+        let public_key = key["x"].as_str().unwrap().as_bytes();
+        let hmac = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, public_key);
+        let signature = b64(aws_lc_rs::hmac::sign(&hmac, signed.as_bytes()).as_ref());
         format!("{signed}.{signature}")
     };
 
-    assert_eq!(user_info(&server, &access).await.status, StatusCode::OK);
+    // Neither a forged access token nor a genuine ID token works as a bearer token.
+    assert_eq!(user_info(&server, &access_token).await.status, StatusCode::OK);
     for invalid_token in [
-        forge(&access, "HS256"),
-        forge(&access, "none"),
-        forge(&access, "ES256"),
-        id.clone(),
+        forge(&access_token, "HS256"),
+        forge(&access_token, "none"),
+        forge(&access_token, "ES256"),
+        id_token.clone(),
     ] {
         assert_eq!(
             user_info(&server, &invalid_token).await.status,
@@ -604,18 +636,20 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
 
     // Invalid tokens are ignored as `id_token_hint`, so the user is asked to confirm the sign-out.
     for invalid_token in [
-        forge(&id, "HS256"),
-        forge(&id, "none"),
-        forge(&id, "RS256"),
-        access,
+        forge(&id_token, "HS256"),
+        forge(&id_token, "none"),
+        forge(&id_token, "RS256"),
+        access_token,
     ] {
         let page = browser
             .get(&server, &format!("/oauth2/logout?id_token_hint={invalid_token}"))
             .await;
         assert!(field(&page.text, "token").is_some(), "{}", page.text);
     }
+
+    // The genuine ID token signs the user out without a confirmation.
     let page = browser
-        .get(&server, &format!("/oauth2/logout?id_token_hint={id}"))
+        .get(&server, &format!("/oauth2/logout?id_token_hint={id_token}"))
         .await;
     assert!(page.text.contains("Signed out"), "{}", page.text);
     assert!(browser.cookie.is_none(), "{}", page.text);
@@ -626,7 +660,7 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
-    let id = wiki.sign_in(&server, &mut browser).await.str("/id_token");
+    let id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     let logout_url = |uri: &str, extra_params: &str| {
         format!(
             "/oauth2/logout?post_logout_redirect_uri={}{extra_params}",
@@ -639,12 +673,15 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         logout_url(POST_LOGOUT_URI, "&client_id=nobody"),
         // The URI is not one of the client's logout URIs.
         logout_url("https://evil.example/", "&client_id=wiki"),
-        logout_url("https://evil.example/", &format!("&id_token_hint={id}")),
+        logout_url("https://evil.example/", &format!("&id_token_hint={id_token}")),
         logout_url(CALLBACK, "&client_id=wiki"),
         logout_url("https://wiki.example/bye/../x", "&client_id=wiki"),
         logout_url("//evil.example", "&client_id=wiki"),
         // The ID token was issued to another client.
-        logout_url(POST_LOGOUT_URI, &format!("&client_id=other&id_token_hint={id}")),
+        logout_url(
+            POST_LOGOUT_URI,
+            &format!("&client_id=other&id_token_hint={id_token}"),
+        ),
     ] {
         let response = browser.get(&server, &request).await;
         assert_eq!(response.status, StatusCode::BAD_REQUEST, "{request}");
@@ -660,38 +697,30 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     check_sign_out_by_post(&server).await;
 }
 
+/// `page` asks to confirm a sign-out that the client `wiki` has requested with `state=s`.
 async fn check_sign_out_confirmation(server: &Server, browser: &mut Browser, page: &TestResponse) {
     // A cross-site form is rejected, and so is a wrong CSRF token.
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     let forged = form(&[("request", &request), ("token", "x")]);
-    let refused = browser
-        .send(
-            server,
-            "POST",
-            "/sign-out",
-            Some("https://evil.example"),
-            forged.clone(),
-        )
-        .await;
+    let refused = post_from(
+        server,
+        browser,
+        "https://evil.example",
+        "/sign-out",
+        forged.clone(),
+    )
+    .await;
     assert_eq!(refused.status, StatusCode::FORBIDDEN);
-    assert_eq!(
-        browser
-            .send(server, "POST", "/sign-out", Some(URL), forged)
-            .await
-            .status,
-        StatusCode::FORBIDDEN
-    );
+    let refused = post_from(server, browser, URL, "/sign-out", forged).await;
+    assert_eq!(refused.status, StatusCode::FORBIDDEN);
 
     // The CSRF token is valid only for its own sign-out request.
-    let other = form(&[("request", ""), ("token", &token)]);
-    assert_eq!(
-        browser
-            .send(server, "POST", "/sign-out", Some(URL), other)
-            .await
-            .status,
-        StatusCode::FORBIDDEN
-    );
+    let other_request = form(&[("request", ""), ("token", &token)]);
+    let refused = post_from(server, browser, URL, "/sign-out", other_request).await;
+    assert_eq!(refused.status, StatusCode::FORBIDDEN);
+
+    // The unchanged form signs the user out and returns to the client.
     let response = browser
         .submit(server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
@@ -702,25 +731,25 @@ async fn check_sign_out_confirmation(server: &Server, browser: &mut Browser, pag
     assert!(browser.cookie.is_none());
 }
 
-/// A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
+/// A client may also request the sign-out with a POST. Browsers send no session cookie with a cross-site
+/// POST, so Aegis redirects to the GET endpoint, which does receive the cookie.
 async fn check_sign_out_by_post(server: &Server) {
     let body = form(&[
         ("client_id", "wiki"),
         ("post_logout_redirect_uri", POST_LOGOUT_URI),
     ]);
-    let response = Browser::default()
-        .send(
-            server,
-            "POST",
-            "/oauth2/logout",
-            Some("https://wiki.example"),
-            body,
-        )
-        .await;
+    let mut browser = Browser::default();
+    let response = post_from(
+        server,
+        &mut browser,
+        "https://wiki.example",
+        "/oauth2/logout",
+        body,
+    )
+    .await;
+    let redirect = redirect_target(&response).unwrap();
     assert!(
-        redirect_target(&response)
-            .unwrap()
-            .starts_with("/oauth2/logout?client_id=wiki"),
+        redirect.starts_with("/oauth2/logout?client_id=wiki"),
         "{}",
         response.text
     );
@@ -746,7 +775,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     let page = browser
         .get(&server, &wiki.authorize_path(&[("prompt", Some("login"))]))
         .await;
-    let page = browser.sign_in(&server, &page, "root").await;
+    let consent_page = browser.sign_in(&server, &page, "root").await;
     assert_ne!(browser.cookie.as_ref(), Some(&planted_cookie));
     assert!(
         has_sign_in_form(&eve.get(&server, "/device").await),
@@ -754,7 +783,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     );
 
     check_forged_cookies(&server, &planted_cookie).await;
-    check_forged_consent(&server, &mut browser, &page).await;
+    check_forged_consent(&server, &mut browser, &consent_page).await;
 }
 
 /// Login CSRF: the attacker tries to sign the victim in to the attacker's account.
@@ -773,7 +802,8 @@ async fn check_login_csrf(server: &Server, browser: &mut Browser, return_to: &st
     }
 }
 
-/// A secret's prefix names its kind. Only `hearth-bs` is a browser session.
+/// A malformed or unknown cookie signs nobody in. Neither does a cookie whose prefix `hearth-bs` (browser
+/// session) is replaced with `hearth-ar` (an application's refresh token).
 async fn check_forged_cookies(server: &Server, planted_cookie: &str) {
     for forged_cookie in [
         "x",
@@ -797,16 +827,10 @@ async fn check_forged_consent(server: &Server, browser: &mut Browser, page: &Tes
     let token = field(&page.text, "token").unwrap();
     let agree =
         |request: &str, token: &str| form(&[("request", request), ("token", token), ("decision", "agree")]);
-    let foreign = browser
-        .send(
-            server,
-            "POST",
-            "/consent",
-            Some("https://evil.example"),
-            agree(&request, &token),
-        )
-        .await;
-    assert_eq!(foreign.status, StatusCode::FORBIDDEN);
+    let forged = agree(&request, &token);
+    let cross_site = post_from(server, browser, "https://evil.example", "/consent", forged).await;
+    assert_eq!(cross_site.status, StatusCode::FORBIDDEN);
+
     let widened_request = request.replace("openid", "openid%20offline_access");
     assert_ne!(widened_request, request);
     for (request, token) in [
@@ -814,18 +838,16 @@ async fn check_forged_consent(server: &Server, browser: &mut Browser, page: &Tes
         (&request, "x"),
         (&widened_request, &token),
     ] {
-        let response = browser
-            .send(server, "POST", "/consent", Some(URL), agree(request, token))
-            .await;
+        let response = post_from(server, browser, URL, "/consent", agree(request, token)).await;
         assert!(
             redirect_target(&response).is_none(),
             "consent must be requested again: {}",
             response.text
         );
     }
-    let response = browser
-        .send(server, "POST", "/consent", Some(URL), agree(&request, &token))
-        .await;
+
+    // The unchanged form is accepted.
+    let response = post_from(server, browser, URL, "/consent", agree(&request, &token)).await;
     assert!(redirect_target(&response).unwrap().contains("code="));
 }
 
@@ -835,6 +857,9 @@ async fn client_can_require_a_fresh_sign_in() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     wiki.sign_in(&server, &mut browser).await;
+
+    // These prompts show the sign-in form although the browser is signed in. `browser.sign_in` panics on a
+    // page without that form.
     for changes in [("prompt", Some("login")), ("prompt", Some("select_account"))] {
         let page = browser.get(&server, &wiki.authorize_path(&[changes])).await;
         let response = browser.sign_in(&server, &page, "root").await;
@@ -847,7 +872,8 @@ async fn client_can_require_a_fresh_sign_in() {
 
     // A sign-in from an hour ago satisfies `max_age=7200`, but not `max_age=600`.
     let backdate = |record: &mut Value| {
-        record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 3600)
+        let signed_in_at_s = record["proof"]["at_s"].as_u64().unwrap();
+        record["proof"]["at_s"] = json!(signed_in_at_s - 3600);
     };
     edit_records(&server, "browsers/", backdate).await;
     let two_hours = browser
@@ -857,6 +883,8 @@ async fn client_can_require_a_fresh_sign_in() {
     let silent = [("max_age", Some("600")), ("prompt", Some("none"))];
     let redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&silent)).await).unwrap();
     assert_eq!(parameter(&redirect, "error").unwrap(), "login_required");
+
+    // `max_age=0` asks for a new sign-in, and accepts that sign-in instead of asking again.
     let page = browser
         .get(&server, &wiki.authorize_path(&[("max_age", Some("0"))]))
         .await;
@@ -876,16 +904,17 @@ async fn users_list_and_end_their_sessions() {
     let mut browser = Browser::default();
     let tokens = wiki.sign_in(&server, &mut browser).await;
     let listed = server.get("/v1/whoami/sessions", &root).await.json();
-    let of_kind = |kind: &str| {
+    let session_of_kind = |kind: &str| {
         let sessions = listed["items"].as_array().unwrap();
         let matching = sessions.iter().find(|session| session["kind"] == kind);
         matching
             .unwrap_or_else(|| panic!("no {kind} in {listed}"))
             .clone()
     };
-    // The API calls the CLI's session `cluster`, and that of an OAuth client `program`.
-    assert_eq!(of_kind("cluster")["program"], "hearth-cli");
-    let id = of_kind("program")["id"].as_str().unwrap().to_owned();
+    // A session of the CLI has the kind `cluster`, and a session of an OAuth client has the kind `program`.
+    // The field `program` holds the client's name in both cases.
+    assert_eq!(session_of_kind("cluster")["program"], "hearth-cli");
+    let id = session_of_kind("program")["id"].as_str().unwrap().to_owned();
     let end_session = async |path: String, token: &str| {
         let auth = RequestAuth::Token(token.to_owned());
         server.send_without_body("DELETE", &path, &auth).await.status
@@ -903,7 +932,7 @@ async fn users_list_and_end_their_sessions() {
     assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
 
     // Ending another user's session needs a permission.
-    let id = of_kind("browser")["id"].as_str().unwrap().to_owned();
+    let id = session_of_kind("browser")["id"].as_str().unwrap().to_owned();
     let by_administrator = format!("/v1/users/root/sessions/{id}");
     assert_eq!(
         end_session(by_administrator.clone(), &ada).await,
@@ -945,6 +974,7 @@ async fn confidential_clients_introspect_tokens() {
         introspect(&server, &gateway, &cluster_token).await.json()["aud"],
         "hearth"
     );
+    // `root` is a token for creating credentials, which is valid only at Aegis.
     assert_eq!(
         introspect(&server, &gateway, &root).await.json()["active"],
         false,
@@ -969,7 +999,7 @@ async fn confidential_clients_introspect_tokens() {
     check_secret_rotation_and_storage(&server, &root, &wiki, access, refresh).await;
 }
 
-/// The caller needs a valid client secret.
+/// The caller needs a valid client secret. A public client, a wrong secret and an unknown client are refused.
 async fn check_introspection_needs_a_secret(server: &Server, access: &str) {
     for (name, secret) in [("app", None), ("wiki", Some("x".to_owned())), ("nobody", None)] {
         assert_eq!(
@@ -1013,10 +1043,12 @@ async fn check_secret_rotation_and_storage(
     let secrets = [wiki, &second, &third].map(|client| client.secret.clone().unwrap());
     for stored in server.store.dump() {
         let text = String::from_utf8(stored.value).unwrap();
+        // The random part of a secret follows its last dot.
+        let is_in_record = |secret: &str| text.contains(secret.rsplit('.').next().unwrap());
         let leaked = secrets
             .iter()
             .chain([&access, &refresh])
-            .find(|secret| text.contains(secret.rsplit('.').next().unwrap()));
+            .find(|secret| is_in_record(secret));
         assert_eq!(leaked, None, "{} holds a secret", stored.key);
     }
 }
@@ -1025,16 +1057,19 @@ async fn check_secret_rotation_and_storage(
 async fn invalid_client_registrations_are_rejected() {
     let (server, root) = bootstrapped().await;
     RelyingParty::confidential(&server, &root, "wiki").await;
-    let uris = |uri: &str| json!([uri]);
+    let one_uri = |uri: &str| json!([uri]);
     for (name, uris, status) in [
-        ("wiki", uris(CALLBACK), 409),
-        ("hearth-cli", uris(CALLBACK), 409),
+        // The name is taken, or belongs to the built-in client.
+        ("wiki", one_uri(CALLBACK), 409),
+        ("hearth-cli", one_uri(CALLBACK), 409),
+        // A client needs 1 to 20 redirect URIs, without plain HTTP, wildcards or fragments.
         ("a", json!([]), 400),
-        ("a", uris("http://wiki.example/"), 400),
-        ("a", uris("https://*.example/"), 400),
-        ("a", uris("https://wiki.example/#x"), 400),
+        ("a", one_uri("http://wiki.example/"), 400),
+        ("a", one_uri("https://*.example/"), 400),
+        ("a", one_uri("https://wiki.example/#x"), 400),
         ("a", json!(vec![CALLBACK; 21]), 400),
-        ("../x", uris(CALLBACK), 400),
+        // The name is invalid.
+        ("../x", one_uri(CALLBACK), 400),
     ] {
         let body = json!({"name": name, "redirect_uris": uris});
         let response = server.post("/v1/clients", Some(&root), &body).await;

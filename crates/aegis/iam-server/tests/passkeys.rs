@@ -20,8 +20,11 @@ const FLAG_HAS_CREDENTIAL_DATA: u8 = 0x40;
 /// A software WebAuthn authenticator, in place of a phone or a security key.
 pub(crate) struct Device {
     key_pair: EcdsaKeyPair,
+    /// The credential ID, which the device chooses.
     id: &'static str,
+    /// The WebAuthn user handle, which the registration page supplies.
     user: String,
+    /// The signature counter. Every signature raises it.
     counter: u32,
 }
 
@@ -42,6 +45,8 @@ fn sha256(bytes: &[u8]) -> Vec<u8> {
     digest.as_ref().to_vec()
 }
 
+/// Returns the client data that a browser would send. `kind` is `create` for a registration and `get` for a
+/// sign-in.
 fn client_data(kind: &str, challenge: &str) -> String {
     format!(r#"{{"type":"webauthn.{kind}","challenge":"{challenge}","origin":"{URL}","crossOrigin":false}}"#)
 }
@@ -57,7 +62,8 @@ impl Device {
         .concat()
     }
 
-    /// Registers a new passkey for the user who is signed in to `browser`.
+    /// Registers a new passkey named `<laptop>` with the credential ID `id`, for the user who is signed in to
+    /// `browser`. Returns the device and the resulting account page.
     pub(crate) async fn register(
         server: &Server,
         browser: &mut Browser,
@@ -91,11 +97,13 @@ impl Device {
         let id_length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
         let header = self.authenticator_data(FLAGS_USER_VERIFIED | FLAG_HAS_CREDENTIAL_DATA);
 
+        // The attested credential data follows the header: the device model (AAGUID), the ID and the public
+        // key.
         let aaguid = [0_u8; 16];
         // The CBOR of the COSE key `{kty: EC2, alg: ES256, crv: P-256, x, y}`, around its two coordinates.
         let cose_before_x = b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20";
         let cose_before_y = b"\x22\x58\x20";
-        let data = [
+        let data_parts = [
             header.as_slice(),
             &aaguid,
             &id_length,
@@ -107,7 +115,7 @@ impl Device {
         ];
 
         let encoded_client_data = encode(client_data("create", challenge));
-        let data = encode(data.concat());
+        let data = encode(data_parts.concat());
         let fields = [
             ("token", token.as_str()),
             ("act", "add-passkey"),
@@ -148,6 +156,7 @@ async fn begin_registration(server: &Server, browser: &mut Browser) -> TestRespo
     browser.submit(server, "/account", &fields).await
 }
 
+/// Submits the fields that [`Device::sign`] has returned to the passkey sign-in endpoint.
 async fn submit_assertion(
     server: &Server,
     browser: &mut Browser,
@@ -160,6 +169,7 @@ async fn submit_assertion(
     browser.submit(server, "/passkey", &fields).await
 }
 
+/// Returns a fresh sign-in challenge.
 async fn fetch_challenge(server: &Server) -> String {
     let page = Browser::default().get(server, "/account").await;
     attribute(&page.text, "data-challenge")
@@ -187,13 +197,10 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let (mut device, registered) = Device::register(&server, &mut browser, "one").await;
     assert!(registered.text.contains("&lt;laptop&gt;"), "{}", registered.text);
 
+    // The passkey signs Ada in to another browser. The account page and the audit log record its use.
     let mut other_browser = Browser::default();
-    let response = submit_assertion(
-        &server,
-        &mut other_browser,
-        &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
-    )
-    .await;
+    let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
+    let response = submit_assertion(&server, &mut other_browser, &fields).await;
     assert_eq!(
         redirect_target(&response).as_deref(),
         Some("/account"),
@@ -208,13 +215,12 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
 
     // Removing the passkey needs the password.
     let token = field(&page.text, "token").unwrap();
-    let (_, rest) = page.text.split_once("name=\"passkey\" value=\"").unwrap();
-    let handle = rest.split('"').next().unwrap();
+    let passkey_id = field(&page.text, "passkey").unwrap();
     let remove = |password| {
         [
             ("token", token.as_str()),
             ("act", "remove-passkey"),
-            ("passkey", handle),
+            ("passkey", passkey_id.as_str()),
             ("password", password),
         ]
     };
@@ -262,35 +268,29 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     // A cloned device has a signature counter that is behind the original's.
     device.counter = 0;
     let cloned = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
-    assert!(
-        submit_assertion(&server, &mut Browser::default(), &cloned)
-            .await
-            .text
-            .contains("cloned")
-    );
+    let response = submit_assertion(&server, &mut Browser::default(), &cloned).await;
+    assert!(response.text.contains("cloned"));
+
     // Move the counter ahead again, so that it does not cause the refusals below.
     device.counter = 100;
 
     check_challenges_are_bound_to_their_purpose(&server, &mut browser, &mut device).await;
 }
 
+/// `root_device` is registered for root, who is signed in to `root_browser`. The user `eve` must exist.
 async fn check_challenges_are_bound_to_their_purpose(
     server: &Server,
-    browser: &mut Browser,
-    device: &mut Device,
+    root_browser: &mut Browser,
+    root_device: &mut Device,
 ) {
     // Neither a made-up challenge nor a registration challenge is valid for signing in.
     let mut eve_browser = signed_in_browser(server, "eve").await;
     let (eve_device, _) = Device::register(server, &mut eve_browser, "two").await;
     let page = begin_registration(server, &mut eve_browser).await;
-    let registration = attribute(&page.text, "data-challenge");
-    for challenge in ["AAAA", &registration] {
-        let refused = submit_assertion(
-            server,
-            &mut Browser::default(),
-            &device.sign(challenge, FLAGS_USER_VERIFIED),
-        )
-        .await;
+    let registration_challenge = attribute(&page.text, "data-challenge");
+    for challenge in ["AAAA", &registration_challenge] {
+        let fields = root_device.sign(challenge, FLAGS_USER_VERIFIED);
+        let refused = submit_assertion(server, &mut Browser::default(), &fields).await;
         assert_eq!(refused.status, 401, "{challenge}");
     }
 
@@ -303,14 +303,16 @@ async fn check_challenges_are_bound_to_their_purpose(
             counter: 1,
         };
         let response = new_device
-            .submit_registration(server, &mut eve_browser, &registration)
+            .submit_registration(server, &mut eve_browser, &registration_challenge)
             .await;
         assert_eq!(response.status, status, "{}", response.text);
     }
 
     // Neither Eve's registration challenge nor a sign-in challenge can add a passkey in root's browser.
-    for challenge in [registration, fetch_challenge(server).await] {
-        let response = eve_device.submit_registration(server, browser, &challenge).await;
+    for challenge in [registration_challenge, fetch_challenge(server).await] {
+        let response = eve_device
+            .submit_registration(server, root_browser, &challenge)
+            .await;
         assert_eq!(response.status, 401);
     }
 }
@@ -320,7 +322,7 @@ async fn a_passkey_does_not_sign_in_another_user() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "eve").await;
     let mut root_browser = signed_in_browser(&server, "root").await;
-    let (mut device, _) = Device::register(&server, &mut root_browser, "one").await;
+    let (mut root_device, _) = Device::register(&server, &mut root_browser, "one").await;
     let mut eve_browser = signed_in_browser(&server, "eve").await;
 
     // Devices choose the credential ID, so Eve can register the same ID as root.
@@ -330,8 +332,8 @@ async fn a_passkey_does_not_sign_in_another_user() {
     assert_eq!(own_sign_in.status, 303, "{}", own_sign_in.text);
 
     // Each device now claims the other's user handle.
-    std::mem::swap(&mut eve_device.user, &mut device.user);
-    for device in [&mut eve_device, &mut device] {
+    std::mem::swap(&mut eve_device.user, &mut root_device.user);
+    for device in [&mut eve_device, &mut root_device] {
         let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
         let refused = submit_assertion(&server, &mut Browser::default(), &fields).await;
         assert_eq!(refused.status, 401, "{}", refused.text);
@@ -343,9 +345,13 @@ async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
     let (old_server, _) = bootstrapped().await;
     let mut browser = signed_in_browser(&old_server, "root").await;
     let (mut device, _) = Device::register(&old_server, &mut browser, "one").await;
+
+    // The cluster moves to a new public URL, and keeps the old URL as its previous issuer.
     let new_server = old_server.replica("https://cloud.test:8440").await;
     let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     new_server.aegis.publish_issuer(Some(URL), now_s).await.unwrap();
+
+    // The device always signs for the old host, to which its passkey is bound.
     for (host, status) in [("cloud.test:8440", 401), ("aegis.test", 303)] {
         let server = new_server.with_host(host);
         let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
@@ -368,6 +374,7 @@ async fn a_challenge_expires() {
     let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
     let now_ms = iam_server::app::now_ms();
+    // The first challenge has just expired, and the second has ten minutes left.
     for (expires_ms, status) in [(now_ms - 1, 401), (now_ms + 600_000, 303)] {
         // Build the challenge as the server does, by encrypting its expiry time and its purpose.
         let payload = format!("{expires_ms} sign-in");

@@ -21,6 +21,7 @@ async fn every_request_needs_exactly_its_permissions() {
     let token = server.create_user(&root, "caller").await;
     let hour_ago = SystemTime::now() - Duration::from_secs(3600);
     let root_id = user_id(&server, &root).await;
+    // A token must carry its user's current revocation counter, which starts at 1.
     let credential_epoch = 1;
     let caller = Caller {
         authorizer: server.aegis.authorizer().clone(),

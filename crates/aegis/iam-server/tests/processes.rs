@@ -1,5 +1,7 @@
-//! End-to-end test of Aegis with a real Chainfire process and real TLS: two Aegis replicas, and an authorizer
-//! embedded as in other services.
+//! End-to-end test of Aegis with real TLS and a real process of Chainfire, the cluster's key-value store.
+//!
+//! It runs two Aegis replicas and one authorizer. An authorizer is the library with which other services
+//! check tokens and permissions locally, against a snapshot of the policy that follows Chainfire.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,10 +26,12 @@ use test_cluster::{Member, Pki};
 use test_env::wait;
 
 const DOMAIN: &str = "hearth.test";
-const TOKEN: &str = "bootstrap-token-0123456789abcdef";
+const BOOTSTRAP_TOKEN: &str = "bootstrap-token-0123456789abcdef";
 const PASSWORD: &str = "correct horse battery";
 /// Upper bound for every wait. It is generous because the host may be under load.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 3600);
 
 fn free_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()))
@@ -39,15 +43,12 @@ struct Cluster {
     pki: Pki,
 }
 
-const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(24 * 3600);
-
 impl Cluster {
     async fn start() -> Self {
         let pki = Pki::new(DOMAIN);
         let dir = pki.dir.path();
         std::fs::write(dir.join("ca.key"), pki.authority.key_pem()).unwrap();
-        std::fs::write(dir.join("bootstrap.token"), format!("{TOKEN}\n")).unwrap();
+        std::fs::write(dir.join("bootstrap.token"), format!("{BOOTSTRAP_TOKEN}\n")).unwrap();
         std::fs::write(dir.join("seal.key"), [5; 32]).unwrap();
         let cluster = Self {
             store: Member::start_single(&pki),
@@ -59,14 +60,16 @@ impl Cluster {
         cluster
     }
 
-    fn client(&self, path: &str) -> chainfire_client::Client {
-        self.pki.client([self.store.client.clone()], path)
+    /// Returns a Chainfire client whose certificate has `identity`, such as `operator/root`.
+    fn client(&self, identity: &str) -> chainfire_client::Client {
+        self.pki.client([self.store.client.clone()], identity)
     }
 
     fn ca(&self) -> PathBuf {
         self.pki.ca()
     }
 
+    /// Returns the configuration of the Aegis replica `name`.
     fn config(&self, name: &str, listen: SocketAddr, public_url: &str) -> Config {
         let path = |file: &str| self.pki.dir.path().join(file);
         std::fs::create_dir_all(path(name)).unwrap();
@@ -114,7 +117,7 @@ async fn eventually<T>(description: &str, poll: impl AsyncFnMut() -> Option<T>) 
 
 fn bootstrap_request(username: &str) -> BootstrapRequest {
     BootstrapRequest {
-        token: TOKEN.to_owned(),
+        token: BOOTSTRAP_TOKEN.to_owned(),
         username: username.parse().unwrap(),
         password: PASSWORD.to_owned(),
     }
@@ -151,17 +154,18 @@ async fn two_replicas_and_an_embedded_authorizer_share_state() {
     // Send concurrent bootstrap requests to both replicas.
     let first_bootstrap = bootstrap_request("root");
     let second_bootstrap = bootstrap_request("toor");
-    let (a, b) = tokio::join!(
+    let outcomes = tokio::join!(
         first_replica.bootstrap(&first_bootstrap),
         second_replica.bootstrap(&second_bootstrap)
     );
-    let admin = match (a, b) {
+    let admin = match outcomes {
         (Ok(_), Err(ClientError::Api { .. })) => "root",
         (Err(ClientError::Api { .. }), Ok(_)) => "toor",
         other => panic!("exactly one bootstrap must succeed: {other:?}"),
     };
 
-    // The other replica learns of the administrator through its watch.
+    // Either replica may have won. If the first has, the second learns of the administrator through its
+    // watch.
     let request = SessionRequest {
         username: admin.to_owned(),
         password: PASSWORD.to_owned(),
@@ -194,6 +198,7 @@ async fn two_replicas_and_an_embedded_authorizer_share_state() {
 async fn secrets_are_sealed(cluster: &Cluster) {
     let client = cluster.client("operator/root");
     let listing = client.list("/aegis/v1/secret/").await.unwrap();
+    // Make sure that the loop below checks something.
     assert!(listing.kvs.len() > 3, "{} secrets", listing.kvs.len());
     for kv in listing.kvs {
         let is_json = serde_json::from_slice::<serde_json::Value>(&kv.value).is_ok();
@@ -205,11 +210,12 @@ async fn secrets_are_sealed(cluster: &Cluster) {
 
 /// The audit log verifies against its checkpoint although both replicas have appended to it, sometimes
 /// concurrently.
-async fn audit_log_verifies(root: &AegisClient, anonymous: &AegisClient) {
+async fn audit_log_verifies(root: &AegisClient, anonymous_client: &AegisClient) {
     let state = root.audit_state().await.unwrap();
     let key: trail::LogKey = state.key.parse().unwrap();
     let checkpoint = key.verify_checkpoint(&state.checkpoint).unwrap();
-    let mut verifier = trail::Verifier::new(state.start, Vec::new());
+    let earlier_checkpoints = Vec::new();
+    let mut verifier = trail::Verifier::new(state.start, earlier_checkpoints);
     while verifier.next() < checkpoint.size {
         for record in root.audit_records(verifier.next()).await.unwrap() {
             verifier.push(record.as_bytes()).unwrap();
@@ -217,11 +223,12 @@ async fn audit_log_verifies(root: &AegisClient, anonymous: &AegisClient) {
     }
     assert_eq!(verifier.finish(&checkpoint).unwrap().size, checkpoint.size);
     assert!(
-        anonymous.audit_state().await.is_err(),
+        anonymous_client.audit_state().await.is_err(),
         "the audit state must require authentication"
     );
 }
 
+/// Creates the project `web` and the user `otto`, and follows a grant and two revocations to the authorizer.
 async fn permission_changes_reach_the_authorizer(
     root: &AegisClient,
     second_replica: &AegisClient,
@@ -275,8 +282,8 @@ async fn permission_changes_reach_the_authorizer(
     })
     .await;
 
-    // A revocation arrives through the watch, normally well within the five seconds allowed during a
-    // partition.
+    // A revocation arrives through the watch. That normally takes far less than the five seconds for which an
+    // authorizer that is cut off from Chainfire keeps allowing changes.
     root.delete_binding(&binding.id.to_string()).await.unwrap();
     let started_at = Instant::now();
     eventually("the revocation", async || {
@@ -284,6 +291,7 @@ async fn permission_changes_reach_the_authorizer(
     })
     .await;
     println!("a revocation was seen after {:?}", started_at.elapsed());
+    // Without any binding, the user may not even learn that the VM exists.
     assert_eq!(
         authorizer.check(&actor, "vmc.vm.create", &vm),
         Err(Denied::Invisible)
@@ -308,7 +316,8 @@ async fn permission_changes_reach_the_authorizer(
     authorizer_reaches_a_revision(root, authorizer).await;
 }
 
-/// `wait_for_revision` also returns for a Chainfire revision at which no policy changed.
+/// `wait_for_revision` returns for the revision that the authorizer already has. It also returns for the
+/// revision of a permission check, although no policy has changed at that revision.
 async fn authorizer_reaches_a_revision(root: &AegisClient, authorizer: &Authorizer) {
     let revision = authorizer.revision();
     assert_eq!(authorizer.wait_for_revision(revision, WAIT_TIMEOUT).await, Ok(()));
@@ -328,6 +337,7 @@ async fn authorizer_reaches_a_revision(root: &AegisClient, authorizer: &Authoriz
     );
 }
 
+/// Needs the project `web`.
 async fn service_account_lifecycle(root: &AegisClient) {
     root.create_service_account(
         "web",
@@ -348,6 +358,7 @@ async fn service_account_lifecycle(root: &AegisClient) {
     assert_eq!(root.service_accounts("web").await.unwrap().len(), 1);
     root.delete_service_account("web", "robot").await.unwrap();
     assert!(root.service_accounts("web").await.unwrap().is_empty());
+    // The cluster has only the three built-in roles.
     assert_eq!(root.roles().await.unwrap().len(), 3);
 
     let latest_two = AuditQuery {
@@ -362,7 +373,8 @@ async fn service_account_lifecycle(root: &AegisClient) {
 
 /// Runs the device authorization flow: the CLI polls while the user approves in a browser.
 async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admin: &str) {
-    let authorization = client.device_begin(None).await.unwrap();
+    let max_age = None;
+    let authorization = client.device_begin(max_age).await.unwrap();
     let interval = Duration::from_secs(authorization.interval);
     let pending = client
         .device_poll(&authorization.device_code, interval)
@@ -375,7 +387,7 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
 
     approve_in_browser(cluster, issuer, admin, &authorization).await;
 
-    // The CLI gets a session, which it can refresh until it revokes it.
+    // The CLI gets a session, whose access token lasts 600 seconds.
     tokio::time::sleep(interval).await;
     let DevicePollResult::Done(tokens) = client
         .device_poll(&authorization.device_code, interval)
@@ -391,6 +403,7 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
     let whoami = client.with_token(&refreshed.access_token).whoami().await.unwrap();
     assert_eq!(whoami.subject, format!("user/{admin}"));
 
+    // After the refresh token is revoked, the session cannot be refreshed.
     client
         .revoke(&refreshed.refresh_token.clone().unwrap())
         .await
@@ -405,6 +418,7 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
     );
 }
 
+/// Approves the device request as `admin` over real HTTPS, handling the session cookie by hand.
 async fn approve_in_browser(
     cluster: &Cluster,
     issuer: &str,
@@ -437,8 +451,8 @@ async fn approve_in_browser(
         .unwrap();
     assert_eq!(sign_in_response.status(), 303);
     assert_eq!(sign_in_response.headers()["location"], return_path.as_str());
-    let cookie = sign_in_response.headers()["set-cookie"].to_str().unwrap();
-    let cookie = cookie.split(';').next().unwrap().to_owned();
+    let set_cookie = sign_in_response.headers()["set-cookie"].to_str().unwrap();
+    let cookie = set_cookie.split(';').next().unwrap().to_owned();
 
     // The user approves the device.
     let page = browser
@@ -466,8 +480,10 @@ async fn approve_in_browser(
     assert_eq!(approval.status(), 200);
 }
 
-/// TLS connections fail with a peer whose certificate is from another cluster, forged or expired.
+/// TLS connections fail with a peer whose certificate is from another cluster, forged or expired. The client
+/// reports a failed handshake as `Unreachable`.
 async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
+    // A client that trusts only another CA refuses the server.
     let foreign = Pki::new(DOMAIN);
     let client = AegisClient::new(issuer, &foreign.ca()).unwrap();
     assert!(
@@ -484,7 +500,8 @@ async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
         "a client of another CA"
     );
 
-    // An operator certificate that a node signed with its own key.
+    // An operator certificate that a node has signed with its own key, as if the node were an intermediate
+    // CA.
     let node = cluster.pki.issue("node/thief");
     let read = |path: &Path| std::fs::read_to_string(path).unwrap();
     let node_key = rcgen::KeyPair::from_pem(&read(&node.key)).unwrap();
@@ -494,6 +511,7 @@ async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
     params.subject_alt_names.push(rcgen::SanType::URI(uri));
     let key = rcgen::KeyPair::generate().unwrap();
     let forged = params.signed_by(&key, &node_issuer).unwrap();
+    // Replace the node's files with the forged chain and its key.
     std::fs::write(&node.cert, forged.pem() + &read(&node.cert)).unwrap();
     std::fs::write(&node.key, key.serialize_pem()).unwrap();
     let forger = AegisClient::with_identity(issuer, &Identity::load(&node).unwrap()).unwrap();
@@ -527,6 +545,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     assert_eq!(renewed.local_identity().path, "service/flashdns");
     let (_, old_expiry) = identity.validity();
     let (_, new_expiry) = renewed.validity();
+    // A renewed certificate lasts 30 days.
     assert!(new_expiry > old_expiry || new_expiry > SystemTime::now() + 20 * DAY);
     let whoami = AegisClient::with_identity(issuer, &renewed)
         .unwrap()
@@ -535,7 +554,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
         .unwrap();
     assert_eq!(whoami.subject, "workload/service/flashdns");
 
-    // No temporary file is left.
+    // The renewal stages its files with the extension `.next`. No such file is left.
     let names: Vec<_> = std::fs::read_dir(cluster.pki.dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
@@ -546,20 +565,20 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     );
 
     // A client without a certificate is not authenticated.
-    let anonymous = AegisClient::new(issuer, &cluster.ca())
+    let error = AegisClient::new(issuer, &cluster.ca())
         .unwrap()
         .whoami()
         .await
         .unwrap_err();
     assert!(
         matches!(
-            anonymous,
+            error,
             ClientError::Api {
                 kind: hearth_types::ErrorKind::Unauthenticated,
                 ..
             }
         ),
-        "{anonymous:?}"
+        "{error:?}"
     );
 }
 
@@ -570,6 +589,7 @@ async fn a_stale_authorizer_denies_writes(mut cluster: Cluster, authorizer: &Aut
         path: "operator/root".to_owned(),
     };
     let actor = authorizer.authenticate_peer(&root).unwrap();
+    // `vmc.image.import` stands for any write, and `vmc.node.list` for any read.
     let authorize = |action| authorizer.check(&actor, action, &ResourceRef::Root).map(|_| ());
     eventually("a fresh snapshot", async || authorize("vmc.image.import").ok()).await;
 
@@ -606,8 +626,9 @@ async fn start_session(client: &AegisClient, username: &str) -> iam_client::wire
     client.sign_in(&request).await.unwrap()
 }
 
-/// A request with an idempotency key runs once across both replicas. Its response contains a secret, so it is
-/// not replayed for a token that could not have created that secret.
+/// A request with an idempotency key runs once across both replicas, and a repetition gets the stored
+/// response. That response contains a secret, so it is not replayed for a token that could not have created
+/// the secret.
 async fn an_idempotent_request_runs_once(
     cluster: &Cluster,
     [first_address, second_address]: [SocketAddr; 2],
@@ -619,11 +640,13 @@ async fn an_idempotent_request_runs_once(
             .with_idempotency_key("once")
     };
     let first_replica = client_with_key(format!("https://{first_address}"));
-    let second_replica = client_with_key(format!("https://{},https://{second_address}", free_address()));
-    let first = signed_in_client(&first_replica, admin).await;
-    let second = signed_in_client(&second_replica, admin).await;
+    // The second client's list of URLs starts with an address at which nothing listens.
+    let dead_address = free_address();
+    let second_replica = client_with_key(format!("https://{dead_address},https://{second_address}"));
+    let admin_at_first = signed_in_client(&first_replica, admin).await;
+    let admin_at_second = signed_in_client(&second_replica, admin).await;
     assert_eq!(
-        second.url(),
+        admin_at_second.url(),
         format!("https://{second_address}"),
         "the dead node is skipped"
     );
@@ -635,20 +658,25 @@ async fn an_idempotent_request_runs_once(
         given: None,
     };
     assert!(
-        first.check(&check).await.unwrap().allowed,
+        admin_at_first.check(&check).await.unwrap().allowed,
         "a permission check must not consume the idempotency key"
     );
 
-    let new_key = iam_client::wire::NewApiKey {
+    let new_api_key = iam_client::wire::NewApiKey {
         name: "once".parse().unwrap(),
         subject: None,
         days: None,
         limit: None,
     };
-    let created = first.create_api_key(&new_key).await.unwrap();
-    assert_eq!(second.create_api_key(&new_key).await.unwrap(), created);
-    let ordinary = first_replica.with_token(&start_session(&first_replica, admin).await.access_token);
-    let refused = ordinary.create_api_key(&new_key).await.unwrap_err();
+    let created = admin_at_first.create_api_key(&new_api_key).await.unwrap();
+    assert_eq!(
+        admin_at_second.create_api_key(&new_api_key).await.unwrap(),
+        created
+    );
+
+    let ordinary_token = start_session(&first_replica, admin).await.access_token;
+    let ordinary_client = first_replica.with_token(&ordinary_token);
+    let refused = ordinary_client.create_api_key(&new_api_key).await.unwrap_err();
     assert!(refused.to_string().contains("ordinary access token"), "{refused}");
 }
 
@@ -672,14 +700,11 @@ async fn a_stale_update_is_refused(
     let tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
     let http = direct_with_tls(&tls).build().unwrap();
 
+    // Two kinds of resource are updated: the user, and the boundary that caps the user's permissions.
+    let disable = serde_json::json!({"disabled": true});
     let boundary = serde_json::json!({"subject": "user/tagged", "limit": {"role": "viewer", "on": "root"}});
-    for (method, path, query, body) in [
-        (
-            reqwest::Method::PATCH,
-            "/v1/users/tagged",
-            "",
-            serde_json::json!({"disabled": true}),
-        ),
+    for (method, path, read_query, body) in [
+        (reqwest::Method::PATCH, "/v1/users/tagged", "", disable),
         (
             reqwest::Method::PUT,
             "/v1/boundaries",
@@ -688,7 +713,7 @@ async fn a_stale_update_is_refused(
         ),
     ] {
         let read = http
-            .get(format!("https://{first_address}{path}{query}"))
+            .get(format!("https://{first_address}{path}{read_query}"))
             .bearer_auth(&token);
         let etag = read.send().await.unwrap().headers()["etag"].clone();
         for (replica, status) in [(first_address, 200), (second_address, 412)] {
@@ -699,7 +724,8 @@ async fn a_stale_update_is_refused(
     }
 }
 
-/// An authorizer that is still configured with the old issuer learns the new one from Chainfire.
+/// A third replica starts with a new public URL, which becomes the issuer of its tokens. An authorizer that
+/// is still configured with the old issuer learns the new issuer from Chainfire.
 async fn a_new_issuer_url_is_accepted(
     cluster: &Cluster,
     admin: &str,
@@ -714,9 +740,9 @@ async fn a_new_issuer_url_is_accepted(
     )
     .await
     .unwrap();
-    let renamed = AegisClient::new(&format!("https://{third_address}"), &cluster.ca()).unwrap();
-    let token = start_session(&renamed, admin).await.access_token;
-    let issuers = renamed.with_token(&token).issuers().await.unwrap();
+    let third_replica = AegisClient::new(&format!("https://{third_address}"), &cluster.ca()).unwrap();
+    let token = start_session(&third_replica, admin).await.access_token;
+    let issuers = third_replica.with_token(&token).issuers().await.unwrap();
     assert_eq!(issuers.len(), 2);
     assert_ne!(issuers[0].url, NEW_ISSUER);
     assert!(!issuers[0].current);

@@ -1,8 +1,8 @@
 //! Races single-use operations (bootstrap, token refresh, code redemption): 64 identical requests go to three
 //! servers at once while the Chainfire leader is killed.
 //!
-//! Chainfire has three members, each a separate process that re-executes this test binary. `./test --full`
-//! repeats the races and kills the leader at a different moment each time.
+//! Chainfire, the cluster's key-value store, has three members. Each is a separate process that re-executes
+//! this test binary. `./test --full` repeats the races and kills the leader at a different moment each time.
 
 use std::time::{Duration, Instant};
 
@@ -39,15 +39,15 @@ impl<'a> RacedRequest<'a> {
 }
 
 /// Sends the same request 64 times, spread over the servers, and kills the Chainfire leader after the given
-/// delay. Returns the bodies of the successful responses.
+/// delay. Restarts that member afterwards. Returns the bodies of the successful responses.
 async fn race(
     cluster: &mut Cluster,
-    client: &Client,
+    chainfire: &Client,
     servers: &[Server],
     request: RacedRequest<'_>,
     kill_delay: Duration,
 ) -> Vec<Value> {
-    let leader = test_cluster::leader(client).await.unwrap();
+    let leader = test_cluster::leader(chainfire).await.unwrap();
     let RacedRequest {
         path,
         content_type,
@@ -71,55 +71,64 @@ async fn race(
     let responses = requests.join_all().await;
     cluster.members.all[leader].start();
 
-    let mut counts = std::collections::BTreeMap::<u16, usize>::new();
+    let mut count_by_status = std::collections::BTreeMap::<u16, usize>::new();
     for (status, _) in &responses {
-        *counts.entry(*status).or_default() += 1;
+        *count_by_status.entry(*status).or_default() += 1;
     }
     println!(
-        "{path}, leader killed after {kill_delay:?}, {:?}: {counts:?}",
+        "{path}, leader killed after {kill_delay:?}, {:?}: {count_by_status:?}",
         started_at.elapsed()
     );
-    let successes: Vec<_> = responses
+    // A request may win, lose the race (4xx), or find Chainfire without a leader (503).
+    let expected_statuses = [200, 201, 400, 409, 412, 503];
+    assert!(
+        count_by_status
+            .keys()
+            .all(|status| expected_statuses.contains(status)),
+        "{count_by_status:?}"
+    );
+
+    // Wait until Chainfire has a leader again.
+    test_cluster::leader(chainfire).await.unwrap();
+    responses
         .iter()
         .filter(|(status, _)| matches!(status, 200 | 201))
-        .collect();
-    assert!(
-        counts
-            .keys()
-            .all(|status| [200, 201, 400, 409, 412, 503].contains(status)),
-        "{counts:?}"
-    );
-    test_cluster::leader(client).await.unwrap();
-    successes
-        .iter()
         .map(|(_, body)| serde_json::from_slice(body).unwrap())
         .collect()
 }
 
+/// Asserts that there is at most one winner, and returns it.
 fn at_most_one(mut winners: Vec<Value>) -> Option<Value> {
     assert!(winners.len() <= 1, "{} winners", winners.len());
     winners.pop()
 }
 
-/// Repeated refreshes may all succeed, but the session does not fork: at most one successor works, and once that has been
-/// used, the raced token ends the session.
+/// Concurrent refreshes with `raced_token` may all succeed, but must not split the session in two.
+/// `responses` are the successful responses, each with a successor of that token.
 async fn assert_session_did_not_fork(servers: &[Server], raced_token: &str, responses: &[Value]) {
-    let refresh = |token: &str| form(&[("grant_type", "refresh_token"), ("refresh_token", token)]);
-    let successors = responses
+    let refresh_form = |token: &str| form(&[("grant_type", "refresh_token"), ("refresh_token", token)]);
+
+    // Of the distinct successors, at most one can be redeemed.
+    let successors: std::collections::BTreeSet<_> = responses
         .iter()
-        .map(|tokens| tokens["refresh_token"].as_str().unwrap());
-    let mut valid_successors = vec![];
-    for successor in std::collections::BTreeSet::from_iter(successors) {
-        let response = post_token_request(&servers[1], &refresh(successor)).await;
+        .map(|tokens| tokens["refresh_token"].as_str().unwrap())
+        .collect();
+    let mut redemptions = vec![];
+    for successor in successors {
+        let response = post_token_request(&servers[1], &refresh_form(successor)).await;
         if response.status == 200 {
-            valid_successors.push(response.json());
+            redemptions.push(response.json());
         }
     }
-    if let Some(last) = at_most_one(valid_successors) {
-        for token in [raced_token, last["refresh_token"].as_str().unwrap()] {
-            let response = post_token_request(&servers[2], &refresh(token)).await;
-            assert_eq!(response.str("/error"), "invalid_grant");
-        }
+    let Some(newest_tokens) = at_most_one(redemptions) else {
+        return;
+    };
+
+    // Now that its successor has been used, the raced token counts as stolen. Presenting it ends the session,
+    // so the newest refresh token fails too.
+    for token in [raced_token, newest_tokens["refresh_token"].as_str().unwrap()] {
+        let response = post_token_request(&servers[2], &refresh_form(token)).await;
+        assert_eq!(response.str("/error"), "invalid_grant");
     }
 }
 
@@ -127,7 +136,10 @@ async fn assert_session_did_not_fork(servers: &[Server], raced_token: &str, resp
 async fn post_token_request(server: &Server, body: &str) -> common::TestResponse {
     wait::until_async("the store has a leader", CLUSTER_WAIT_TIMEOUT, async || {
         let response = server.post_form("/oauth2/token", body).await;
-        wait::require(response.status != 503, || response.text.clone()).map(|()| response)
+        if response.status == 503 {
+            return Err(response.text);
+        }
+        Ok(response)
     })
     .await
 }
@@ -154,28 +166,37 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     let tasks = Tasks::new();
     let mut cluster = Cluster::new();
     cluster.members.start_all();
-    let client = cluster.client();
-    test_cluster::leader(&client).await.unwrap();
+    let chainfire = cluster.client();
+    test_cluster::leader(&chainfire).await.unwrap();
     let (first, second, third) = tokio::join!(
         cluster.server(&tasks),
         cluster.server(&tasks),
         cluster.server(&tasks)
     );
     let servers = [first, second, third];
+    // Each round kills the leader a little later, so that the kill hits different stages of a request.
     let kill_delay = |round: u64| Duration::from_millis(3 + 7 * round);
 
-    race_bootstrap(&mut cluster, &client, &servers).await;
+    race_bootstrap(&mut cluster, &chainfire, &servers).await;
 
+    // A race may have no winner, if the kill has lost every successful response. The count is only printed.
     let rounds = test_env::size(1, 20);
     let root = servers[0].sign_in("root").await;
     let oauth_client = RelyingParty::public(&servers[0], &root, "wiki").await;
     let mut races_with_winner = 0;
     for round in 0..rounds {
-        let refreshed = race_refresh_token(&mut cluster, &client, &servers, kill_delay(round)).await;
+        let refreshed = race_refresh_token(&mut cluster, &chainfire, &servers, kill_delay(round)).await;
         if refreshed {
             races_with_winner += 1;
         }
-        let redeemed = race_code(&mut cluster, &client, &servers, &oauth_client, kill_delay(round)).await;
+        let redeemed = race_code(
+            &mut cluster,
+            &chainfire,
+            &servers,
+            &oauth_client,
+            kill_delay(round),
+        )
+        .await;
         if redeemed {
             races_with_winner += 1;
         }
@@ -188,7 +209,7 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     tasks.stop("the test is over");
 }
 
-async fn race_bootstrap(cluster: &mut Cluster, client: &Client, servers: &[Server]) {
+async fn race_bootstrap(cluster: &mut Cluster, chainfire: &Client, servers: &[Server]) {
     let bootstrap_body = json!({"token": TOKEN, "username": "root", "password": PASSWORD}).to_string();
     let request = RacedRequest {
         path: "/v1/bootstrap",
@@ -197,38 +218,35 @@ async fn race_bootstrap(cluster: &mut Cluster, client: &Client, servers: &[Serve
     };
 
     // The delay is long because bootstrap first hashes the password, which takes most of its time.
-    let winners = race(cluster, client, servers, request, Duration::from_millis(400)).await;
+    let winners = race(cluster, chainfire, servers, request, Duration::from_millis(400)).await;
     at_most_one(winners);
 
     // A bootstrap may have committed although its response was lost. If none committed, a retry succeeds now.
     // Either way there is exactly one user.
-    let users = wait::until_async("there is an administrator", CLUSTER_WAIT_TIMEOUT, async || {
-        servers[0]
-            .post(
-                "/v1/bootstrap",
-                None,
-                &serde_json::from_str(&bootstrap_body).unwrap(),
-            )
-            .await;
+    let user_count = wait::until_async("there is an administrator", CLUSTER_WAIT_TIMEOUT, async || {
+        let retry_body: Value = serde_json::from_str(&bootstrap_body).unwrap();
+        servers[0].post("/v1/bootstrap", None, &retry_body).await;
         let snapshot = servers[0].aegis.authorizer().snapshot();
-        let users = snapshot.world().principals().count();
-        (users > 0).then_some(users)
+        match snapshot.world().principals().count() {
+            0 => None,
+            count => Some(count),
+        }
     })
     .await;
-    assert_eq!(users, 1);
+    assert_eq!(user_count, 1);
 }
 
 /// Races a new refresh token. Returns whether any request succeeded.
 async fn race_refresh_token(
     cluster: &mut Cluster,
-    client: &Client,
+    chainfire: &Client,
     servers: &[Server],
     kill_delay: Duration,
 ) -> bool {
     let token = servers[0].session_tokens("root").await.str("/refresh_token");
     let body = form(&[("grant_type", "refresh_token"), ("refresh_token", &token)]);
     let request = RacedRequest::to_token_endpoint(&body);
-    let responses = race(cluster, client, servers, request, kill_delay).await;
+    let responses = race(cluster, chainfire, servers, request, kill_delay).await;
     assert_session_did_not_fork(servers, &token, &responses).await;
     !responses.is_empty()
 }
@@ -236,7 +254,7 @@ async fn race_refresh_token(
 /// Races a new authorization code. Returns whether any request succeeded.
 async fn race_code(
     cluster: &mut Cluster,
-    client: &Client,
+    chainfire: &Client,
     servers: &[Server],
     oauth_client: &RelyingParty,
     kill_delay: Duration,
@@ -252,7 +270,7 @@ async fn race_code(
         ("code_verifier", VERIFIER),
     ]);
     let request = RacedRequest::to_token_endpoint(&body);
-    let winner = at_most_one(race(cluster, client, servers, request, kill_delay).await);
+    let winner = at_most_one(race(cluster, chainfire, servers, request, kill_delay).await);
     assert_not_redeemed_twice(&servers[1], &body, winner.is_some()).await;
     if let Some(tokens) = &winner {
         // The other requests have reused the code, which revokes the winner's tokens.

@@ -1,7 +1,8 @@
 //! A session's refresh tokens: rotation, retries after a lost response, and reuse.
 //!
-//! For 10 seconds, a replaced token returns the same successor. After that, and within five minutes of the
-//! rotation, it may be retried twice; each such late retry supersedes the earlier successor.
+//! A refresh replaces the token with a successor, which is called a rotation. For 10 seconds, the replaced
+//! token returns the same successor. After that, and within five minutes of the rotation, the replaced token
+//! may be retried twice. Each such late retry returns a new successor and supersedes the earlier successor.
 
 use serde_json::json;
 
@@ -42,6 +43,7 @@ async fn rotated_session() -> (Server, String, String) {
     (server, first, second)
 }
 
+/// Asserts that `reused` is refused, and that the session's `current` token has stopped working as a result.
 async fn assert_reuse_ends_session(server: &Server, reused: &str, current: &str) {
     assert_eq!(refresh(server, reused).await, None);
     assert_eq!(refresh(server, current).await, None);
@@ -50,6 +52,7 @@ async fn assert_reuse_ends_session(server: &Server, reused: &str, current: &str)
 #[tokio::test]
 async fn a_session_survives_a_lost_response_in_every_rotation() {
     let (server, _, mut token) = rotated_session().await;
+    // The limit of two late retries applies to each rotation, not to the whole session.
     for _ in 0..4 {
         let _lost_successor = refresh(&server, &token).await.unwrap();
         advance_time(&server, 200).await;
@@ -61,6 +64,7 @@ async fn a_session_survives_a_lost_response_in_every_rotation() {
 async fn a_superseded_successor_ends_the_session() {
     let (server, first, owner_token) = rotated_session().await;
     advance_time(&server, PAST_GRACE_PERIOD_S).await;
+    // A thief's late retry supersedes the successor that the owner holds.
     let thief_token = refresh(&server, &first).await.unwrap();
     assert_reuse_ends_session(&server, &owner_token, &thief_token).await;
 }
@@ -81,7 +85,7 @@ async fn a_retry_does_not_extend_the_retry_window() {
     let (server, first, _) = rotated_session().await;
     advance_time(&server, 200).await;
     let current = refresh(&server, &first).await.unwrap();
-    // The rotation is now 301 seconds old, and the retry only 101.
+    // The rotation is now 301 seconds old and so past its five minutes, although the retry is only 101.
     advance_time(&server, 101).await;
     assert_reuse_ends_session(&server, &first, &current).await;
 }

@@ -24,13 +24,23 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
     ] {
         assert_eq!(call(&server, &root, "PUT", path, body).await.status, 200);
     }
+
+    // The `client_credentials` grant is off by default.
     let response = wiki.token(&server, &[CLIENT_CREDENTIALS_GRANT]).await;
     assert_eq!(response.str("/error"), "unauthorized_client");
 
-    // Configure the client, then get one token for a user and one for the client itself.
-    let settings = json!({"audiences": ["api", "search"], "client_credentials": true, "service_groups": ["jobs"],
+    // Configure the client, then get one token for a user and one for the client itself. Root gets `Admin`
+    // through `ops`. The client itself counts as a member of its `service_groups`, and so gets `Batch`.
+    let settings = json!({
+        "audiences": ["api", "search"],
+        "client_credentials": true,
+        "service_groups": ["jobs"],
         "roles": [{"role": "Admin", "group": "ops"}, {"role": "Batch", "group": "jobs"}],
-        "claims": [{"name": "https://x.example/sites", "source": "attributes:site"}, {"name": "plan.seats", "source": "json:5"}]});
+        "claims": [
+            {"name": "https://x.example/sites", "source": "attributes:site"},
+            {"name": "plan.seats", "source": "json:5"},
+        ],
+    });
     wiki.configure(&server, &root, settings).await;
     let user_token = wiki
         .sign_in(&server, &mut Browser::default())
@@ -43,6 +53,7 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
 
     check_claims_and_introspection(&server, &wiki, &other, &user_token, &client_token).await;
 
+    // The client cannot get a token for `hearth`, the audience of the cluster's API. Its token names no user.
     let response = wiki
         .token(&server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "hearth")])
         .await;
@@ -98,6 +109,7 @@ async fn check_claims_and_introspection(
     }
 }
 
+/// Returns client settings that add the claim `name` with a constant value.
 fn settings_with_claim(name: &str) -> Value {
     json!({"claims": [{"name": name, "source": "json:1"}]})
 }
@@ -112,6 +124,9 @@ async fn patch_settings(server: &Server, token: &str, settings: &Value) -> u16 {
 #[tokio::test]
 async fn no_client_setting_yields_a_token_that_hearth_accepts() {
     let (server, root) = bootstrapped().await;
+
+    // `hearth` is the audience of the cluster's own API, and the client takes it as its name. The settings
+    // can neither name that audience nor override a claim that Aegis sets.
     let app = RelyingParty::confidential(&server, &root, "hearth").await;
     for reserved in [
         json!({"audiences": ["hearth"]}),
@@ -123,17 +138,22 @@ async fn no_client_setting_yields_a_token_that_hearth_accepts() {
         assert_eq!(patch_settings(&server, &root, &reserved).await, 400, "{reserved}");
     }
 
-    // Imitate a cluster token as closely as the settings allow: sign with the cluster's own key, and get its
-    // audience through a role claim.
-    let settings = json!({"id_token_algorithm": "ES256", "audiences": [URL], "client_credentials": true,
-        "claims": [{"name": "resource_access.hearth", "source": "json:1"}]});
+    // Imitate a cluster token as closely as the settings allow. ES256 selects the cluster's own signing key.
+    // Each key of the claim `resource_access` becomes an allowed audience, which here is `hearth`.
+    let settings = json!({
+        "id_token_algorithm": "ES256",
+        "audiences": [URL],
+        "client_credentials": true,
+        "claims": [{"name": "resource_access.hearth", "source": "json:1"}],
+    });
     app.configure(&server, &root, settings).await;
 
     check_claims_and_secrets_are_privileged(&server, &root).await;
     check_api_and_token_exchange_reject_tokens_of(&server, &app).await;
 }
 
-/// Neither Eve, who only manages clients, nor an ordinary token of root can change claims or get a secret.
+/// Changing claims and getting a secret are refused to Eve, who only manages clients. They are also refused
+/// to an ordinary token of root, which is a token that was not issued for creating credentials.
 async fn check_claims_and_secrets_are_privileged(server: &Server, root: &str) {
     let eve = server.create_user(root, "eve").await;
     let ordinary = server.session_tokens("root").await.str("/access_token");
@@ -148,6 +168,7 @@ async fn check_claims_and_secrets_are_privileged(server: &Server, root: &str) {
 
     let privileged = settings_with_claim("groups");
     let harmless = json!({"require_pkce": true});
+    // Forward auth is never allowed for an application on Aegis's own host.
     let invalid = json!({"forward_auth_url": "https://aegis.test:1"});
     for (token, refusal_status) in [(&eve, 403), (&ordinary, 401)] {
         assert_eq!(patch_settings(server, token, &privileged).await, refusal_status);
@@ -160,6 +181,8 @@ async fn check_claims_and_secrets_are_privileged(server: &Server, root: &str) {
     }
 }
 
+/// No token of `app` is accepted by the cluster's API or exchanged for a token that is, even with the
+/// audience `hearth`.
 async fn check_api_and_token_exchange_reject_tokens_of(server: &Server, app: &RelyingParty) {
     let user_tokens = app.sign_in(server, &mut Browser::default()).await;
     let client_token = app

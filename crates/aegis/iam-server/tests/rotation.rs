@@ -1,8 +1,9 @@
 //! Rotation of the token signing key under load, rotation of the certificate authority, and restores from an
 //! old backup, which must not revive revoked credentials.
 //!
-//! A revocation snapshot is a file outside the store, from which Aegis learns after a restore what has been
-//! revoked since the backup.
+//! A revocation snapshot is a file outside the store that records what has been revoked.
+//! `sync_revocation_snapshot` updates that file. If the store was restored from a backup, the same call first
+//! repairs the store from the file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,9 @@ fn signing_key_id(token: &str) -> String {
 
 #[derive(PartialEq)]
 enum Rotation {
+    /// Publishes the next key, which starts to sign later.
     Gradual,
+    /// Replaces the key at once, and stops accepting the old key.
     Immediate,
 }
 
@@ -41,11 +44,11 @@ async fn rotate(server: &Server, token: &str, rotation: Rotation) -> u16 {
 async fn backdate_next_key(server: &Server, ago_ms: u128) {
     let store = memory_store(server);
     let stored = store.get("/aegis/v1/secret/root").await.unwrap().unwrap();
-    let mut root: Value = stored.read().unwrap();
+    let mut root_record: Value = stored.read().unwrap();
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
-    root["next"]["from_ms"] = json!(u64::try_from(now - ago_ms).unwrap());
+    root_record["next"]["from_ms"] = json!(u64::try_from(now - ago_ms).unwrap());
     store
-        .commit(Commit::default().put(&stored.key, &root))
+        .commit(Commit::default().put(&stored.key, &root_record))
         .await
         .unwrap();
     server.aegis.sync_signing_keys().await.unwrap();
@@ -84,6 +87,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     let (server, root) = bootstrapped().await;
     let server = Arc::new(server);
 
+    // A background client keeps calling and refreshing, and panics if a request is refused.
     let stop = Arc::new(AtomicBool::new(false));
     let tokens = server.session_tokens("root").await;
     let mut background = tokio::task::JoinSet::new();
@@ -109,7 +113,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         "the next key must not sign before verifiers know it"
     );
 
-    // Once it signs, tokens of both keys are valid.
+    // Once the next key signs, tokens of both keys are valid.
     backdate_next_key(&server, 1).await;
     let new_key_token = server.sign_in("root").await;
     assert_ne!(signing_key_id(&new_key_token), old_key_id);
@@ -125,7 +129,7 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         background.join_next().await.unwrap().unwrap()
     );
 
-    // Sixteen minutes later, the old key is retired.
+    // The old key is accepted for 15 minutes after the switch. Sixteen minutes later, it is retired.
     backdate_next_key(&server, 16 * 60 * 1000).await;
     assert_eq!(published_key_count(&server).await, 1);
     for (token, status) in [(&root, 401), (&old_key_token, 401), (&new_key_token, 200)] {
@@ -146,7 +150,9 @@ async fn check_immediate_rotation(server: &Server, access_token: &str) {
     assert_eq!(published_key_count(server).await, 1);
 }
 
-/// Simulates a server that has not yet read the new key after another server did an immediate rotation.
+/// After an immediate rotation by another server, a server may hold a signing key that is no longer
+/// published. Deleting the key's record simulates that. The refresh then fails, but must not use up the
+/// refresh token.
 #[tokio::test]
 async fn a_refresh_token_stays_valid_after_a_failed_refresh() {
     let (server, _) = bootstrapped().await;
@@ -164,6 +170,8 @@ async fn a_refresh_token_stays_valid_after_a_failed_refresh() {
     assert_eq!(server.token_for_credentials(&refresh).await.status, 200);
 }
 
+/// A CA rotation has three steps: `prepare` creates the new CA, `activate` makes it sign, and `retire`
+/// removes the old CA. `force` takes a step even if that locks a process out.
 #[tokio::test]
 async fn a_ca_rotation_step_waits_for_every_process() {
     let (server, root) = bootstrapped().await;
@@ -182,31 +190,25 @@ async fn a_ca_rotation_step_waits_for_every_process() {
         assert_eq!(response.status, 200);
     };
 
+    // The steps must be taken in order, even with `force`.
     assert_eq!(force_step("retire").await.status, 412);
     let prepared = step("prepare").await;
-    let old = prepared.str("/signing");
-    let new = prepared.str("/next");
+    let old_ca = prepared.str("/signing");
+    let new_ca = prepared.str("/next");
     assert_eq!(step("prepare").await.status, 412);
 
-    // The new CA can sign only once the agent trusts it.
-    report(&old, &[&old]).await;
-    assert!(
-        step("activate")
-            .await
-            .text
-            .contains("lock out local/node/node01/agent")
-    );
-    report(&old, &[&old, &new]).await;
-    assert_eq!(step("activate").await.str("/signing"), new);
+    // The new CA can sign only once the agent trusts it. The refusal names the process, on the machine
+    // `local`.
+    report(&old_ca, &[&old_ca]).await;
+    let refused = step("activate").await;
+    assert!(refused.text.contains("lock out local/node/node01/agent"));
+    report(&old_ca, &[&old_ca, &new_ca]).await;
+    assert_eq!(step("activate").await.str("/signing"), new_ca);
 
-    // The agent's certificate is still from the old CA, so retiring that needs `force`.
+    // The agent's certificate is still from the old CA, so retiring the old CA needs `force`.
     assert_eq!(step("retire").await.status, 412);
-    assert!(
-        !force_step("retire")
-            .await
-            .str("/certificates")
-            .contains(&server.ca_cert)
-    );
+    let trusted_certificates = force_step("retire").await.str("/certificates");
+    assert!(!trusted_certificates.contains(&server.ca_cert));
 }
 
 /// Replaces the store's contents with `backup` and records a different cluster ID, so that Aegis detects a
@@ -222,6 +224,7 @@ async fn restore(server: &Server, backup: &[StoredEntry]) {
         })
         .await
         .unwrap();
+
     let puts = backup
         .iter()
         .map(|stored| (stored.key.clone(), stored.value.clone()))
@@ -233,10 +236,21 @@ async fn restore(server: &Server, backup: &[StoredEntry]) {
         })
         .await
         .unwrap();
+
     store
         .commit(Commit::default().put(CLUSTER_ID_KEY, &json!({"v": 1, "cluster_id": 7})))
         .await
         .unwrap();
+}
+
+/// Returns the revocation snapshot in `dir`, for a node that does not hold the CA's key.
+fn revocation_snapshot_in(dir: &std::path::Path) -> RevocationSnapshotFile {
+    let authority = None;
+    RevocationSnapshotFile::new(dir, authority)
+}
+
+async fn sync_snapshot(server: &Server, snapshot: &mut RevocationSnapshotFile) {
+    server.aegis.sync_revocation_snapshot(snapshot).await.unwrap();
 }
 
 #[tokio::test]
@@ -254,8 +268,9 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
         let backup = memory_store(&server).list("/aegis/").await.unwrap();
 
         // After the backup, revoke an API key, a binding, a session and the signing key.
-        let id = revoked.str("/secret").split('.').nth(1).unwrap().to_owned();
-        for path in [format!("/v1/keys/{id}"), format!("/v1/bindings/{binding}")] {
+        // The key's ID is the second part of its secret.
+        let key_id = revoked.str("/secret").split('.').nth(1).unwrap().to_owned();
+        for path in [format!("/v1/keys/{key_id}"), format!("/v1/bindings/{binding}")] {
             let response = server
                 .send_without_body("DELETE", &path, &common::RequestAuth::Token(root.clone()))
                 .await;
@@ -266,20 +281,13 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
             .await;
         assert_eq!(rotate(&server, &root, Rotation::Immediate).await, 204);
 
-        let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
+        // Restore the backup and let Aegis repair the store, with or without a snapshot of those revocations.
+        let mut revocation_snapshot = revocation_snapshot_in(dir.path());
         if has_snapshot {
-            server
-                .aegis
-                .sync_revocation_snapshot(&mut revocation_snapshot)
-                .await
-                .unwrap();
+            sync_snapshot(&server, &mut revocation_snapshot).await;
         }
         restore(&server, &backup).await;
-        server
-            .aegis
-            .sync_revocation_snapshot(&mut revocation_snapshot)
-            .await
-            .unwrap();
+        sync_snapshot(&server, &mut revocation_snapshot).await;
 
         let is_accepted = async |token: &str| server.get("/v1/users", token).await.status == 200;
         assert!(
@@ -291,6 +299,8 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
             "the retired signing key must be refused"
         );
         assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
+
+        // Without a snapshot, Aegis cannot tell which API keys were revoked, so it refuses them all.
         assert_eq!(is_accepted(&retained.str("/secret")).await, has_snapshot);
 
         // Without a revocation snapshot, the backup is the only record of role bindings, so the deleted
@@ -301,6 +311,7 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
 
 #[tokio::test]
 async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revocation_snapshot() {
+    // The store's prefixes for everything that belongs to a sign-in or a link, and for long-lived secrets.
     let session_kinds = [
         "user-links",
         "sessions",
@@ -324,12 +335,8 @@ async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revoc
             store.commit(commit).await.unwrap();
         }
 
-        let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
-        server
-            .aegis
-            .sync_revocation_snapshot(&mut revocation_snapshot)
-            .await
-            .unwrap();
+        let mut revocation_snapshot = revocation_snapshot_in(dir.path());
+        sync_snapshot(&server, &mut revocation_snapshot).await;
 
         // A further change makes the snapshot older than the backup.
         if !is_current {
@@ -337,11 +344,7 @@ async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revoc
         }
         let backup = store.list("/aegis/").await.unwrap();
         restore(&server, &backup).await;
-        server
-            .aegis
-            .sync_revocation_snapshot(&mut revocation_snapshot)
-            .await
-            .unwrap();
+        sync_snapshot(&server, &mut revocation_snapshot).await;
 
         for kind in session_kinds {
             assert!(store.get(&key_of_kind(kind)).await.unwrap().is_none(), "{kind}");
@@ -353,6 +356,9 @@ async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revoc
                 "{kind}"
             );
         }
+
+        // The same holds for an OAuth client's secret: the request succeeds only if that secret is still
+        // valid.
         let introspection = wiki
             .post(&server, "/oauth2/introspect", &[("token", "unknown")])
             .await;

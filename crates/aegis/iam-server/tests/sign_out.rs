@@ -1,6 +1,9 @@
 //! Browser session lifecycle: re-authentication, step-up, logout, back-channel logout and revocation.
 //!
 //! The `acr` value `2` means two factors. The form field `then` is the path to continue at after signing in.
+//! The claim `sid` identifies the browser session. In the store, `browsers` are browser sessions, `chains`
+//! are the refresh tokens of OAuth clients, and `logouts` are back-channel logouts that may have to be
+//! delivered.
 
 use std::sync::{Arc, Mutex};
 
@@ -17,6 +20,7 @@ use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 use crate::oauth_clients::approve_device;
 
 const PROMPT_LOGIN: [(&str, Option<&str>); 1] = [("prompt", Some("login"))];
+const TOTP_PERIOD_S: u64 = 30;
 
 async fn is_access_token_valid(server: &Server, tokens: &TestResponse) -> bool {
     server
@@ -26,9 +30,10 @@ async fn is_access_token_valid(server: &Server, tokens: &TestResponse) -> bool {
         == 200
 }
 
-/// Enrols a TOTP factor for `root` and returns an unused code.
+/// Writes a confirmed TOTP factor for `root` into the store, and returns an unused code.
 async fn enrol_totp(server: &Server, root: &str) -> String {
-    let key = factor_key(server.get("/v1/whoami", root).await.str("/id").parse().unwrap());
+    let root_id = server.get("/v1/whoami", root).await.str("/id");
+    let store_key = factor_key(root_id.parse().unwrap());
     let factor = FactorRecord {
         v: 1,
         key: vec![7; 20],
@@ -36,10 +41,10 @@ async fn enrol_totp(server: &Server, root: &str) -> String {
         ..FactorRecord::default()
     };
     memory_store(server)
-        .commit(Commit::default().put(key, &factor))
+        .commit(Commit::default().put(store_key, &factor))
         .await
         .unwrap();
-    totp::code(&factor.key, now_s() / 30)
+    totp::code(&factor.key, now_s() / TOTP_PERIOD_S)
 }
 
 #[tokio::test]
@@ -49,7 +54,10 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let chat = RelyingParty::confidential(&server, &root, "chat").await;
     let mut browser = Browser::default();
-    let first = wiki.sign_in(&server, &mut browser).await;
+    let wiki_tokens = wiki.sign_in(&server, &mut browser).await;
+
+    // `chat` demands a new sign-in in two ways. The session continues with a new cookie, so `wiki` stays
+    // signed in.
     for changes in [PROMPT_LOGIN, [("max_age", Some("0"))]] {
         // Backdate the last sign-in, so that a new `auth_time` can be told from it.
         edit_records(&server, "browsers/", |session| {
@@ -58,16 +66,12 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         .await;
         let mut browser_with_old_cookie = browser.clone();
         let started_at_s = now_s();
-        let tokens = chat
-            .redeem(
-                &server,
-                &chat.authorization_code(&server, &mut browser, &changes).await,
-            )
-            .await;
+        let code = chat.authorization_code(&server, &mut browser, &changes).await;
+        let tokens = chat.redeem(&server, &code).await;
         let id_claims = claims(&tokens.str("/id_token"));
         assert!(id_claims["auth_time"].as_u64().unwrap() >= started_at_s);
-        assert_eq!(id_claims["sid"], claims(&first.str("/id_token"))["sid"]);
-        assert!(is_access_token_valid(&server, &first).await);
+        assert_eq!(id_claims["sid"], claims(&wiki_tokens.str("/id_token"))["sid"]);
+        assert!(is_access_token_valid(&server, &wiki_tokens).await);
         assert!(
             has_sign_in_form(&browser_with_old_cookie.get(&server, "/device").await),
             "the old cookie must no longer be valid"
@@ -84,13 +88,13 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
 
     browser.sign_in(&server, &page, "ada").await;
     assert!(
-        !is_access_token_valid(&server, &first).await,
+        !is_access_token_valid(&server, &wiki_tokens).await,
         "signing in as another user must end the session"
     );
 
-    // A hint that names root does not match Ada's session.
+    // After Ada has consented to `wiki`, a silent request fails only because its hint names root.
     wiki.authorization_code(&server, &mut browser, &[]).await;
-    let hint = first.str("/id_token");
+    let hint = wiki_tokens.str("/id_token");
     let silent_request = wiki.authorize_path(&[("prompt", Some("none")), ("id_token_hint", Some(&hint))]);
     let location = redirect_target(&browser.get(&server, &silent_request).await).unwrap();
     assert_eq!(parameter(&location, "error").unwrap(), "login_required");
@@ -102,16 +106,18 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let vault = RelyingParty::confidential(&server, &root, "vault").await;
     let mut browser = Browser::default();
-    let first = wiki.sign_in(&server, &mut browser).await;
-    let earlier = vault.sign_in(&server, &mut browser).await;
+    let wiki_tokens = wiki.sign_in(&server, &mut browser).await;
+    let vault_tokens = vault.sign_in(&server, &mut browser).await;
 
     // Requiring MFA ends the client's earlier tokens, and a password alone gets no new ones.
     vault
         .configure(&server, &root, json!({"require_mfa": true}))
         .await;
-    assert!(!is_access_token_valid(&server, &earlier).await);
+    assert!(!is_access_token_valid(&server, &vault_tokens).await);
     let (_, approval) = approve_device(&server, &vault, &mut browser).await;
     assert_eq!(approval.status, 401);
+
+    // A client demands MFA through its settings or in its request. The sign-in then stops at a second page.
     for request in [
         vault.authorize_path(&[]),
         wiki.authorize_path(&[("acr_values", Some("2"))]),
@@ -123,36 +129,27 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
         assert!(page.text.contains("wo-factor"), "{}", page.text);
     }
 
-    let code = enrol_totp(&server, &root).await;
+    // Root gets a factor and enters the password again, but not yet the code.
+    let totp_code = enrol_totp(&server, &root).await;
     let page = browser.get(&server, &vault.authorize_path(&[])).await;
-    let return_path = field(&browser.sign_in(&server, &page, "root").await.text, "then").unwrap();
+    let second_factor_page = browser.sign_in(&server, &page, "root").await;
+    let return_path = field(&second_factor_page.text, "then").unwrap();
 
-    // Until the second factor is entered, the session keeps its single-factor level.
+    // Until the code is entered, the session keeps its single-factor level: enough for `wiki`, but not for
+    // `vault`.
     wiki.authorization_code(&server, &mut browser, &[("prompt", Some("none"))])
         .await;
-    let location = redirect_target(
-        &browser
-            .get(&server, &vault.authorize_path(&[("prompt", Some("none"))]))
-            .await,
-    )
-    .unwrap();
+    let silent_request = vault.authorize_path(&[("prompt", Some("none"))]);
+    let location = redirect_target(&browser.get(&server, &silent_request).await).unwrap();
     assert_eq!(parameter(&location, "error").unwrap(), "login_required");
 
-    let response = browser
-        .submit(
-            &server,
-            "/second-factor",
-            &[("code", &code), ("then", &return_path)],
-        )
-        .await;
-    let tokens = vault
-        .redeem(
-            &server,
-            &parameter(&redirect_target(&response).unwrap(), "code").unwrap(),
-        )
-        .await;
+    // The code raises the same session to two factors.
+    let fields = [("code", totp_code.as_str()), ("then", &return_path)];
+    let response = browser.submit(&server, "/second-factor", &fields).await;
+    let code = parameter(&redirect_target(&response).unwrap(), "code").unwrap();
+    let tokens = vault.redeem(&server, &code).await;
     assert_eq!(claims(&tokens.str("/id_token"))["acr"], "2");
-    assert!(is_access_token_valid(&server, &first).await);
+    assert!(is_access_token_valid(&server, &wiki_tokens).await);
 }
 
 #[tokio::test]
@@ -162,6 +159,8 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
     vault
         .configure(&server, &root, json!({"require_mfa": true, "first_party": true}))
         .await;
+
+    // The password leads to the enrolment page. Its new TOTP key is already in the store, unconfirmed.
     let mut browser = Browser::default();
     let page = browser.get(&server, &vault.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "root").await;
@@ -170,7 +169,8 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
         .list("/aegis/v1/secret/factors/")
         .await
         .unwrap();
-    let code = totp::code(&stored[0].read::<FactorRecord>().unwrap().key, now_s() / 30);
+    let factor: FactorRecord = stored[0].read().unwrap();
+    let code = totp::code(&factor.key, now_s() / TOTP_PERIOD_S);
     let fields = [
         ("token", token.as_str()),
         ("key", &key),
@@ -178,12 +178,15 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
         ("code", &code),
     ];
 
-    let forged = [&[("token", "forged")], &fields[1..]].concat();
+    // The form needs its CSRF token, which is the first field.
+    let mut forged = fields;
+    forged[0] = ("token", "forged");
     let refused = browser.submit(&server, "/second-factor/enrol", &forged).await;
     assert_eq!(refused.status, 401, "{}", refused.text);
     let response = browser.submit(&server, "/second-factor/enrol", &fields).await;
     assert_eq!(response.status, 200, "{}", response.text);
 
+    // The authorization request then continues with two factors.
     let location = redirect_target(&browser.get(&server, &return_path).await).unwrap();
     let tokens = vault
         .redeem(&server, &parameter(&location, "code").unwrap())
@@ -195,20 +198,21 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
 async fn an_id_token_ends_its_session_without_a_cookie() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
-    let other_session = wiki.sign_in(&server, &mut Browser::default()).await;
+    let other_session_tokens = wiki.sign_in(&server, &mut Browser::default()).await;
     for method in ["GET", "POST"] {
         let mut browser = Browser::default();
         let tokens = wiki.sign_in(&server, &mut browser).await;
         let code = wiki
             .authorization_code(&server, &mut browser, &[("scope", Some("openid offline_access"))])
             .await;
+        // The sign-out comes from a new browser, so only the ID token identifies the session.
         let logout = async |hint: &str| {
             let query = form(&[("id_token_hint", hint)]);
             let path = format!("/oauth2/logout?{query}");
             Browser::default().send(&server, method, &path, None, query).await
         };
         let hint = tokens.str("/id_token");
-        let other_id_token = other_session.str("/id_token");
+        let other_id_token = other_session_tokens.str("/id_token");
 
         // An ID token with another token's signature ends nothing.
         let (signed_part, _) = hint.rsplit_once('.').unwrap();
@@ -217,6 +221,7 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
         assert!(!logout(&forged).await.text.contains("Signed out"));
         assert!(is_access_token_valid(&server, &tokens).await);
 
+        // The genuine ID token ends the refresh token, the unredeemed code and the browser session.
         logout(&hint).await;
         let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
         assert_eq!(response.str("/error"), "invalid_grant");
@@ -225,14 +230,11 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
             &browser.get(&server, &wiki.authorize_path(&[])).await
         ));
     }
-    assert!(is_access_token_valid(&server, &other_session).await);
-    assert!(
-        !Browser::default()
-            .get(&server, "/oauth2/logout")
-            .await
-            .text
-            .contains("Signed out")
-    );
+
+    // Other sessions are unaffected, and a request with neither a hint nor a cookie signs nobody out.
+    assert!(is_access_token_valid(&server, &other_session_tokens).await);
+    let page = Browser::default().get(&server, "/oauth2/logout").await;
+    assert!(!page.text.contains("Signed out"));
 }
 
 #[tokio::test]
@@ -245,13 +247,13 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
     };
     let tokens = wiki.sign_in(&server, &mut Browser::default()).await;
     let session = server.session_tokens("root").await;
-    let key = server
+    let api_key = server
         .post("/v1/keys", Some(&root), &json!({"name": "ci"}))
         .await
         .str("/secret");
     for (client, token, error) in [
-        (&cli, key.clone(), "unsupported_token_type"),
-        (&wiki, key, "unsupported_token_type"),
+        (&cli, api_key.clone(), "unsupported_token_type"),
+        (&wiki, api_key, "unsupported_token_type"),
         (&cli, session.str("/access_token"), "unsupported_token_type"),
         (&wiki, tokens.str("/id_token"), "unsupported_token_type"),
         // Each of these refresh tokens belongs to the other client.
@@ -269,6 +271,7 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
         chain["rotation"]["until_ms"] = json!(u64::MAX)
     })
     .await;
+    // An unknown token is answered with 200 too, but ends nothing.
     for token in ["unknown", &tokens.str("/refresh_token")] {
         assert!(is_access_token_valid(&server, &refreshed).await);
         let response = wiki.post(&server, "/oauth2/revoke", &[("token", token)]).await;
@@ -330,11 +333,13 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
     check_expiry_is_not_reported(&server, &wiki, &inbox).await;
     check_disabling_the_user_is_reported(&server, &root, &wiki, &inbox).await;
 
+    // No record of a delivery is left behind.
     let records = server.store.dump();
     let has_pending_delivery = records.iter().any(|entry| entry.key.contains("/logouts/"));
     assert!(!has_pending_delivery);
 }
 
+/// The endpoint must still respond with 503. It responds with 200 afterwards.
 async fn check_logout_is_delivered_with_retries(
     server: &Server,
     wiki: &RelyingParty,
@@ -358,6 +363,7 @@ async fn check_logout_is_delivered_with_retries(
     check_logout_token(server, &delivered[0], &id_token).await;
 }
 
+/// The logout token must name the same session, user and client as `id_token`.
 async fn check_logout_token(server: &Server, logout_token: &str, id_token: &str) {
     let logout_claims = claims(logout_token);
     let id_claims = claims(id_token);
@@ -389,6 +395,7 @@ async fn check_session_deletion_is_reported(
     sign_in_ada(server, wiki).await;
     let sessions = server.get("/v1/users/ada/sessions", root).await.json();
     let newest = sessions["items"].as_array().unwrap().last().unwrap();
+    // For the session of an OAuth client, `program` is the client's name.
     assert_eq!(newest["program"], "wiki");
     let path = format!("/v1/users/ada/sessions/{}", newest["id"].as_str().unwrap());
     call(server, root, "DELETE", &path, Value::Null).await;

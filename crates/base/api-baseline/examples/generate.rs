@@ -1,5 +1,8 @@
-//! Writes all baseline files except those for the command lines. `generate.sh` runs it as `generate RELEASE
-//! SOURCES PROGRAMS`.
+//! Writes the baseline of a release: the files that describe its interfaces, against which later changes are
+//! checked for compatibility. The files for the command lines are written elsewhere.
+//!
+//! `generate.sh` runs this as `generate RELEASE SOURCES PROGRAMS`. `SOURCES` is a checkout of the release,
+//! and `PROGRAMS` holds its binaries and its Terraform schema.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,6 +19,7 @@ fn main() -> Result<()> {
     let out = api_baseline::directory(release);
     fs::create_dir_all(out.join("openapi"))?;
     let write = |name: &str, facts: Facts| fs::write(out.join(format!("{name}.txt")), facts.to_string());
+
     for service in &openapi::services(&sources.join("openapi"))? {
         let document = openapi::load(&sources.join("openapi"), service)?;
         fs::write(
@@ -23,6 +27,7 @@ fn main() -> Result<()> {
             format!("{document}\n"),
         )?;
     }
+
     write("grpc", grpc::describe(&sources.join("proto"))?)?;
     write("clients", rust_api::describe(sources, &rust_api::CLIENTS)?)?;
     write("stored", stored::describe(sources)?)?;
@@ -53,22 +58,29 @@ fn path_in_release(sources: &Path, path: &str) -> Option<String> {
         .find(|candidate| sources.join(candidate).exists())
 }
 
-/// Fails if the samples omit a key. The two node samples complement each other, so a top-level key needs to be
-/// in only one of them.
+/// Fails if the sample configurations omit a key, because that key would go untested.
+///
+/// In the text of `keys`, an unindented line names a table, and the indented lines below it list the table's
+/// keys. A key that the sample lacks has the suffix ` unsampled`.
 fn check_all_keys_are_sampled(keys: &Facts) -> Result<()> {
     let text = keys.to_string();
-    let is_sampled = |key: &str| text.lines().any(|line| line == key);
-    let mut item = "";
+    let is_sampled_elsewhere = |key: &str| text.lines().any(|line| line == key);
+    let mut table = "";
     for line in text.lines() {
         if !line.starts_with(' ') {
-            item = line;
+            table = line;
         }
-        if let Some(key) = line.strip_suffix(" unsampled") {
-            ensure!(
-                item.ends_with("node []") && is_sampled(key),
-                "config-samples.toml lacks{key} in {item}"
-            );
-        }
+        // `key` keeps its indentation, which also separates it from `lacks` in the message.
+        let Some(key) = line.strip_suffix(" unsampled") else {
+            continue;
+        };
+        // The samples `node` and `local_node` complement each other, so a top-level key needs to be in only
+        // one of them.
+        let is_node_top_level = table.ends_with("node []");
+        ensure!(
+            is_node_top_level && is_sampled_elsewhere(key),
+            "config-samples.toml lacks{key} in {table}"
+        );
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Finds the deprecated aliases of renamed types.
 //!
-//! The baselines identify a type by its spelling. A renamed type is therefore described under its former
-//! name, for as long as an alias of that name points to it.
+//! A baseline describes the interfaces of an earlier release, and identifies a type by its spelling. A
+//! renamed type is therefore described under its former name, for as long as an alias of that name points to
+//! the type.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -51,6 +52,7 @@ impl Aliases {
     pub(crate) fn with_former_names(&self, text: &str) -> String {
         let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
         let mut result = String::new();
+        // Each piece is an identifier, possibly empty, and at most one separator.
         for piece in text.split_inclusive(is_separator) {
             let word = piece.trim_end_matches(is_separator);
             result.push_str(self.former_name(word));
@@ -59,15 +61,17 @@ impl Aliases {
         result
     }
 
-    /// Stops following the alias of `name` unless it is a re-export. Through a type alias, callers can neither
-    /// import an enum's variants nor call the constructor of a tuple or unit struct.
+    /// Forgets the alias of the type `name` if it is a type alias, and keeps it if it is a re-export. Through
+    /// a type alias, callers can neither import an enum's variants nor call the constructor of a tuple or
+    /// unit struct.
     pub(crate) fn require_reexport(&mut self, name: &Ident) {
         self.0
             .retain(|target, alias| name != target || alias.kind == AliasKind::Reexport);
     }
 
     fn insert(&mut self, former_name: &Ident, target: &Ident, kind: AliasKind) {
-        // If a type was renamed twice, its first alias counts, so the oldest name must be declared first.
+        // A type that was renamed twice has two aliases, and only the first is kept. The crate must therefore
+        // declare the alias with the oldest name first.
         self.0.entry(target.to_string()).or_insert(Alias {
             former_name: former_name.to_string(),
             kind,
@@ -98,6 +102,7 @@ impl Visit<'_> for Aliases {
         }
     }
 
+    /// Called only for public, deprecated `use` items, because `visit_item_use` descends into no others.
     fn visit_use_rename(&mut self, rename: &UseRename) {
         self.insert(&rename.rename, &rename.ident, AliasKind::Reexport);
     }

@@ -18,6 +18,7 @@ async fn users_manage_their_own_account_and_no_other() {
     check_adding_ssh_key(&server, &mut browser, kim_api).await;
     check_revoking_credentials(&server, &mut browser, admin, kim_api).await;
 
+    // Kim has just ended the session of her access token, so she needs a new token. Her API key is gone too.
     assert_eq!(
         server.get("/v1/whoami", &kim).await.status,
         401,
@@ -52,6 +53,7 @@ async fn check_display_name(server: &Server, browser: &mut Browser, kim_api: Api
 
 /// Adding an SSH key needs the password and a plain public key. No secret is echoed.
 async fn check_adding_ssh_key(server: &Server, browser: &mut Browser, kim_api: Api<'_>) {
+    // `canary` marks the secret part, which the page must not repeat.
     let private_key = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
     let with_options = format!("command=\"x\" {SSH_KEY}");
     for (status, key, password) in [
@@ -60,16 +62,12 @@ async fn check_adding_ssh_key(server: &Server, browser: &mut Browser, kim_api: A
         (400, &with_options, PASSWORD),
         (200, SSH_KEY, PASSWORD),
     ] {
-        let page = submit_account_form(
-            server,
-            browser,
-            &[
-                ("act", "add-ssh-key"),
-                ("public_key", key),
-                ("password", password),
-            ],
-        )
-        .await;
+        let fields = [
+            ("act", "add-ssh-key"),
+            ("public_key", key),
+            ("password", password),
+        ];
+        let page = submit_account_form(server, browser, &fields).await;
         assert_eq!(page.status, status, "{}", page.text);
         assert!(!page.text.contains("canary"), "{}", page.text);
     }
@@ -79,29 +77,26 @@ async fn check_adding_ssh_key(server: &Server, browser: &mut Browser, kim_api: A
     );
 }
 
-/// Kim can revoke her own API key and session, but not those of the administrator.
+/// On her account page, Kim can revoke her own API key and session, but not those of the administrator.
 async fn check_revoking_credentials(
     server: &Server,
     browser: &mut Browser,
     admin: Api<'_>,
     kim_api: Api<'_>,
 ) {
-    for (api, status) in [(admin, 404), (kim_api, 200)] {
-        let key = api
-            .expect(201, "POST /v1/keys", json!({"name": "ci"}))
-            .await
-            .str("/key/id");
-        let session = api.get("/v1/whoami/sessions").await["items"][0]["id"]
-            .as_str()
-            .unwrap()
-            .to_owned();
-        for (action, id) in [("revoke-api-key", key), ("end-session", session)] {
+    for (owner, status) in [(admin, 404), (kim_api, 200)] {
+        let key = owner.expect(201, "POST /v1/keys", json!({"name": "ci"})).await;
+        let key_id = key.str("/key/id");
+        let sessions = owner.get("/v1/whoami/sessions").await;
+        let session_id = sessions["items"][0]["id"].as_str().unwrap().to_owned();
+        for (action, id) in [("revoke-api-key", key_id), ("end-session", session_id)] {
             let response = submit_account_form(server, browser, &[("act", action), ("id", &id)]).await;
             assert_eq!(response.status, status, "{action}");
         }
     }
 }
 
+/// Deletes the key that `check_adding_ssh_key` has added.
 async fn check_deleting_ssh_key(server: &Server, browser: &mut Browser, kim_api: Api<'_>) {
     let id = kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
         .as_str()
@@ -111,7 +106,8 @@ async fn check_deleting_ssh_key(server: &Server, browser: &mut Browser, kim_api:
     assert_eq!(kim_api.get("/v1/whoami/ssh-keys").await["items"], json!([]));
 }
 
-/// Changing the password signs out her other browsers.
+/// Changing the password needs the old password and the new password twice. It signs out Kim's other
+/// browsers.
 async fn check_password_change(server: &Server, browser: &mut Browser) {
     let (mut other_browser, _) = open_browser(server, "kim").await;
     for (status, old_password, repeated) in [
@@ -134,12 +130,15 @@ async fn check_password_change(server: &Server, browser: &mut Browser) {
 #[tokio::test]
 async fn a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address() {
     let (server, root) = bootstrapped().await;
-    let ordinary = server.session_tokens("root").await.str("/access_token");
-    let key = Api::new(&server, &root)
+    let ordinary_token = server.session_tokens("root").await.str("/access_token");
+    let api_key = Api::new(&server, &root)
         .expect(201, "POST /v1/keys", json!({"name": "ci"}))
         .await
         .str("/secret");
-    for (status, token) in [(401, &ordinary), (403, &key)] {
+
+    // These requests need a token that was issued for creating credentials, such as `root`. An ordinary
+    // access token has the wrong audience (401), and an API key may not make these requests (403).
+    for (status, token) in [(401, &ordinary_token), (403, &api_key)] {
         let thief = Api::new(&server, token);
         for path in ["whoami", "users/root"] {
             thief
@@ -175,6 +174,8 @@ async fn every_page_shows_the_escaped_organisation_name_and_the_logo() {
         json!({"organisation_name": "R&D <Labs>"}),
     )
     .await;
+
+    // The logo must be an image of at most 128 KiB.
     let svg = "<svg xmlns=\"http://www.w3.org/2000/svg\"><script>alert(1)</script></svg>";
     for (status, image) in [
         (400, "<html>".to_owned()),
@@ -212,11 +213,6 @@ async fn every_page_shows_the_escaped_organisation_name_and_the_logo() {
 
     api.expect(204, "DELETE /v1/sign-in-settings/logo", Value::Null)
         .await;
-    assert!(
-        !Browser::default()
-            .get(&server, "/account")
-            .await
-            .text
-            .contains("<img")
-    );
+    let page = Browser::default().get(&server, "/account").await;
+    assert!(!page.text.contains("<img"));
 }

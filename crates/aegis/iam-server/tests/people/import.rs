@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Api, NEW_PASSWORD, sign_in};
 use crate::common::{PASSWORD, RequestAuth, TestResponse, bootstrapped};
 
+/// Uploads `file` for import. `query` holds the import's options, and is empty for the defaults.
 pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> TestResponse {
     let path = format!("/v1/user-imports?{query}");
     let auth = RequestAuth::Token(api.token.to_owned());
@@ -29,9 +30,12 @@ pub(super) fn outcomes(report: &TestResponse) -> Vec<String> {
 async fn an_import_creates_invites_and_can_be_repeated() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
+    // A spreadsheet's export: a byte order mark, semicolons, free-form headers and the unknown column `Room`.
     let file = format!(
         "\u{feff}User name;Full name;E-Mail;Groups;Password;Active;Room\r\n\
-         Jane.Doe;\"Doe; Jane\";jane@example.org;Site Admins, ops;;yes;1\r\njörg;Jörg;;OPS;{PASSWORD};;2\r\n1042;;;;;FALSE;\r\n"
+         Jane.Doe;\"Doe; Jane\";jane@example.org;Site Admins, ops;;yes;1\r\n\
+         jörg;Jörg;;OPS;{PASSWORD};;2\r\n\
+         1042;;;;;FALSE;\r\n"
     );
 
     // A dry run creates no user.
@@ -56,33 +60,31 @@ async fn an_import_creates_invites_and_can_be_repeated() {
     assert_eq!(api.get("/v1/users/1042").await["disabled"], true);
 
     // A repeated import updates only the row that has changed.
-    assert_eq!(
-        outcomes(&import(api, "", &file.replace(";Jörg;", ";J. M.;")).await),
-        ["unchanged", "updated", "unchanged"]
-    );
+    let changed_file = file.replace(";Jörg;", ";J. M.;");
+    let report = import(api, "", &changed_file).await;
+    assert_eq!(outcomes(&report), ["unchanged", "updated", "unchanged"]);
 }
 
 #[tokio::test]
 async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
     let (server, root) = bootstrapped().await;
     let admin = Api::new(&server, &root);
-    let token = admin.create_help_desk_user().await;
+    let help_desk_token = admin.create_help_desk_user().await;
     admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await;
     server.bind(&root, "group/admins", "admin", "root").await;
+
+    // The help desk, who is no administrator, imports a valid row for Ada and then one bad row. The last two
+    // cases are escalations: taking over root's email address, and joining the administrators' group.
     for (row, reason) in [
         ("ADA,,", "line 3: `ADA` is also on line 2"),
         ("bob,bob@,", "line 3: `bob@` is not an email address"),
         ("root,desk@example.org,", "line 3: this would grant"),
         ("bob,,admins", "line 3: group `admins`: this would grant"),
     ] {
-        let refused = import(
-            Api::new(&server, &token),
-            "",
-            &format!("username,email,groups\nada,ada@example.org,\n{row}\n"),
-        )
-        .await;
+        let file = format!("username,email,groups\nada,ada@example.org,\n{row}\n");
+        let refused = import(Api::new(&server, &help_desk_token), "", &file).await;
         assert_eq!(refused.status, 400, "{}", refused.text);
         assert!(refused.text.contains(reason), "{}", refused.text);
         admin.expect(404, "GET /v1/users/ada", Value::Null).await;
@@ -93,16 +95,18 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
 async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
-    // Django's hash of `PASSWORD`. The column `Locker` might say who is locked out, so it is not ignored silently.
+    // Django's hash of `PASSWORD`.
     let hash = "pbkdf2_sha256$1000$salt$hropprl6YUSMpjD5oFNBx8K76ksmmJLY/0+4AZ5WDMQ=";
-    let file =
-        format!("username,email,password,is_active,Locker\nada,a@x.org,{hash},t,1\nbob,a@x.org,{hash},f,2\n");
-    assert!(
-        import(api, "", &file)
-            .await
-            .text
-            .contains("`Locker` is ambiguous")
+    let file = format!(
+        "username,email,password,is_active,Locker\n\
+         ada,a@x.org,{hash},t,1\n\
+         bob,a@x.org,{hash},f,2\n"
     );
+
+    // The header `Locker` suggests that the column might say who is locked out. The import is therefore
+    // refused until it is told to ignore the column.
+    let refused = import(api, "", &file).await;
+    assert!(refused.text.contains("`Locker` is ambiguous"));
     assert_eq!(
         outcomes(&import(api, "ignore_columns=locker", &file).await),
         ["created"; 2]
@@ -129,7 +133,7 @@ async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses
 async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
-    // One group record holds 1000 members, so these need three.
+    // One group record holds 1000 members, so a group of these users needs three records.
     const IMPORTED_USERS: usize = 2001;
     let rows: Vec<_> = (0..IMPORTED_USERS).map(|n| format!("u{n},all\n")).collect();
     let file = format!("username,groups\n{}", rows.concat());
@@ -141,16 +145,17 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     // Paging lists the imported users and root.
     let mut page = api.get("/v1/users").await;
     let mut listed = 0;
-    while let Some(next) = page["next_page"].as_str() {
+    loop {
         listed += page["items"].as_array().unwrap().len();
+        let Some(next) = page["next_page"].as_str() else {
+            break;
+        };
         page = api.get(&format!("/v1/users?page={next}")).await;
     }
-    assert_eq!(
-        listed + page["items"].as_array().unwrap().len(),
-        IMPORTED_USERS + 1
-    );
+    assert_eq!(listed, IMPORTED_USERS + 1);
 
-    // The group takes three records, but grants its role and is listed like a single group.
+    // The user `last` joins after the imported users. The group takes three records, but grants its role and
+    // is listed like a single group.
     let group_record_count = || server.aegis.authorizer().snapshot().world().groups().count();
     let last_token = server.create_user(&root, "last").await;
     let join = json!({"add": ["user/last"]});
@@ -168,9 +173,12 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
         IMPORTED_USERS + 1,
         "the members must be the imported users and `last`"
     );
+
+    // The group cannot contain itself.
     api.expect(412, "PATCH /v1/groups/all", json!({"add": ["group/all"]}))
         .await;
 
+    // A removed member loses the role. The help desk cannot add her back, because that would grant the role.
     api.expect(
         200,
         "PATCH /v1/groups/all",
@@ -178,11 +186,11 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     )
     .await;
     assert_eq!(server.get("/v1/users/last", &last_token).await.status, 403);
-    Api::new(&server, &api.create_help_desk_user().await)
-        .expect(403, "PATCH /v1/groups/all", join)
-        .await;
+    let help_desk_token = api.create_help_desk_user().await;
+    let help_desk = Api::new(&server, &help_desk_token);
+    help_desk.expect(403, "PATCH /v1/groups/all", join).await;
 
-    // A smaller group takes fewer records, and deleting the group deletes them all.
+    // With one user less, the remaining 1999 members fit into two records. Deleting the group deletes both.
     api.expect(204, "DELETE /v1/users/u2000", Value::Null).await;
     assert_eq!(group_record_count(), 2);
     api.expect(204, "DELETE /v1/groups/all", Value::Null).await;

@@ -1,4 +1,6 @@
 //! Sign-in and synchronization against Debian's OpenLDAP server.
+//!
+//! Every test registers the server in Aegis as the directory `corp`. Aegis also has the local user `root`.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,13 +14,19 @@ use super::{Api, NEW_PASSWORD, localhost_certificate, sign_in};
 use crate::common::{PASSWORD, Server, bootstrapped};
 
 const BASE: &str = "dc=example,dc=org";
+/// The password of the LDAP administrator, as whom Aegis searches the directory.
 const BIND_PASSWORD: &str = "canary-bind";
+/// The password of every user in the directory.
 const LDAP_PASSWORD: &str = "canary in the directory";
+/// Two attributes of Active Directory that OpenLDAP's schemas lack.
 const ACTIVE_DIRECTORY_SCHEMA: &str = "\
     attributetype ( 1.2.840.113556.1.4.159 NAME 'accountExpires' SYNTAX 1.3.6.1.4.1.1466.115.121.1.27 )\n\
     attributetype ( 1.2.840.113556.1.4.96 NAME 'pwdLastSet' SYNTAX 1.3.6.1.4.1.1466.115.121.1.27 )\n";
 
-/// An OpenLDAP server with the users ada, jörg and root, and the groups `Site Admins`, `staff` and `unix`.
+/// An OpenLDAP server with the users ada, jörg and root, and three groups:
+/// - `Site Admins` contains ada.
+/// - `staff` contains root and the group `Site Admins`.
+/// - `unix` is a POSIX group with the ID 1, and contains ada.
 struct Slapd {
     process: Child,
     _dir: tempfile::TempDir,
@@ -28,16 +36,25 @@ struct Slapd {
 
 fn person_ldif(uid: &str) -> String {
     format!(
-        "dn: uid={uid},{BASE}\nobjectClass: inetOrgPerson\nuid: {uid}\ncn: {uid} Example\nsn: Example\nmail: {}@example.org\nuserPassword: {LDAP_PASSWORD}\n\n",
+        "dn: uid={uid},{BASE}\n\
+         objectClass: inetOrgPerson\n\
+         uid: {uid}\n\
+         cn: {uid} Example\n\
+         sn: Example\n\
+         mail: {}@example.org\n\
+         userPassword: {LDAP_PASSWORD}\n\n",
         uid.replace('ö', "oe")
     )
 }
 
-fn change_ldif(dn: &str, lines: &str) -> String {
-    format!("dn: {dn},{BASE}\nchangetype: {lines}\n\n")
+/// Returns an LDIF record that changes the entry `rdn` under [`BASE`]. The first line of `change` is the type
+/// of the change, such as `delete` or `modify`.
+fn change_ldif(rdn: &str, change: &str) -> String {
+    format!("dn: {rdn},{BASE}\nchangetype: {change}\n\n")
 }
 
 impl Slapd {
+    /// Returns `None` if OpenLDAP is not installed, in which case the test is skipped.
     async fn start(server: &Server) -> Option<Self> {
         let programs = ["/usr/sbin/slapd", "/usr/bin/ldapmodify"];
         let is_installed = programs.iter().all(|path| std::path::Path::new(path).exists());
@@ -54,13 +71,26 @@ impl Slapd {
         // `bind_anon_dn`: a DN with an empty password binds successfully, as in Active Directory.
         // `limits`: ada's searches return at most two entries, for the test of a truncated result.
         let config = format!(
-            "{}{ACTIVE_DIRECTORY_SCHEMA}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nsortvals member\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
-             database mdb\ndbnosync\nmaxsize 1073741824\nsuffix {BASE}\ndirectory {}\nrootdn cn=admin,{BASE}\nrootpw {BIND_PASSWORD}\n\
-             limits dn.exact=\"uid=ada,{BASE}\" size=2\naccess to * by users read by anonymous auth\n",
-            schemas.concat(),
-            certificate.display(),
-            key.display(),
-            dir.path().display(),
+            "{schemas}{ACTIVE_DIRECTORY_SCHEMA}\
+             modulepath /usr/lib/ldap\n\
+             moduleload back_mdb\n\
+             allow bind_anon_dn\n\
+             sortvals member\n\
+             TLSCertificateFile {certificate}\n\
+             TLSCertificateKeyFile {key}\n\
+             database mdb\n\
+             dbnosync\n\
+             maxsize 1073741824\n\
+             suffix {BASE}\n\
+             directory {data_dir}\n\
+             rootdn cn=admin,{BASE}\n\
+             rootpw {BIND_PASSWORD}\n\
+             limits dn.exact=\"uid=ada,{BASE}\" size=2\n\
+             access to * by users read by anonymous auth\n",
+            schemas = schemas.concat(),
+            certificate = certificate.display(),
+            key = key.display(),
+            data_dir = dir.path().display(),
         );
         std::fs::write(dir.path().join("slapd.conf"), config).unwrap();
 
@@ -83,15 +113,29 @@ impl Slapd {
         };
 
         let users = ["ada", "jörg", "root"].map(person_ldif).concat();
-        slapd.modify(&format!(
-            "dn: {BASE}\nobjectClass: dcObject\nobjectClass: organization\no: Example\n\n{users}\
-             dn: cn=Site Admins,{BASE}\nobjectClass: groupOfNames\nmember: UID=Ada, {BASE}\n\n\
-             dn: cn=staff,{BASE}\nobjectClass: groupOfUniqueNames\nuniqueMember: cn=Site Admins,{BASE}\nuniqueMember: uid=root,{BASE}\n\n\
-             dn: cn=unix,{BASE}\nobjectClass: posixGroup\ngidNumber: 1\nmemberUid: ada\n\n"
-        )).await;
+        let entries = format!(
+            "dn: {BASE}\n\
+             objectClass: dcObject\n\
+             objectClass: organization\n\
+             o: Example\n\n\
+             {users}\
+             dn: cn=Site Admins,{BASE}\n\
+             objectClass: groupOfNames\n\
+             member: UID=Ada, {BASE}\n\n\
+             dn: cn=staff,{BASE}\n\
+             objectClass: groupOfUniqueNames\n\
+             uniqueMember: cn=Site Admins,{BASE}\n\
+             uniqueMember: uid=root,{BASE}\n\n\
+             dn: cn=unix,{BASE}\n\
+             objectClass: posixGroup\n\
+             gidNumber: 1\n\
+             memberUid: ada\n\n"
+        );
+        slapd.modify(&entries).await;
         Some(slapd)
     }
 
+    /// Applies `ldif` as the LDAP administrator. A record without a change type adds an entry.
     async fn modify(&self, ldif: &str) {
         let mut command = Command::new("ldapmodify");
         command.args([
@@ -120,7 +164,12 @@ impl Slapd {
     }
 
     fn settings(&self, server: &Server) -> Value {
-        json!({"url": self.url, "ca": server.ca_cert, "bind_dn": format!("cn=admin,{BASE}"), "bind_password": BIND_PASSWORD})
+        json!({
+            "url": self.url,
+            "ca": server.ca_cert,
+            "bind_dn": format!("cn=admin,{BASE}"),
+            "bind_password": BIND_PASSWORD,
+        })
     }
 }
 
@@ -135,13 +184,15 @@ pub(super) async fn configure_with_pinned_certificate(api: Api<'_>, mut settings
     let (_, hint) = refused.split_once("pin it: ").expect(&refused);
     // A SHA-256 fingerprint has 64 hex digits.
     let fingerprint = &hint[..64];
-    for (status, pin) in [(412, "ab".repeat(32)), (200, fingerprint.to_uppercase())] {
+    let wrong_fingerprint = "ab".repeat(32);
+    for (status, pin) in [(412, wrong_fingerprint), (200, fingerprint.to_uppercase())] {
         settings["pinned_certificates"] = json!([pin]);
         api.expect(status, "PUT /v1/directories/corp", settings.clone())
             .await;
     }
 }
 
+/// Synchronizes the directory now, and returns the report.
 pub(super) async fn sync(api: Api<'_>) -> Value {
     api.expect(200, "POST /v1/directories/corp/sync", Value::Null)
         .await
@@ -161,6 +212,8 @@ async fn users_and_groups_follow_the_directory() {
         .await;
     assert!(stored.str("/settings/base_dn") == BASE, "{}", stored.text);
     assert!(!stored.text.contains(BIND_PASSWORD), "{}", stored.text);
+
+    // The first sign-in creates the account with its direct groups. The nested `staff` is still missing.
     assert_eq!(
         sign_in(&server, "ADA@example.org", LDAP_PASSWORD).await.status,
         200,
@@ -178,7 +231,8 @@ async fn users_and_groups_follow_the_directory() {
     check_outage(&server, api, &mut slapd).await;
 }
 
-/// A synchronization adds nested groups, and skips the entry that is named like a local user.
+/// A synchronization adds nested groups, and skips the entry that is named like a local user. Returns Ada's
+/// account.
 async fn check_first_sync_and_get_ada(server: &Server, api: Api<'_>) -> Value {
     iam_server::app::ldap::Ldap::new(&server.aegis)
         .sync_due_directories()
@@ -211,7 +265,7 @@ async fn check_directory_data_is_read_only(api: Api<'_>) {
 
 /// Deleting an entry revokes its tokens. A renamed entry keeps its account.
 async fn check_deleted_and_renamed_entries(server: &Server, api: Api<'_>, slapd: &Slapd, ada: &Value) {
-    let session = sign_in(server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
+    let access_token = sign_in(server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
     let changes = [
         change_ldif("uid=jörg", "delete"),
         change_ldif("cn=unix", "delete"),
@@ -219,13 +273,15 @@ async fn check_deleted_and_renamed_entries(server: &Server, api: Api<'_>, slapd:
     ];
     slapd.modify(&changes.concat()).await;
     sync(api).await;
-    assert_eq!(server.get("/v1/whoami", &session).await.status, 401);
+    assert_eq!(server.get("/v1/whoami", &access_token).await.status, 401);
+    // The groups still name `ada` and not `ada.king`, so she is no longer their member.
     let renamed = api.get("/v1/users/ada.king").await;
     assert_eq!(renamed["id"], ada["id"]);
     assert_eq!(renamed["groups"], json!([]));
 }
 
-/// Removing the directory disables its users. Adding it again, here over LDAPS, enables them.
+/// Removing the directory disables its users. Adding it again, here over LDAPS, enables them. Ada has been
+/// renamed to `ada.king` by now.
 async fn check_removing_and_adding_the_directory(server: &Server, api: Api<'_>, slapd: &Slapd) {
     api.expect(204, "DELETE /v1/directories/corp", Value::Null).await;
     assert_eq!(api.get("/v1/users/ada.king").await["disabled"], true);
@@ -247,6 +303,7 @@ async fn check_removing_and_adding_the_directory(server: &Server, api: Api<'_>, 
 
 /// An outage is reported. It disables no user, and local users can still sign in.
 async fn check_outage(server: &Server, api: Api<'_>, slapd: &mut Slapd) {
+    // This endpoint lists the failing directories as pairs of name and reason.
     assert_eq!(api.get("/internal/directories").await, json!([]));
     slapd.process.kill().await.unwrap();
     let failing_directories = api.get("/internal/directories").await;
@@ -272,6 +329,7 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         (json!({"ca": null}), "certificate"),
         (json!({"bind_password": "wrong"}), "refuses the bind DN"),
         (json!({"user_filter": "objectClass=device"}), "no entry under"),
+        // The server cuts Ada's searches off after two entries.
         (
             json!({"bind_dn": format!("uid=ada,{BASE}"), "bind_password": LDAP_PASSWORD}),
             "size limit",
@@ -305,6 +363,7 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
     }
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
 
+    // Ada's entry is deleted, and a new entry with the same name is created.
     slapd.modify(&change_ldif("uid=ada", "delete")).await;
     slapd.modify(&person_ldif("ada")).await;
     assert_eq!(
@@ -332,12 +391,9 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     let Some(slapd) = Slapd::start(&server).await else {
         return;
     };
-    slapd
-        .modify(&change_ldif(
-            "uid=ada",
-            "modify\nadd: objectClass\nobjectClass: extensibleObject",
-        ))
-        .await;
+    // `extensibleObject` lets Ada's entry have the attributes of Active Directory.
+    let allow_any_attribute = "modify\nadd: objectClass\nobjectClass: extensibleObject";
+    slapd.modify(&change_ldif("uid=ada", allow_any_attribute)).await;
     api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
 
@@ -345,6 +401,8 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     let in_2022 = "133000000000000000";
     let in_2108 = "160000000000000000";
     let never = "9223372036854775807";
+    // In each case Ada signs in, the attribute changes, and `status` says whether her token survives the next
+    // synchronization. `pwdLastSet` revokes tokens only when it moves forward or becomes 0.
     for (attribute, value, status, case) in [
         ("pwdLastSet", in_2022, 200, "has become readable"),
         ("pwdLastSet", in_2108, 401, "a change"),
@@ -355,15 +413,13 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     ] {
         let token = sign_in(&server, "ada", LDAP_PASSWORD).await.str("/access_token");
         assert_eq!(server.get("/v1/whoami", &token).await.status, 200, "{case}");
-        slapd
-            .modify(&change_ldif(
-                "uid=ada",
-                &format!("modify\nreplace: {attribute}\n{attribute}: {value}"),
-            ))
-            .await;
+        let change = format!("modify\nreplace: {attribute}\n{attribute}: {value}");
+        slapd.modify(&change_ldif("uid=ada", &change)).await;
         sync(api).await;
         assert_eq!(server.get("/v1/whoami", &token).await.status, status, "{case}");
     }
+
+    // The expired account cannot sign in until the expiry is removed.
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 401);
     slapd
         .modify(&change_ldif("uid=ada", "modify\ndelete: accountExpires"))
@@ -392,12 +448,14 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
         .await
         .json();
     crate::common::assert_readable_by_released_clients("DirectorySettings", &directory["settings"]);
+
     settings["primary_groups"] = json!(true);
     configure_with_pinned_certificate(api, settings).await;
     sync(api).await;
     for name in ["ada", "jörg"] {
         assert_eq!(sign_in(&server, name, LDAP_PASSWORD).await.status, 200);
     }
+    // Ada is in `staff` through the skipped `Site Admins`. Jörg is in `unix` only as his primary group.
     assert_eq!(api.get("/v1/users/ada").await["groups"], json!(["staff", "unix"]));
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["groups"], json!(["unix"]));
     assert_eq!(sync(api).await["changes"], 0);
@@ -416,12 +474,9 @@ async fn a_second_server_takes_over() {
     first.process.kill().await.unwrap();
     assert_eq!(sync(api).await["users"], 3);
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
-    assert!(
-        api.get("/internal/directories")
-            .await
-            .to_string()
-            .contains(&first.url)
-    );
+    // The first server is reported as failing although the second has taken over.
+    let failing_directories = api.get("/internal/directories").await;
+    assert!(failing_directories.to_string().contains(&first.url));
 }
 
 #[tokio::test]
@@ -451,19 +506,11 @@ async fn a_large_group_follows_the_directory() {
         .await;
     sync(api).await;
 
-    slapd
-        .modify(&change_ldif(
-            "cn=all",
-            &format!("modify\ndelete: member\nmember: uid=u1050,{BASE}"),
-        ))
-        .await;
+    // Removing one member from the end of the group is one change.
+    let remove_member = format!("modify\ndelete: member\nmember: uid=u1050,{BASE}");
+    slapd.modify(&change_ldif("cn=all", &remove_member)).await;
     assert_eq!(sync(api).await["changes"], 1);
-    assert_eq!(
-        api.get("/v1/groups/all").await["members"]
-            .as_array()
-            .unwrap()
-            .len(),
-        count - 1
-    );
+    let group = api.get("/v1/groups/all").await;
+    assert_eq!(group["members"].as_array().unwrap().len(), count - 1);
     assert_eq!(api.get("/v1/users/u1050").await["groups"], json!([]));
 }

@@ -14,14 +14,17 @@ use crate::common::{PASSWORD, Server, TestResponse, URL, bootstrapped, memory_st
 const PYTHON: &str = "/usr/bin/python3";
 const SMTP_PASSWORD: &str = "canary-smtp";
 
+/// An SMTP server that prints each message that it receives as one line of JSON.
 struct Mailbox {
     _server: Child,
     messages: Lines<BufReader<ChildStdout>>,
+    /// The SMTP settings that Aegis was given.
     settings: Value,
 }
 
 impl Mailbox {
-    /// Starts an SMTP server and configures Aegis to send through it.
+    /// Starts an SMTP server and configures Aegis to send through it. Returns `None` if aiosmtpd is not
+    /// installed, in which case the test is skipped.
     async fn start(api: Api<'_>) -> Option<Self> {
         if !std::path::Path::new("/usr/lib/python3/dist-packages/aiosmtpd").exists() {
             test_env::skip("aiosmtpd is not installed (apt install python3-aiosmtpd)");
@@ -47,9 +50,20 @@ impl Mailbox {
             .spawn()
             .unwrap();
 
-        let settings = json!({"host": "127.0.0.1", "port": port, "from": "id@example.org", "username": "aegis", "password": SMTP_PASSWORD, "ca": api.server.ca_cert});
+        let settings = json!({
+            "host": "127.0.0.1",
+            "port": port,
+            "from": "id@example.org",
+            "username": "aegis",
+            "password": SMTP_PASSWORD,
+            "ca": api.server.ca_cert,
+        });
         let stored = api.expect(200, "PUT /v1/smtp", settings.clone()).await;
-        assert!(!format!("{}{}", stored.text, api.get("/v1/smtp").await).contains(SMTP_PASSWORD));
+        // The API never returns the password.
+        let read_back = api.get("/v1/smtp").await;
+        assert!(!stored.text.contains(SMTP_PASSWORD));
+        assert!(!read_back.to_string().contains(SMTP_PASSWORD));
+
         let mut mailbox = Self {
             messages: BufReader::new(server.stdout.take().unwrap()).lines(),
             _server: server,
@@ -75,6 +89,7 @@ impl Mailbox {
     }
 }
 
+/// Submits the form of a password link in a new browser.
 pub(super) async fn set_password(server: &Server, link: &str, password: &str) -> TestResponse {
     let token = parameter(link, "token").unwrap();
     let mut browser = Browser::default();
@@ -99,6 +114,7 @@ async fn open_link(server: &Server, link: &str) -> TestResponse {
         .await
 }
 
+/// Creates a password link for `user` as an administrator, and returns its URL.
 async fn new_link(api: Api<'_>, user: &str, request: Value) -> String {
     api.expect(201, &format!("POST /v1/users/{user}/password-link"), request)
         .await
@@ -118,20 +134,21 @@ async fn request_password_reset(server: &Server, name: &str) -> TestResponse {
 async fn a_link_works_once_and_ends_the_sessions() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
-    let session = server.create_user(&root, "kim").await;
+    let access_token = server.create_user(&root, "kim").await;
     let link = new_link(api, "kim", json!({})).await;
 
-    // Neither opening the link nor submitting a weak password uses it up.
+    // Opening the link does not use it up.
     for _ in 0..2 {
         assert!(open_link(&server, &link).await.text.contains("value=\"kim\""));
     }
-    let secret = link.rsplit('.').next().unwrap();
-    let all_records = memory_store(&server).list("/").await.unwrap();
-    assert!(
-        !all_records
-            .iter()
-            .any(|stored| String::from_utf8_lossy(&stored.value).contains(secret))
-    );
+
+    // The store does not contain the random part of the link's token.
+    let random_part = link.rsplit('.').next().unwrap();
+    for stored in memory_store(&server).list("/").await.unwrap() {
+        assert!(!String::from_utf8_lossy(&stored.value).contains(random_part));
+    }
+
+    // Submitting a weak password does not use the link up either.
     assert_eq!(set_password(&server, &link, "qwertyuiop").await.status, 400);
 
     // Exactly one of two concurrent submissions succeeds.
@@ -142,9 +159,11 @@ async fn a_link_works_once_and_ends_the_sessions() {
     assert_eq!(first.status.min(second.status), 200);
     assert_eq!(first.status.max(second.status), 404);
     assert_eq!(set_password(&server, &link, PASSWORD).await.status, 404);
+
+    // The new password has replaced the old password, and the earlier session has ended.
     assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401);
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
-    assert_eq!(server.get("/v1/whoami", &session).await.status, 401);
+    assert_eq!(server.get("/v1/whoami", &access_token).await.status, 401);
 }
 
 #[tokio::test]
@@ -169,15 +188,18 @@ async fn forged_expired_and_invalidated_links_get_the_same_response() {
         .await;
     api.expect(204, "DELETE /v1/users/deleted", Value::Null).await;
 
-    // Forge links by altering parts of a valid one.
+    // Forge links by altering a valid link. Its token names the kind of secret (`hearth-ul`, a user link),
+    // the user, and the purpose (`-a` for an administrator's link, `-f` for a forgotten password).
     let valid = new_link(api, "valid", json!({})).await;
     links.extend([
         valid.replace(&ids["valid"], &ids["replaced"]),
         valid.replace("-a.", "-f."),
         valid.replace("hearth-ul", "junk"),
     ]);
+    // Wait until the link of `late` has expired.
     tokio::time::sleep(Duration::from_millis(1100)).await;
 
+    // Every bad link gets the same page as a request without a token.
     let refusal = open_link(&server, &format!("{URL}/account/password")).await.text;
     for link in &links {
         for response in [
@@ -188,6 +210,8 @@ async fn forged_expired_and_invalidated_links_get_the_same_response() {
             assert_eq!(response.text, refusal, "{link}");
         }
     }
+
+    // The valid link works only at its own path.
     let response = open_link(&server, &valid.replace("/password", "/email")).await;
     assert_eq!(response.status, 404);
     assert_eq!(set_password(&server, &valid, NEW_PASSWORD).await.status, 200);
@@ -200,6 +224,7 @@ async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
     let Some(mut mailbox) = Mailbox::start(api).await else {
         return;
     };
+    // Only Kim can get a link: `off` is disabled, `federated` has no password, and root has no email address.
     for (name, password) in [
         ("kim", Some(PASSWORD)),
         ("off", Some(PASSWORD)),
@@ -215,7 +240,8 @@ async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
     api.expect(200, "PATCH /v1/users/off", json!({"disabled": true}))
         .await;
 
-    // Every request gets the response for an unknown user.
+    // Every request gets the same response as the request for an unknown user. Kim is asked for twice, but an
+    // account gets only one email in two minutes. The forged `Host` header must not end up in her link.
     let unknown = request_password_reset(&server, "nobody").await;
     for name in [
         "root",
@@ -243,6 +269,7 @@ async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
     assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 200);
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
 
+    // Changing the email address invalidates a link that is still unused.
     request_password_reset(&server, "kim").await;
     let link = mailbox.link_for("kim@example.org").await;
     api.expect(200, "PATCH /v1/users/kim", json!({"email": "safe@example.org"}))
@@ -265,10 +292,13 @@ async fn invitations_and_address_confirmations_are_sent_by_email() {
     )
     .await;
     let invite = "POST /v1/users/j%C3%B6rg/password-link";
+    // An invitation cannot be sent before SMTP is configured.
     api.expect(412, invite, json!({"send_email": true})).await;
     let Some(mut mailbox) = Mailbox::start(api).await else {
         return;
     };
+
+    // An emailed link is not returned to the administrator.
     let sent = api.expect(201, invite, json!({"send_email": true})).await.json();
     assert_eq!(sent["url"], Value::Null);
     assert_eq!(sent["sent_to"], "j@example.org");
@@ -300,6 +330,7 @@ async fn check_email_change(server: &Server, api: Api<'_>, mailbox: &mut Mailbox
     assert_eq!(set_password(server, &link, NEW_PASSWORD).await.status, 404);
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "j@example.org");
     let token = parameter(&link, "token").unwrap();
+    // The form works only once.
     for status in [200, 404] {
         let response = browser
             .submit(server, "/account/email", &[("token", &token)])

@@ -8,6 +8,10 @@ use super::{Api, NEW_PASSWORD, open_browser, sign_in, submit_account_form};
 use crate::common::browser::{Browser, field};
 use crate::common::{PASSWORD, Server, TestResponse, bootstrapped, memory_store};
 
+const TOTP_PERIOD_S: u64 = 30;
+/// A TOTP code has six digits, so this code is never right.
+const WRONG_CODE: &str = "12345";
+
 /// Returns the current TOTP code for the only factor in the store.
 async fn current_totp_code(server: &Server) -> String {
     let stored = memory_store(server)
@@ -17,24 +21,20 @@ async fn current_totp_code(server: &Server) -> String {
         .pop()
         .unwrap();
     let record: iam_server::store::records::FactorRecord = stored.read().unwrap();
-    totp::code(&record.key, hearth_service::clock::now_s() / 30)
+    totp::code(&record.key, hearth_service::clock::now_s() / TOTP_PERIOD_S)
 }
 
+/// Submits `code` on the enrolment page `page`, whose form carries the new TOTP key in the field `key`.
 async fn enrol(server: &Server, browser: &mut Browser, page: &TestResponse, code: &str) -> TestResponse {
     let token = field(&page.text, "token").unwrap();
     let key = field(&page.text, "key").unwrap();
-    browser
-        .submit(
-            server,
-            "/second-factor/enrol",
-            &[
-                ("token", &token),
-                ("key", &key),
-                ("then", "/account"),
-                ("code", code),
-            ],
-        )
-        .await
+    let fields = [
+        ("token", token.as_str()),
+        ("key", &key),
+        ("then", "/account"),
+        ("code", code),
+    ];
+    browser.submit(server, "/second-factor/enrol", &fields).await
 }
 
 async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
@@ -62,7 +62,8 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
         .await;
     let (earlier_browser, _) = open_browser(&server, "kim").await;
 
-    // MFA can be required for a user, for a group that contains the user, or for all users.
+    // MFA can be required for a user, for a group that contains the user, or for all users. Each time, the
+    // password and the earlier browser session stop working until the requirement is lifted.
     for path in ["/v1/users/kim", "/v1/groups/outer", "/v1/sign-in-settings"] {
         assert!(is_signed_in(&server, &earlier_browser).await);
         api.expect(200, &format!("PATCH {path}"), json!({"require_mfa": true}))
@@ -83,25 +84,23 @@ async fn check_enrolment_during_sign_in(server: &Server, api: Api<'_>) {
         .await;
     let (mut browser, page) = open_browser(server, "kim").await;
     assert!(!is_signed_in(server, &browser).await);
-    let retry_page = enrol(server, &mut browser, &page, "12345").await;
+    let retry_page = enrol(server, &mut browser, &page, WRONG_CODE).await;
     assert_eq!(retry_page.status, 401, "a wrong code must not change the key");
     assert_eq!(
         field(&retry_page.text, "key"),
         field(&page.text, "key"),
         "a wrong code must not change the key"
     );
-    let enrolled = enrol(
-        server,
-        &mut browser,
-        &retry_page,
-        &current_totp_code(server).await,
-    )
-    .await;
+
+    // The right code completes the sign-in, and the page offers the recovery codes.
+    let code = current_totp_code(server).await;
+    let enrolled = enrol(server, &mut browser, &retry_page, &code).await;
     assert!(enrolled.text.contains("recovery-codes.txt"), "{}", enrolled.text);
     assert!(enrolled.text.contains("href=\"/account\""), "{}", enrolled.text);
     assert!(is_signed_in(server, &browser).await);
 }
 
+/// Kim has enrolled a factor by now. After a reset, the refusal still tells her to add `--code`.
 async fn check_password_reset_keeps_the_factor(server: &Server, api: Api<'_>) {
     let link = api
         .expect(201, "POST /v1/users/kim/password-link", json!({}))
@@ -123,8 +122,9 @@ async fn a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists() {
     let new_user = json!({"name": "kim", "password": PASSWORD, "require_mfa": true});
     let id = api.expect(201, "POST /v1/users", new_user).await.str("/id");
 
-    // The thief reaches the enrolment page, and then the owner registers a passkey.
-    let (mut thief, page) = open_browser(&server, "kim").await;
+    // The thief reaches the enrolment page, and then the owner registers a passkey. The requirement is lifted
+    // meanwhile, so that the owner can sign in without enrolling TOTP.
+    let (mut thief, enrolment_page) = open_browser(&server, "kim").await;
     let mut owner = Browser::default();
     api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": false}))
         .await;
@@ -135,7 +135,8 @@ async fn a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists() {
         .await;
 
     // The thief cannot finish that enrolment, and is not offered another.
-    enrol(&server, &mut thief, &page, &current_totp_code(&server).await).await;
+    let code = current_totp_code(&server).await;
+    enrol(&server, &mut thief, &enrolment_page, &code).await;
     assert!(!is_signed_in(&server, &thief).await);
     assert!(!server.aegis.has_factor(id.parse().unwrap()).await.unwrap());
     let (_, prompt) = open_browser(&server, "kim").await;
@@ -147,6 +148,8 @@ async fn a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists() {
 async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
     let (server, _) = bootstrapped().await;
     let (mut browser, _) = open_browser(&server, "root").await;
+
+    // Root signs in and then loses the password, so that only the recent sign-in can authorize the setup.
     let store = memory_store(&server);
     let password = store.list("/aegis/v1/secret/passwords/").await.unwrap().remove(0);
     store
@@ -154,16 +157,13 @@ async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
         .await
         .unwrap();
 
-    // After a wrong code, the page shows the key again only if the form contained it.
+    // The action `begin` starts the TOTP setup and shows a new key. After a wrong code, the page shows the
+    // key again only if the submitted form contained the key.
     let page = submit_account_form(&server, &mut browser, &[("act", "begin")]).await;
     let key = field(&page.text, "key").unwrap();
     for (submitted_key, expected) in [(key.as_str(), Some(key.clone())), ("", None)] {
-        let retry_page = submit_account_form(
-            &server,
-            &mut browser,
-            &[("act", "confirm"), ("code", "12345"), ("key", submitted_key)],
-        )
-        .await;
+        let fields = [("act", "confirm"), ("code", WRONG_CODE), ("key", submitted_key)];
+        let retry_page = submit_account_form(&server, &mut browser, &fields).await;
         assert_eq!(field(&retry_page.text, "key"), expected);
     }
 

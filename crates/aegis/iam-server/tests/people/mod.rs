@@ -36,7 +36,7 @@ impl<'a> Api<'a> {
         Self { server, token }
     }
 
-    /// Sends `request`, such as `GET /v1/users`, and checks the status.
+    /// Sends `request`, such as `GET /v1/users`, and checks the status. `Value::Null` sends no body.
     async fn expect(self, status: u16, request: &str, body: Value) -> TestResponse {
         let (method, path) = request.split_once(' ').unwrap();
         let body = if body.is_null() {
@@ -106,14 +106,11 @@ async fn submit_account_form(
     browser: &mut Browser,
     fields: &[(&str, &str)],
 ) -> TestResponse {
-    let token = field(&browser.get(server, "/account").await.text, "token").unwrap();
-    browser
-        .submit(
-            server,
-            "/account",
-            &[&[("token", token.as_str())], fields].concat(),
-        )
-        .await
+    let page = browser.get(server, "/account").await;
+    let token = field(&page.text, "token").unwrap();
+    let mut all_fields = vec![("token", token.as_str())];
+    all_fields.extend_from_slice(fields);
+    browser.submit(server, "/account", &all_fields).await
 }
 
 /// Writes a `localhost` certificate issued by the server's CA, and its key. Returns both paths.

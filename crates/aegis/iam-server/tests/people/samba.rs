@@ -43,6 +43,8 @@ fn a_default_domain_synchronizes() {
     if !Path::new(SAMBA).exists() {
         return test_env::skip("Samba is not installed; ./test --full installs it");
     }
+
+    // Run this test binary again in new namespaces, with only the test `in_namespace`.
     let program = std::env::current_exe().unwrap();
     run(
         "unshare --net --pid --kill-child --mount-proc",
@@ -58,6 +60,8 @@ fn a_default_domain_synchronizes() {
 /// Creates the domain `CORP.TEST` in `dir`, with one large group of users.
 fn provision(dir: &str) {
     std::fs::write(format!("{dir}/empty.conf"), "").unwrap();
+
+    // Serve only LDAP on loopback, and keep all files, including extended attributes, in `dir`.
     let options = [
         "interfaces=lo",
         "bind interfaces only=yes",
@@ -93,6 +97,9 @@ async fn in_namespace() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();
     provision(dir);
+
+    // Add two users with passwords: the domain administrator `front desk`, and `new`, whose password must be
+    // changed.
     let config = format!("--configfile={dir}/etc/smb.conf");
     let samba_tool =
         |line: &str, extra_args: &[&str]| run(&format!("samba-tool {line} {config}"), extra_args);
@@ -107,12 +114,20 @@ async fn in_namespace() {
 
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
-    let mut settings = json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SAMBA_PASSWORD, "primary_groups": true});
+    let mut settings = json!({
+        "url": "ldap://127.0.0.1",
+        "bind_dn": "Administrator@corp.test",
+        "bind_password": SAMBA_PASSWORD,
+        "primary_groups": true,
+    });
     configure_with_pinned_certificate(api, settings.clone()).await;
+
+    // Samba refuses a bind without TLS, and the error says so.
     settings["allow_plaintext"] = true.into();
     let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
     assert!(refused.text.contains("requires encryption"), "{}", refused.text);
 
+    // Samba's built-in accounts, such as `Administrator`, are not synchronized.
     let all_users = PROVISIONED_USERS + ["front desk", "new"].len();
     let report = sync(api).await;
     assert_eq!(report["users"], all_users);
@@ -121,28 +136,20 @@ async fn in_namespace() {
         .await
         .str("/access_token");
     for (group, count) in [
+        // `Sales – EMEA`, percent-encoded.
         ("Sales%20%E2%80%93%20EMEA", PROVISIONED_USERS),
+        // Every user's primary group.
         ("Domain%20Users", all_users),
         ("Domain%20Admins", 1),
     ] {
-        assert_eq!(
-            api.get(&format!("/v1/groups/{group}")).await["members"]
-                .as_array()
-                .unwrap()
-                .len(),
-            count,
-            "{group}"
-        );
+        let details = api.get(&format!("/v1/groups/{group}")).await;
+        assert_eq!(details["members"].as_array().unwrap().len(), count, "{group}");
     }
     assert_eq!(sync(api).await["changes"], 0);
 
-    // Only the right password reveals that it must be changed.
-    assert!(
-        sign_in(&server, "new", SAMBA_PASSWORD)
-            .await
-            .text
-            .contains("must be changed")
-    );
+    // Only a sign-in with the right password reveals that the password must be changed.
+    let refused = sign_in(&server, "new", SAMBA_PASSWORD).await;
+    assert!(refused.text.contains("must be changed"));
     assert!(sign_in(&server, "new", "wrong").await.text.contains("incorrect"));
 
     // An expired account loses its tokens at the next synchronization.

@@ -43,10 +43,17 @@ async fn a_provisioning_client_manages_users_and_groups() {
 
     // Create a user.
     let enterprise = "urn:ietf:params:scim:schemas:extension:enterprise:2.0:User";
-    let new_user = json!({"userName": "Jane.Doe@example.org", "externalId": "00u1", "active": true, "password": PASSWORD, "title": "CTO",
-        "name": {"givenName": "Jane", "formatted": "Jane Doe"}, enterprise: {"department": "IT"}});
+    let new_user = json!({
+        "userName": "Jane.Doe@example.org",
+        "externalId": "00u1",
+        "active": true,
+        "password": PASSWORD,
+        "title": "CTO",
+        "name": {"givenName": "Jane", "formatted": "Jane Doe"},
+        enterprise: {"department": "IT"},
+    });
     let created = scim.expect(201, "POST /scim/v2/Users", new_user.clone()).await;
-    let id = created.str("/id");
+    let user_id = created.str("/id");
     assert_eq!(created.headers["location"], created.str("/meta/location"));
     let response = scim.expect(409, "POST /scim/v2/Users", new_user).await;
     assert_eq!(response.str("/scimType"), "uniqueness");
@@ -56,23 +63,27 @@ async fn a_provisioning_client_manages_users_and_groups() {
         "the password in a SCIM request is a placeholder and must not sign in"
     );
 
-    check_user_search(scim, &id).await;
+    check_user_search(scim, &user_id).await;
 
     // Add the user to a group and change attributes. The REST API shows the result.
-    let group = scim
+    let group_id = scim
         .expect(201, "POST /scim/v2/Groups", json!({"displayName": "Site Admins"}))
         .await
         .str("/id");
-    let members = |op| patch(&[json!({"op": op, "path": "members", "value": [{"value": id}]})]);
-    scim.expect(200, &format!("PATCH /scim/v2/Groups/{group}"), members("Add"))
-        .await;
+    let membership_patch = |op| patch(&[json!({"op": op, "path": "members", "value": [{"value": user_id}]})]);
+    scim.expect(
+        200,
+        &format!("PATCH /scim/v2/Groups/{group_id}"),
+        membership_patch("Add"),
+    )
+    .await;
     let changes = patch(&[
         json!({"op": "Replace", "path": "emails[type eq \"work\"].value", "value": "jane@example.org"}),
         json!({"op": "Add", "path": format!("{enterprise}:department"), "value": "R&D"}),
         json!({"op": "Add", "path": "phoneNumbers[type eq \"work\"].value", "value": "1"}),
         json!({"op": "Replace", "path": "active", "value": "False"}),
     ]);
-    scim.expect(200, &format!("PATCH /scim/v2/Users/{id}"), changes)
+    scim.expect(200, &format!("PATCH /scim/v2/Users/{user_id}"), changes)
         .await;
     let user = admin.get("/v1/users/jane.doe@example.org").await;
     assert_eq!(user["email"], "jane@example.org");
@@ -82,20 +93,24 @@ async fn a_provisioning_client_manages_users_and_groups() {
 
     // Remove the membership and the user. A group's ID does not name a user.
     let emptied = scim
-        .expect(200, &format!("PATCH /scim/v2/Groups/{group}"), members("Remove"))
+        .expect(
+            200,
+            &format!("PATCH /scim/v2/Groups/{group_id}"),
+            membership_patch("Remove"),
+        )
         .await;
     assert_eq!(emptied.json()["members"], Value::Null);
-    scim.expect(404, &format!("DELETE /scim/v2/Users/{group}"), Value::Null)
+    scim.expect(404, &format!("DELETE /scim/v2/Users/{group_id}"), Value::Null)
         .await;
-    scim.expect(204, &format!("DELETE /scim/v2/Users/{id}"), Value::Null)
+    scim.expect(204, &format!("DELETE /scim/v2/Users/{user_id}"), Value::Null)
         .await;
     let response = scim
-        .expect(404, &format!("GET /scim/v2/Users/{id}"), Value::Null)
+        .expect(404, &format!("GET /scim/v2/Users/{user_id}"), Value::Null)
         .await;
     assert_eq!(response.str("/status"), "404");
 }
 
-/// Finds the user by filter and by page.
+/// Finds Jane, whose ID is `id`, by filter and by page. The only other user is root.
 async fn check_user_search(scim: Api<'_>, id: &str) {
     for (filter, total) in [
         ("userName eq \"jane.doe@EXAMPLE.org\"", 1),
@@ -103,17 +118,13 @@ async fn check_user_search(scim: Api<'_>, id: &str) {
         ("userName eq \"x\"", 0),
         ("active eq true", 2),
     ] {
-        assert_eq!(
-            scim.get(&format!("/scim/v2/Users?filter={}", encode(filter)))
-                .await["totalResults"],
-            total,
-            "{filter}"
-        );
+        let found = scim
+            .get(&format!("/scim/v2/Users?filter={}", encode(filter)))
+            .await;
+        assert_eq!(found["totalResults"], total, "{filter}");
     }
-    assert_eq!(
-        scim.get("/scim/v2/Users?startIndex=2&count=1").await["Resources"][0]["id"],
-        id
-    );
+    let second_page = scim.get("/scim/v2/Users?startIndex=2&count=1").await;
+    assert_eq!(second_page["Resources"][0]["id"], id);
 }
 
 #[tokio::test]
@@ -130,9 +141,11 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
     let arnie = &ids[1];
     let front_desk = &ids[2];
 
-    // The user is deactivated even if the other operation in the request fails.
+    // Each request deactivates a user, which takes effect even if the other operation fails. The other
+    // operation takes a name that is in use, changes the read-only ID, or sets an address that all three
+    // share.
     let replace = |path: &str, value: &str| json!({"op": "Replace", "path": path, "value": value});
-    for (id, status, conflict) in [
+    for (id, status, other_operation) in [
         (amie, 409, replace("userName", "root")),
         (arnie, 400, replace("id", "x")),
         (front_desk, 200, replace("emails.value", "TEAM@example.org")),
@@ -140,48 +153,57 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
         scim.expect(
             status,
             &format!("PATCH /scim/v2/Users/{id}"),
-            patch(&[conflict, replace("active", "False")]),
+            patch(&[other_operation, replace("active", "False")]),
         )
         .await;
         assert_eq!(scim.get(&format!("/scim/v2/Users/{id}")).await["active"], false);
     }
 
+    // Only the three users that SCIM has written have a `lastModified` time. Root has none.
     let filter = encode("meta.lastModified gt \"2020-01-01T00:00:00Z\"");
     assert_eq!(
         scim.get(&format!("/scim/v2/Users?filter={filter}")).await["totalResults"],
         3
     );
 
-    // Deleted and repeated members are ignored. If the new name is taken, members are still removed.
-    let group = |name: &str, ids: &[String]| {
+    // The group `Dev/Test` starts with all three users, and then `front desk` is deleted.
+    let group_body = |name: &str, ids: &[String]| {
         let members: Vec<_> = ids.iter().map(|id| json!({"value": id})).collect();
         json!({"displayName": name, "members": members})
     };
-    scim.expect(201, "POST /scim/v2/Groups", group("Sales – EMEA", &[]))
+    scim.expect(201, "POST /scim/v2/Groups", group_body("Sales – EMEA", &[]))
         .await;
-    let id = scim
-        .expect(201, "POST /scim/v2/Groups", group("Dev/Test", &ids))
+    let group_id = scim
+        .expect(201, "POST /scim/v2/Groups", group_body("Dev/Test", &ids))
         .await
         .str("/id");
     scim.expect(204, &format!("DELETE /scim/v2/Users/{front_desk}"), Value::Null)
         .await;
+
+    // Each case replaces the group, and names the members that the group must have afterwards.
     for (status, body, members) in [
+        // A deleted member is ignored.
         (
             200,
-            group("Dev/Test", &[arnie.clone(), front_desk.clone()]),
+            group_body("Dev/Test", &[arnie.clone(), front_desk.clone()]),
             json!(["user/arnie@example.org"]),
         ),
+        // Repeated members count once.
         (
             200,
-            group("Dev/Test", &vec![arnie.clone(); 25_000]),
+            group_body("Dev/Test", &vec![arnie.clone(); 25_000]),
             json!(["user/arnie@example.org"]),
         ),
         // An invalid request must not empty the group.
         (400, json!({}), json!(["user/arnie@example.org"])),
         // The name is taken: Arnie is removed, but Amie is not added.
-        (409, group("Sales – EMEA", std::slice::from_ref(amie)), json!([])),
+        (
+            409,
+            group_body("Sales – EMEA", std::slice::from_ref(amie)),
+            json!([]),
+        ),
     ] {
-        scim.expect(status, &format!("PUT /scim/v2/Groups/{id}"), body)
+        scim.expect(status, &format!("PUT /scim/v2/Groups/{group_id}"), body)
             .await;
         assert_eq!(scim.get("/v1/groups/Dev%2FTest").await["members"], members);
     }
@@ -193,7 +215,7 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
     let admin = Api::new(&server, &root);
     let desk = admin.create_help_desk_user().await;
     let unprivileged = server.create_user(&root, "kim").await;
-    let group = admin
+    let group_id = admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await
         .str("/id");
@@ -204,13 +226,13 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
     // The help desk cannot change an administrator or the administrators' group.
     let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": desk_id}]})]);
     let change_email = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
-    let user = format!("/scim/v2/Users/{root_id}");
-    let group = format!("/scim/v2/Groups/{group}");
+    let root_path = format!("/scim/v2/Users/{root_id}");
+    let admins_path = format!("/scim/v2/Groups/{group_id}");
     let writes = [
-        (format!("PATCH {group}"), join),
-        (format!("PUT {user}"), change_email),
-        (format!("DELETE {user}"), Value::Null),
-        (format!("DELETE {group}"), Value::Null),
+        (format!("PATCH {admins_path}"), join),
+        (format!("PUT {root_path}"), change_email),
+        (format!("DELETE {root_path}"), Value::Null),
+        (format!("DELETE {admins_path}"), Value::Null),
     ];
     for (request, body) in &writes {
         Api::new(&server, &desk).expect(403, request, body.clone()).await;
@@ -223,8 +245,8 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
         "POST /scim/v2/.search",
         "POST /scim/v2/Users",
         "POST /scim/v2/Groups",
-        &format!("GET {user}"),
-        &format!("GET {group}"),
+        &format!("GET {root_path}"),
+        &format!("GET {admins_path}"),
     ];
     let other_requests =
         other_requests.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
@@ -232,13 +254,8 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
         Api::new(&server, &unprivileged)
             .expect(403, &request, body.clone())
             .await;
-        assert!(
-            Api::new(&server, "junk")
-                .expect(401, &request, body)
-                .await
-                .headers
-                .contains_key("www-authenticate")
-        );
+        let refused = Api::new(&server, "junk").expect(401, &request, body).await;
+        assert!(refused.headers.contains_key("www-authenticate"));
     }
 }
 
@@ -253,6 +270,7 @@ async fn scim2_tester_finds_one_known_deviation() {
     let root = server.create_first_administrator().await;
     let key = create_provisioning_key(Api::new(&server, &root)).await;
 
+    // The script reads the API key from its standard input, and prints one line of JSON for each check.
     let mut command = tokio::process::Command::new("scim-python");
     command
         .arg(concat!(

@@ -21,14 +21,16 @@ async fn real_names_work_in_any_case_and_unicode_form() {
     ] {
         let created = api.expect(201, "POST /v1/users", json!({"name": name})).await;
         assert_eq!(created.str("/username"), name);
+
+        // Older clients read only the field `name`, which has a restricted alphabet. That name finds the user
+        // too.
         let legacy_view: iam_client::wire::UserView = serde_json::from_str(&created.text).unwrap();
+        let by_legacy_name = api.get(&format!("/v1/users/{}", legacy_view.name)).await;
+        assert_eq!(by_legacy_name["username"], name);
+
+        let upper_case = encode(&name.to_uppercase());
         assert_eq!(
-            api.get(&format!("/v1/users/{}", legacy_view.name)).await["username"],
-            name
-        );
-        assert_eq!(
-            api.get(&format!("/v1/users/{}", encode(&name.to_uppercase())))
-                .await["username"],
+            api.get(&format!("/v1/users/{upper_case}")).await["username"],
             name
         );
     }
@@ -55,7 +57,7 @@ async fn check_combining_characters(server: &Server, api: Api<'_>) {
     );
 }
 
-/// Group and member names ignore case, and a repeated change has no further effect.
+/// Group and member names ignore case, and a repeated change has no further effect. The users must exist.
 async fn check_group_names_ignore_case(server: &Server, root: &str, api: Api<'_>) {
     api.expect(
         200,
@@ -75,7 +77,7 @@ async fn check_group_names_ignore_case(server: &Server, root: &str, api: Api<'_>
     server.bind(root, "group/Site Admins", "viewer", "root").await;
 }
 
-/// A renamed user keeps the groups.
+/// A renamed user keeps the groups. The user `1042` must be a member of `Site Admins`.
 async fn check_renaming(api: Api<'_>) {
     let renamed = api
         .expect(200, "PATCH /v1/users/1042", json!({"username": "Kim"}))
@@ -97,19 +99,22 @@ async fn look_alikes_and_forged_text_are_refused() {
     )
     .await;
 
-    // The escapes are Cyrillic and full-width letters that look like Latin ones, and a zero-width space.
     for (status, new_user) in [
+        // These names look like `ace` or `root`. The first is Cyrillic, and the third has a full-width `r`.
         (409, json!({"name": "\u{430}\u{441}\u{435}"})),
         (409, json!({"name": "ROOT"})),
         (409, json!({"name": "\u{ff52}oot"})),
         (409, json!({"name": "bob", "email": "ACE@example.org"})),
+        // A Cyrillic `o` among Latin letters, and a zero-width space.
         (400, json!({"name": "r\u{43e}ot"})),
         (400, json!({"name": "ro\u{200b}ot"})),
+        // A line break could forge a line of output or an email header.
         (400, json!({"name": "bob", "display_name": "x\n999 admin"})),
         (
             400,
             json!({"name": "bob", "email": "a@example.org\r\nBcc: b@example.org"}),
         ),
+        // A guessable password.
         (400, json!({"name": "bob", "password": "password123"})),
     ] {
         api.expect(status, "POST /v1/users", new_user).await;
@@ -120,6 +125,8 @@ async fn look_alikes_and_forged_text_are_refused() {
 async fn a_deleted_user_leaves_nothing_to_a_successor() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
+
+    // Kim gets a session, an email address, an API key, an SSH key, a password link, a group and a role.
     let kim = server.create_user(&root, "kim").await;
     let id = api
         .expect(200, "PATCH /v1/users/kim", json!({"email": "kim@example.org"}))
@@ -137,13 +144,14 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
         .await;
     server.bind(&root, "user/kim", "admin", "root").await;
 
+    // Root cannot delete its own account, but can delete Kim's.
     api.expect(412, "DELETE /v1/users/root", Value::Null).await;
     api.expect(204, "DELETE /v1/users/kim", Value::Null).await;
     for token in [&kim, &key] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 401);
     }
 
-    // Only the audit log and sessions, which both expire, may still mention the user.
+    // Only the audit log (`trail`) and sessions, which both expire, may still mention the user.
     for stored in memory_store(&server).list("/aegis/v1/").await.unwrap() {
         let expires = stored.key.contains("/trail/") || stored.key.contains("/sessions/");
         let mentions_user = stored.key.contains(&id) || String::from_utf8_lossy(&stored.value).contains(&id);
@@ -161,8 +169,9 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
     let api = Api::new(&server, &root);
     let deny = json!({"on": "project/default", "actions": ["vmc.vm.stop"]});
 
-    // The default limit is 100. The first migration raises it to 102, which makes room for the second batch.
-    // The second migration raises nothing.
+    // A project may have 100 deny rules by default. The migration raises the limit of an existing project to
+    // twice its usage, here to 102, which makes room for the second batch. The migration runs only once, so
+    // the second call raises nothing and rule 103 is refused.
     let batch_size = 51;
     for _batch in 0..2 {
         for _ in 0..batch_size {
@@ -178,7 +187,7 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
         json!({"limits": {"moons": 1}}),
         // Above the hard maximum of 16.
         json!({"limits": {"networks": 17}}),
-        // PlasmaVMC stores this limit itself.
+        // The limit on VMs belongs to PlasmaVMC, the VM service, and cannot be set here.
         json!({"limits": {"vms": 1}}),
         // Two changes to one kind.
         json!({"reset": ["images"], "unlimited": ["images"]}),
@@ -237,7 +246,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         .expect(200, "GET /v1/projects/web", Value::Null)
         .await;
 
-    // It can also be restored without them.
+    // The project can also be restored without its bindings.
     api.expect(204, "DELETE /v1/projects/web", Value::Null).await;
     api.expect(
         200,
@@ -250,7 +259,8 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         .await;
 }
 
-/// Only empty projects and organisations can be deleted.
+/// Only empty projects and organisations can be deleted. The organisation `lab` contains the project `web`,
+/// which contains the service account `ci`. The default organisation can never be deleted.
 async fn delete_project_and_organisation(api: Api<'_>) {
     for (status, request) in [
         (412, "DELETE /v1/projects/web"),
@@ -272,6 +282,8 @@ async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
     sign_in(&server, "ROOT", "wrong").await;
     // A user types a password, which contains "canary", into the username field.
     sign_in(&server, NEW_PASSWORD, "wrong").await;
+
+    // The log lists the newest entry first.
     let log = api.get("/v1/audit?action=user.sign-in-failed").await;
     let id = api.get("/v1/whoami").await["id"].as_str().unwrap().to_owned();
     assert_eq!(log["items"][1]["target"], format!("user/{id}"));
@@ -287,7 +299,7 @@ async fn a_help_desk_cannot_take_over_an_administrator() {
     let desk = Api::new(&server, &token);
     desk.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
 
-    // Each request is refused for root and allowed for kim.
+    // Each request is refused when `NAME` is root, and allowed when it is kim.
     for (status, request, body) in [
         (201, "POST /v1/users/NAME/password-link", json!({})),
         (200, "PATCH /v1/users/NAME", json!({"email": "desk@example.org"})),
@@ -327,6 +339,7 @@ async fn only_an_administrator_changes_smtp_directory_and_sign_in_settings() {
         .await;
 }
 
+/// The operator is whoever has root access to the first node, and with it the certificate `operator/root`.
 #[tokio::test]
 async fn only_the_operator_recovers_an_administrator() {
     let (server, root) = bootstrapped().await;
@@ -339,6 +352,8 @@ async fn only_the_operator_recovers_an_administrator() {
             .send_without_body("POST", &format!("/v1/users/{name}/recover"), &auth)
             .await
     };
+
+    // Neither an administrator's token nor the certificate of a service or a node is enough.
     for auth in [
         RequestAuth::Token(root.clone()),
         RequestAuth::Certificate("service/kindling"),

@@ -1,6 +1,7 @@
 //! Events that revoke a user's credentials, and account changes that a restricted credential may not make.
 //!
 //! A user's epoch is a counter that each credential records. Raising it revokes all earlier credentials.
+//! A restricted token is an access token that is limited to one role on one scope.
 
 use iam_server::store::Commit;
 use serde_json::{Value, json};
@@ -19,6 +20,7 @@ struct Credentials {
     api_key: String,
     client_access_token: String,
     client_refresh_token: String,
+    /// An authorization code for `wiki` that has not been redeemed.
     code: String,
 }
 
@@ -26,15 +28,15 @@ impl Credentials {
     async fn create(server: &Server, root: &str) -> Self {
         let wiki = RelyingParty::confidential(server, root, "wiki").await;
         let mut browser = Browser::default();
-        let client = wiki.sign_in(server, &mut browser).await;
+        let client_tokens = wiki.sign_in(server, &mut browser).await;
         let session = server.session_tokens("root").await;
         let key = expect(server, root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
         Self {
             access_token: session.str("/access_token"),
             refresh_token: session.str("/refresh_token"),
             api_key: key.str("/secret"),
-            client_access_token: client.str("/access_token"),
-            client_refresh_token: client.str("/refresh_token"),
+            client_access_token: client_tokens.str("/access_token"),
+            client_refresh_token: client_tokens.str("/refresh_token"),
             code: wiki.authorization_code(server, &mut browser, &[]).await,
             wiki,
             browser,
@@ -44,7 +46,7 @@ impl Credentials {
     /// Returns the names of the credentials that the server still accepts.
     async fn accepted(&self, server: &Server) -> Vec<&'static str> {
         let user_info = server.get("/oauth2/userinfo", &self.client_access_token).await;
-        let statuses = [
+        let responses = [
             ("access token", server.get("/v1/whoami", &self.access_token).await),
             ("API key", server.get("/v1/whoami", &self.api_key).await),
             (
@@ -58,7 +60,7 @@ impl Credentials {
             ),
             ("code", self.wiki.redeem(server, &self.code).await),
         ];
-        let working = statuses.iter().filter(|(_, response)| response.status == 200);
+        let working = responses.iter().filter(|(_, response)| response.status == 200);
         let mut kinds: Vec<_> = working.map(|(kind, _)| *kind).collect();
         if is_signed_in(server, &self.browser).await {
             kinds.push("cookie");
@@ -73,6 +75,7 @@ async fn being_disabled_and_a_new_epoch_each_end_every_credential() {
         // The control case changes nothing, so all seven credentials work.
         ("disabled", json!(false), 7),
         ("disabled", json!(true), 0),
+        // Root's epoch is 1, so any higher value revokes.
         ("epoch", json!(9), 0),
     ] {
         let (server, root) = bootstrapped().await;
@@ -95,6 +98,7 @@ async fn a_new_mfa_requirement_ends_the_sessions_without_it() {
         json!({"require_mfa": true}),
     )
     .await;
+    // The access token lasts until it expires, and an API key belongs to no session.
     assert_eq!(credentials.accepted(&server).await, ["access token", "API key"]);
 }
 
@@ -136,6 +140,7 @@ async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
         .await;
     };
 
+    // Every use of the link checks its creator's permissions again. The help desk created it for Ada.
     let ada_binding = server.bind(&root, "user/ada", "viewer", "project/default").await;
     assert!(
         !link_is_valid().await,
@@ -153,6 +158,8 @@ async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
     assert!(!link_is_valid().await, "the creator's credentials were revoked");
 }
 
+/// Uses `token` to request a token that is restricted to `role` on `scope`. Asserts `status`, and returns the
+/// response body.
 async fn request_restricted_token(
     server: &Server,
     token: &str,
@@ -170,9 +177,12 @@ async fn request_restricted_token(
 async fn a_restricted_token_and_an_api_key_do_not_manage_their_account() {
     let (server, root) = bootstrapped().await;
     let key = expect(&server, &root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
-    let restricted = request_restricted_token(&server, &root, 200, "admin", "root").await;
-    let restricted = restricted["access_token"].as_str().unwrap();
+    // The restriction takes no permission away, so only the kind of credential can cause the refusals.
+    let response = request_restricted_token(&server, &root, 200, "admin", "root").await;
+    let restricted = response["access_token"].as_str().unwrap();
     let api_key = key.str("/secret");
+
+    // `status` is what root's unrestricted token gets. The ID `ghost` does not exist.
     for (request, body, status) in [
         ("GET /v1/whoami/sessions", Value::Null, 200),
         ("DELETE /v1/whoami/sessions/ghost", Value::Null, 404),
@@ -196,29 +206,25 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
     let token_of = |response: Value| response["access_token"].as_str().unwrap().to_owned();
     let session = server.session_tokens("root").await;
     let key = expect(&server, &root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
-    let session_token = token_of(
-        request_restricted_token(
-            &server,
-            &session.str("/access_token"),
-            200,
-            "operator",
-            "project/default",
-        )
-        .await,
-    );
-    let key_token =
-        token_of(request_restricted_token(&server, &key.str("/secret"), 200, "viewer", "root").await);
 
-    request_restricted_token(&server, &session_token, 403, "operator", "root").await;
-    request_restricted_token(&server, &session_token, 403, "admin", "project/default").await;
-    request_restricted_token(&server, &session_token, 200, "viewer", "project/default").await;
+    // Derive one restricted token from a session and another from an API key.
+    let access_token = session.str("/access_token");
+    let response = request_restricted_token(&server, &access_token, 200, "operator", "project/default").await;
+    let from_session = token_of(response);
+    let response = request_restricted_token(&server, &key.str("/secret"), 200, "viewer", "root").await;
+    let from_key = token_of(response);
+
+    // A restricted token can be narrowed further, but gets neither a wider scope nor a higher role.
+    request_restricted_token(&server, &from_session, 403, "operator", "root").await;
+    request_restricted_token(&server, &from_session, 403, "admin", "project/default").await;
+    request_restricted_token(&server, &from_session, 200, "viewer", "project/default").await;
 
     // Ending the session revokes only the token that came from it.
     let revoke = format!("token={}", session.str("/refresh_token"));
     assert_eq!(server.post_form("/oauth2/revoke", &revoke).await.status, 200);
-    assert_eq!(server.get("/v1/whoami", &session_token).await.status, 401);
+    assert_eq!(server.get("/v1/whoami", &from_session).await.status, 401);
     let introspector = RelyingParty::confidential(&server, &root, "gateway").await;
-    for (token, is_active) in [(&session_token, false), (&key_token, true)] {
+    for (token, is_active) in [(&from_session, false), (&from_key, true)] {
         let response = introspector
             .post(&server, "/oauth2/introspect", &[("token", token)])
             .await;
@@ -234,22 +240,22 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
         .commit(Commit::default().put(stored.key, &record))
         .await
         .unwrap();
-    assert_eq!(server.get("/v1/whoami", &key_token).await.status, 401);
+    assert_eq!(server.get("/v1/whoami", &from_key).await.status, 401);
 }
 
 #[tokio::test]
 async fn the_account_page_needs_its_form_token_and_the_password() {
     let (server, _) = bootstrapped().await;
     let mut browser = browser_for_user(&server, "root").await;
-    let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
+    let valid_form_token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     // `begin` starts to set up an authenticator app.
     for act in ["begin", "begin-passkey"] {
-        for (token, password, status) in [
+        for (form_token, password, status) in [
             ("x", PASSWORD, 403),
-            (&token, "wrong", 401),
-            (&token, PASSWORD, 200),
+            (&valid_form_token, "wrong", 401),
+            (&valid_form_token, PASSWORD, 200),
         ] {
-            let fields = [("token", token), ("act", act), ("password", password)];
+            let fields = [("token", form_token), ("act", act), ("password", password)];
             let response = browser.submit(&server, "/account", &fields).await;
             assert_eq!(response.status, status, "{act} with {password}");
         }
@@ -261,6 +267,8 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let other = RelyingParty::confidential(&server, &root, "other").await;
+
+    // Root has consented to `wiki` only. Ada is signed in to her own browser and has consented to nothing.
     let mut browser = Browser::default();
     let id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     server.create_user(&root, "ada").await;
@@ -269,15 +277,15 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let silent = ("prompt", Some("none"));
     let hint = ("id_token_hint", Some(id_token.as_str()));
 
+    // Returns the `error` parameter of the redirect back to the client, which is empty on success.
     let no_error = "";
     let authorization_error = async |browser: &mut Browser, request: String| {
-        parameter(
-            &redirect_target(&browser.get(&server, &request).await).unwrap(),
-            "error",
-        )
-        .unwrap_or_default()
+        let response = browser.get(&server, &request).await;
+        let redirect = redirect_target(&response).unwrap();
+        parameter(&redirect, "error").unwrap_or_default()
     };
 
+    // The hint names root, so it works only in root's browser.
     assert_eq!(
         authorization_error(&mut browser, wiki.authorize_path(&[silent, hint])).await,
         no_error
@@ -286,6 +294,8 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
         authorization_error(&mut ada_browser, wiki.authorize_path(&[silent, hint])).await,
         "login_required"
     );
+
+    // Root's consent covers neither another user, another client nor a wider scope.
     assert_eq!(
         authorization_error(&mut ada_browser, wiki.authorize_path(&[silent])).await,
         "consent_required"
@@ -299,23 +309,26 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
         authorization_error(&mut browser, wiki.authorize_path(&[silent, wider_scope])).await,
         "consent_required"
     );
+
+    // The `acr` value 2 demands two factors, and root has signed in with one.
     let mfa = ("acr_values", Some("2"));
     assert_eq!(
         authorization_error(&mut browser, wiki.authorize_path(&[silent, mfa])).await,
         "login_required"
     );
 
-    // Both clients have this logout URI.
+    // As a hint for signing out, the ID token works only for its own client and its own browser session. Both
+    // clients have registered this logout URI.
     let logout = |client: &str| {
         format!(
             "/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={POST_LOGOUT_URI}"
         )
     };
     assert_eq!(browser.get(&server, &logout("other")).await.status, 400);
-    let mut second = browser_for_user(&server, "root").await;
-    second.get(&server, &logout("wiki")).await;
+    let mut second_browser = browser_for_user(&server, "root").await;
+    second_browser.get(&server, &logout("wiki")).await;
     assert!(
-        is_signed_in(&server, &second).await,
+        is_signed_in(&server, &second_browser).await,
         "the hint names another session"
     );
 }
@@ -342,6 +355,9 @@ async fn an_administrator_with_a_boundary_cannot_change_sign_in_settings() {
     expect(&server, &root, 201, "POST /v1/roles", role).await;
     let change = "PATCH /v1/sign-in-settings";
     expect(&server, &ada, 200, change, json!({})).await;
+
+    // A boundary caps a user's permissions. This one still includes the permission that these settings need,
+    // so only the boundary's existence causes the refusal.
     let boundary = json!({"subject": "user/ada", "limit": {"role": "sso", "on": "root"}});
     expect(&server, &root, 200, "PUT /v1/boundaries", boundary).await;
     expect(&server, &ada, 200, "GET /v1/sign-in-settings", Value::Null).await;
@@ -353,40 +369,31 @@ async fn a_restored_project_gets_only_the_bindings_that_the_caller_could_create(
     let (server, root) = bootstrapped().await;
     let ada = server.create_user(&root, "ada").await;
     expect(&server, &root, 201, "POST /v1/users", json!({"name": "kim"})).await;
-    let role = json!({"name": "getter", "actions": ["vmc.vm.get"]});
-    expect(&server, &root, 201, "POST /v1/roles", role).await;
-    let role = json!({"name": "restorer", "actions": ["iam.project.create"]});
-    expect(&server, &root, 201, "POST /v1/roles", role).await;
+    let kim_role = json!({"name": "getter", "actions": ["vmc.vm.get"]});
+    expect(&server, &root, 201, "POST /v1/roles", kim_role).await;
+    let ada_role = json!({"name": "restorer", "actions": ["iam.project.create"]});
+    expect(&server, &root, 201, "POST /v1/roles", ada_role).await;
     server.bind(&root, "user/ada", "restorer", "root").await;
 
-    // Kim's binding returns only if Ada may create bindings and holds the permission that it grants.
-    for (project, held_actions, is_restored) in [
+    // Root deletes a project in which Kim has a binding, and Ada restores the project. The binding returns
+    // only if Ada may create bindings and holds the permission that the binding grants.
+    for (project, mut ada_actions, is_restored) in [
         ("a", vec!["vmc.vm.get"], false),
         ("b", vec!["iam.binding.create"], false),
         ("c", vec!["iam.binding.create", "vmc.vm.get"], true),
     ] {
-        let role = json!({"actions": ([held_actions, vec!["iam.project.create"]].concat())});
-        expect(&server, &root, 200, "PUT /v1/roles/restorer", role).await;
+        ada_actions.push("iam.project.create");
+        let ada_role = json!({"actions": ada_actions});
+        expect(&server, &root, 200, "PUT /v1/roles/restorer", ada_role).await;
         server.create_project(&root, project).await;
         server
             .bind(&root, "user/kim", "getter", &format!("project/{project}"))
             .await;
-        expect(
-            &server,
-            &root,
-            204,
-            &format!("DELETE /v1/projects/{project}"),
-            Value::Null,
-        )
-        .await;
-        expect(
-            &server,
-            &ada,
-            200,
-            &format!("POST /v1/projects/{project}/undelete"),
-            Value::Null,
-        )
-        .await;
+
+        let delete = format!("DELETE /v1/projects/{project}");
+        expect(&server, &root, 204, &delete, Value::Null).await;
+        let restore = format!("POST /v1/projects/{project}/undelete");
+        expect(&server, &ada, 200, &restore, Value::Null).await;
         let bindings = server
             .get(&format!("/v1/bindings?on=project/{project}"), &root)
             .await;

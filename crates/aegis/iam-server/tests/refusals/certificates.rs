@@ -13,30 +13,35 @@ use serde_json::{Value, json};
 use super::{expect, set_principal_field};
 use crate::common::{DOMAIN, RequestAuth, Server, bootstrapped};
 
-/// Requests a certificate for the identity `path` on behalf of `caller`, and returns the status.
+/// Requests a certificate for the identity `path` on the machine `node02`, and returns the status. `caller`
+/// is the identity in the requester's own certificate.
 async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {
     let (_, csr) = signing_request(path).unwrap();
     let body = json!({"path": path, "machine": "node02", "address": "10.0.0.2", "csr": csr});
     let caller = RequestAuth::Certificate(caller);
-    let response = server.send_json("POST", "/v1/certificates", &caller, body.to_string());
-    response.await.status.as_u16()
+    let response = server
+        .send_json("POST", "/v1/certificates", &caller, body.to_string())
+        .await;
+    response.status.as_u16()
 }
 
 #[tokio::test]
 async fn only_the_aegis_of_a_member_reads_the_seal_keys() {
     let (server, _) = bootstrapped().await;
-    // Only the service Kindling, which joins nodes, may request certificates, and none for the operator. Its
-    // successful request makes node02 a member.
+    // Only the service Kindling, which joins nodes to the cluster, may request certificates. It may not
+    // request the operator's certificate. The successful request makes node02 a member of the cluster.
     assert_eq!(issue(&server, "service/kindling", "operator/root").await, 400);
     assert_eq!(issue(&server, "node/kindling", "service/aegis").await, 403);
     assert_eq!(issue(&server, "service/kindling", "service/aegis").await, 200);
 
+    // The caller must be the service Aegis, and must run on a member.
     for (caller, machine, status) in [
         ("service/aegis", "node02", 200),
         ("service/aegis", "node03", 403),
         ("service/plasmavmc", "node02", 403),
         ("node/aegis", "node02", 403),
     ] {
+        // The machine is named in the caller's certificate. The extension stands in for the TLS layer.
         let names = PeerNames {
             dns: vec![machines::dns_name(machine, DOMAIN)],
             ips: Vec::new(),
@@ -70,10 +75,11 @@ async fn a_database_certificate_is_revoked_with_its_creators_permission_or_crede
         async |path: String| expect(&server, &root, 204, &format!("DELETE {path}"), Value::Null).await;
     assert_eq!(revoked_count().await, 0);
 
-    // Both are revoked for as long as she lacks either permission.
+    // Both certificates count as revoked for as long as she lacks either permission, whether through a deny
+    // policy or through the loss of her binding.
     for action in ["db.key.read", "db.key.write"] {
-        let deny = json!({"on": "project/default", "actions": [action]});
-        let deny = expect(&server, &root, 201, "POST /v1/denies", deny).await;
+        let policy = json!({"on": "project/default", "actions": [action]});
+        let deny = expect(&server, &root, 201, "POST /v1/denies", policy).await;
         assert_eq!(revoked_count().await, 2, "{action}");
         delete(format!("/v1/denies/{}", deny.str("/id"))).await;
     }
@@ -82,7 +88,8 @@ async fn a_database_certificate_is_revoked_with_its_creators_permission_or_crede
     server.bind(&root, "user/ada", "admin", "project/default").await;
     assert_eq!(revoked_count().await, 0);
 
-    // Deleting the key revokes its certificate. Raising her epoch revokes all her credentials.
+    // Deleting the key revokes its certificate. Raising Ada's epoch, the counter that all her credentials
+    // must match, revokes the other certificate too.
     delete(format!("/v1/keys/{}", key.str("/key/id"))).await;
     assert_eq!(revoked_count().await, 1);
     set_principal_field(&server, "ada", "epoch", json!(9)).await;
@@ -106,6 +113,8 @@ async fn a_database_certificate_does_not_outlive_its_api_key() {
         std::fs::write(&path, text).unwrap();
         path
     };
+
+    // Both requests ask for 30 days, but the API key expires in two.
     for (token, expected_days) in [(&root, 30), (&key.str("/secret"), 2)] {
         let (private_key, csr) = signing_request("client").unwrap();
         let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 30, "csr": csr});
@@ -121,8 +130,8 @@ async fn a_database_certificate_does_not_outlive_its_api_key() {
     }
 }
 
-/// The caller is an administrator and presents no API key, so the only failing check is that it is not a
-/// user.
+/// Only a signed-in user may export credentials. The operator's certificate has an administrator's
+/// permissions and is no API key, so it fails only the check that the caller is a user.
 #[tokio::test]
 async fn the_operators_certificate_exports_users_but_not_their_credentials() {
     let (server, _) = bootstrapped().await;

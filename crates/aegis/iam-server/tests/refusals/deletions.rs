@@ -1,4 +1,6 @@
 //! Conditions that block deleting a scope or role, and restoring or purging a deleted project.
+//!
+//! A deleted project leaves a tombstone, from which it can be restored until it is purged.
 
 use hearth_service::clock::now_s;
 use hearth_types::ProjectId;
@@ -11,6 +13,7 @@ use super::expect;
 use crate::common::relying_party::edit_records;
 use crate::common::{Server, TestResponse, bootstrapped, memory_store};
 
+/// A subject for role bindings that need not be created first.
 const WORKLOAD: &str = "workload/service/app";
 
 /// A server and its first administrator.
@@ -45,13 +48,16 @@ impl Admin {
         created.str("/id").parse().unwrap()
     }
 
-    /// Checks that a new resource blocks the deletion of `target`, and deletes that resource.
+    /// Creates a resource from `body` in `collection`, checks that it blocks the deletion of the path
+    /// `target`, and deletes the resource again.
     async fn assert_blocks_deletion(&self, target: &str, collection: &str, body: Value) {
         let name = body["name"].as_str().map(str::to_owned);
         let created = self.create(collection, body).await;
-        let handle = name.unwrap_or_else(|| created.str("/id"));
+        // Bindings and deny policies have no name, and are addressed by ID.
+        let name_or_id = name.unwrap_or_else(|| created.str("/id"));
         self.expect(412, &format!("DELETE {target}")).await;
-        self.expect(204, &format!("DELETE {collection}/{handle}")).await;
+        self.expect(204, &format!("DELETE {collection}/{name_or_id}"))
+            .await;
     }
 
     fn binding_count(&self) -> usize {
@@ -132,6 +138,9 @@ async fn a_binding_or_a_boundary_blocks_deleting_a_role() {
     admin
         .assert_blocks_deletion("/v1/roles/getter", "/v1/bindings", binding)
         .await;
+
+    // A boundary caps a user's permissions at one role. The second boundary replaces the first and frees
+    // `getter`.
     for (role, status) in [("getter", 412), ("viewer", 204)] {
         let boundary = json!({"subject": "user/ada", "limit": {"role": role, "on": "root"}});
         expect(&admin.server, &admin.token, 200, "PUT /v1/boundaries", boundary).await;
@@ -146,7 +155,7 @@ async fn a_project_is_restored_only_before_its_purge_and_under_a_free_name() {
     let undelete = format!("POST /v1/projects/{id}/undelete");
     admin.expect(204, "DELETE /v1/projects/web").await;
 
-    // The name under which a deleted project's resources are kept is not available to any project.
+    // A deleted project's resources are kept under a placeholder name. No project may take that name.
     let reserved = placeholder_name(id);
     expect(
         &admin.server,
@@ -158,8 +167,11 @@ async fn a_project_is_restored_only_before_its_purge_and_under_a_free_name() {
     .await;
     admin.expect(400, &format!("{undelete}?name={reserved}")).await;
 
+    // A new project takes the name, so the deleted project needs another name to be restored.
     admin.create_project("web").await;
     admin.expect(409, &undelete).await;
+
+    // Even with a free name, a project cannot be restored once its purge has begun.
     for (purging, status) in [(true, 412), (false, 200)] {
         edit_records(&admin.server, "deleted-projects/", |record| {
             record["purging"] = json!(purging)
@@ -215,7 +227,8 @@ async fn only_a_deleted_project_is_purged_and_only_by_its_id() {
     admin.expect(204, "DELETE /v1/projects/web").await;
     admin.expect(404, "DELETE /v1/deleted-projects/web").await;
 
-    // A purge may have read the tombstone just before the project was restored.
+    // A purge may read the tombstone just before the project is restored. Putting the tombstone back after
+    // the restore simulates that race. The purge must notice that the project exists.
     let tombstone = store.list(DELETED_PROJECTS).await.unwrap().remove(0);
     let record: Value = tombstone.read().unwrap();
     admin.expect(200, "POST /v1/projects/web/undelete").await;
@@ -225,6 +238,7 @@ async fn only_a_deleted_project_is_purged_and_only_by_its_id() {
         .unwrap();
     admin.expect(409, &purge).await;
 
+    // After a purge, the project cannot be restored.
     admin.expect(204, "DELETE /v1/projects/web").await;
     admin.expect(204, &purge).await;
     admin.expect(404, "POST /v1/projects/web/undelete").await;
@@ -238,7 +252,8 @@ async fn only_an_interrupted_deletion_reopens_its_project() {
     let deleted = admin.create_project("gone").await;
     admin.expect(204, "DELETE /v1/projects/gone").await;
 
-    // A deletion first closes its project. If the project still exists a minute later, it was interrupted.
+    // A deletion first closes its project to new resources by writing a marker. If the project still exists a
+    // minute later, the deletion was interrupted and the marker is removed.
     for (project, age_s, stays_closed) in [(live, 0, true), (live, 60, false), (deleted, 60, true)] {
         let key = closed_key(project);
         let record = json!({"v": 1, "closed_ms": (now_s() - age_s) * 1000});

@@ -14,6 +14,7 @@ const CLI: RelyingParty = RelyingParty {
     secret: None,
 };
 
+/// Starts a device request. The response has the `device_code` for polling and the `user_code` for the user.
 async fn begin(server: &Server, client: &RelyingParty, fields: &[(&str, &str)]) -> TestResponse {
     client.post(server, "/oauth2/device_authorization", fields).await
 }
@@ -48,6 +49,8 @@ async fn a_device_code_is_for_its_client_and_is_decided_once() {
         let client = if is_cli { &CLI } else { &wiki };
         let request = begin(&server, client, &[]).await;
         let code = request.str("/device_code");
+
+        // An approved request cannot be decided again. A forged code and another client get no tokens.
         assert_eq!(decide(&server, &mut browser, &request, "approve").await, 200);
         assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
         let wrong_code = forge_secret(SecretKind::DeviceCode, &code);
@@ -58,6 +61,7 @@ async fn a_device_code_is_for_its_client_and_is_decided_once() {
         assert_eq!(poll(&server, &other, &code).await.str("/error"), "expired_token");
         assert_eq!(poll(&server, client, &code).await.status, 200);
 
+        // A denied request cannot be approved afterwards.
         let request = begin(&server, client, &[]).await;
         assert_eq!(decide(&server, &mut browser, &request, "deny").await, 200);
         assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
@@ -80,6 +84,8 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     )
     .await;
 
+    // The settings are checked at the approval, even if they have changed since the request began. Root is
+    // not in `staff` and has signed in with a password only.
     let request = begin(&server, &wiki, &[]).await;
     wiki.configure(&server, &root, json!({"allowed_groups": ["staff"]}))
         .await;
@@ -91,6 +97,7 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
         .await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 200);
 
+    // Turning the device flow off refuses new requests, and the poll for the approved request too.
     let code = request.str("/device_code");
     wiki.configure(&server, &root, json!({"device_flow": false}))
         .await;
@@ -112,7 +119,8 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
 /// A sign-in from ten minutes ago satisfies only the longer `max_age`.
 async fn check_max_age(server: &Server, wiki: &RelyingParty, browser: &mut Browser) {
     edit_records(server, "browsers/", |record| {
-        record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 600);
+        let signed_in_at_s = record["proof"]["at_s"].as_u64().unwrap();
+        record["proof"]["at_s"] = json!(signed_in_at_s - 600);
     })
     .await;
     for (max_age, status) in [("300", 401), ("3600", 200)] {
@@ -140,7 +148,8 @@ async fn an_approval_ends_with_the_users_epoch() {
         assert_eq!(decide(&server, &mut browser, request, "approve").await, 200);
     }
 
-    // Raising the epoch revokes everything from the user's earlier sign-ins.
+    // The epoch is a counter that each credential records. Raising it revokes everything from the user's
+    // earlier sign-ins.
     set_principal_field(&server, "root", "epoch", json!(9)).await;
 
     let denied = poll(&server, &wiki, &wiki_request.str("/device_code")).await;
@@ -164,7 +173,9 @@ async fn only_one_of_two_concurrent_decisions_succeeds() {
         decide(&server, &mut browser, &request, "deny"),
         decide(&server, &mut second_browser, &request, "approve"),
     );
-    assert_ne!(denial == 200, approval == 200, "{denial} and {approval}");
+    let is_denied = denial == 200;
+    let is_approved = approval == 200;
+    assert_ne!(is_denied, is_approved, "{denial} and {approval}");
     let tokens = poll(&server, &CLI, &request.str("/device_code")).await;
-    assert_eq!(tokens.status == 200, approval == 200);
+    assert_eq!(tokens.status == 200, is_approved);
 }

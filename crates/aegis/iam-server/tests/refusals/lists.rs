@@ -23,8 +23,8 @@ async fn a_list_has_nothing_of_another_tenant() {
     check_misplaced_paths(&server, &ada).await;
 }
 
-/// Creates two organisations, each with resources that are named after it.
-/// Returns the IDs of the projects `ours` and `theirs`.
+/// Creates the organisations `ours` and `theirs`. Each gets a deny policy, and a folder, a project, a service
+/// account, an API key and a role that all have the organisation's name. Returns the IDs of the two projects.
 async fn create_tenants(server: &Server, root: &str) -> Vec<String> {
     let create = async |path: &str, body| expect(server, root, 201, &format!("POST {path}"), body).await;
     let mut project_ids = Vec::new();
@@ -62,9 +62,9 @@ async fn create_tenants(server: &Server, root: &str) -> Vec<String> {
     project_ids
 }
 
-/// Lists of one organisation never mention the other.
+/// Ada administers `ours`. The lists of that organisation never mention `theirs`.
 async fn check_lists(server: &Server, root: &str, ada: &str, our_project_id: &str) {
-    let by_id = format!("/v1/audit?project={our_project_id}");
+    let audit_by_project_id = format!("/v1/audit?project={our_project_id}");
     for (token, path) in [
         (root, "/v1/organisations/ours/folders"),
         (ada, "/v1/projects/ours/service-accounts"),
@@ -74,7 +74,7 @@ async fn check_lists(server: &Server, root: &str, ada: &str, our_project_id: &st
         (ada, "/v1/roles"),
         (ada, "/v1/whoami"),
         (ada, "/v1/audit?project=ours"),
-        (ada, &by_id),
+        (ada, &audit_by_project_id),
     ] {
         let text = server.get(path, token).await.text;
         assert!(text.contains("ours"), "{path}: {text}");
@@ -82,16 +82,16 @@ async fn check_lists(server: &Server, root: &str, ada: &str, our_project_id: &st
     }
 }
 
-/// Requests that name the other's resources work for root, but find nothing for Ada.
+/// Requests that name a resource of `theirs` work for root, but find nothing for Ada.
 async fn check_lookups(server: &Server, root: &str, ada: &str, their_project_id: &str) {
-    let by_id = format!("GET /v1/audit?project={their_project_id}");
+    let audit_by_project_id = format!("GET /v1/audit?project={their_project_id}");
     let simulate = |change: Value| json!({"changes": [change]});
-    let deny = server
+    let deny_id = server
         .get("/v1/denies?on=project/theirs", root)
         .await
         .str("/items/0/id");
     for (request, body) in [
-        (by_id.as_str(), Value::Null),
+        (audit_by_project_id.as_str(), Value::Null),
         ("GET /v1/roles/theirs", Value::Null),
         ("PUT /v1/roles/theirs", json!({"actions": ["vmc.vm.get"]})),
         (
@@ -100,7 +100,7 @@ async fn check_lookups(server: &Server, root: &str, ada: &str, their_project_id:
         ),
         (
             "POST /v1/simulate",
-            simulate(json!({"change": "delete_deny", "id": deny})),
+            simulate(json!({"change": "delete_deny", "id": deny_id})),
         ),
         (
             "POST /v1/simulate",
@@ -145,6 +145,8 @@ async fn a_user_sees_no_session_of_another() {
     browser_for_user(&server, "ada").await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.sign_in(&server, &mut Browser::default()).await;
+
+    // `cluster` is the session of an API token, and `program` is root's session at the OAuth client `wiki`.
     for (token, expected) in [
         (&root, vec!["browser", "cluster", "program"]),
         (&ada, vec!["browser", "cluster"]),

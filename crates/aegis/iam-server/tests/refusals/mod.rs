@@ -37,8 +37,10 @@ pub(crate) async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
     server.aegis.browser(cookie).await.unwrap().is_some()
 }
 
-/// Sets one field of a principal directly in the store. The API changes `disabled` and `epoch` together, so a
-/// test that used it could not tell which of the two checks refused a request.
+/// Sets one field of a principal directly in the store.
+///
+/// When the API disables a user, it also raises `epoch`, the counter that every credential must match. A test
+/// that used the API could therefore not tell which of the two checks has refused a request.
 pub(crate) async fn set_principal_field(server: &Server, name: &str, field: &str, value: Value) {
     let store = memory_store(server);
     let principals = store.list("/aegis/v1/public/principals/").await.unwrap();

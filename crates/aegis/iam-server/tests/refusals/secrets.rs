@@ -37,7 +37,7 @@ async fn a_handle_is_not_accepted_as_a_code_cookie_or_client_secret() {
     assert_eq!(impostor.redeem(&server, &code).await.status, 401);
     let wrong_code = forge_secret(SecretKind::AuthorizationCode, &code);
     assert_eq!(wiki.redeem(&server, &wrong_code).await.status, 400);
-    let refresh = wiki.redeem(&server, &code).await.str("/refresh_token");
+    let refresh_token = wiki.redeem(&server, &code).await.str("/refresh_token");
 
     let is_active = async |token: &str| {
         let response = wiki
@@ -45,13 +45,14 @@ async fn a_handle_is_not_accepted_as_a_code_cookie_or_client_secret() {
             .await;
         response.json()["active"] == true
     };
-    assert!(!is_active(&forge_secret(SecretKind::AppRefresh, &refresh)).await);
-    assert!(is_active(&refresh).await);
+    assert!(!is_active(&forge_secret(SecretKind::AppRefresh, &refresh_token)).await);
+    assert!(is_active(&refresh_token).await);
 
-    // After a rotation, only the replaced token has a grace period.
-    assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
-    assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
-    let wrong_token = forge_secret(SecretKind::AppRefresh, &refresh);
+    // The first refresh replaces the token. The replaced token still works for a grace period, but a forgery
+    // with its handle does not.
+    assert_eq!(wiki.refresh(&server, &refresh_token).await.status, 200);
+    assert_eq!(wiki.refresh(&server, &refresh_token).await.status, 200);
+    let wrong_token = forge_secret(SecretKind::AppRefresh, &refresh_token);
     assert_eq!(wiki.refresh(&server, &wrong_token).await.status, 400);
 }
 
@@ -74,19 +75,20 @@ async fn a_handle_is_not_accepted_as_an_api_key_link_or_account_secret() {
     assert!(server.aegis.password_link_user(&wrong_token).await.is_err());
     assert_eq!(server.aegis.password_link_user(&token).await.unwrap(), "ada");
 
+    // A service account's secret works only for its own account, and only while that account is enabled.
     let accounts = "/v1/projects/default/service-accounts";
-    let robot = create(accounts, json!({"name": "robot"})).await.str("/id");
-    let other = create(accounts, json!({"name": "other"})).await.str("/id");
+    let robot_id = create(accounts, json!({"name": "robot"})).await.str("/id");
+    let other_id = create(accounts, json!({"name": "other"})).await.str("/id");
     let secret = create(&format!("{accounts}/robot/secrets"), json!({}))
         .await
         .str("/client_secret");
     let can_sign_in =
         async |id: &str, secret: &str| server.aegis.client_credentials(id, secret, None).await.is_ok();
-    assert!(!can_sign_in(&robot, &forge_secret(SecretKind::ServiceAccount, &secret)).await);
-    assert!(!can_sign_in(&other, &secret).await);
-    assert!(can_sign_in(&robot, &secret).await);
+    assert!(!can_sign_in(&robot_id, &forge_secret(SecretKind::ServiceAccount, &secret)).await);
+    assert!(!can_sign_in(&other_id, &secret).await);
+    assert!(can_sign_in(&robot_id, &secret).await);
     super::set_principal_field(&server, "robot", "disabled", json!(true)).await;
-    assert!(!can_sign_in(&robot, &secret).await);
+    assert!(!can_sign_in(&robot_id, &secret).await);
 }
 
 #[tokio::test]
@@ -100,6 +102,7 @@ async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
     let tokens = wiki.redeem(&server, &code).await;
     let refresh = tokens.str("/refresh_token");
 
+    // A reuse by `wiki` itself would end the tokens. These requests by others must not.
     assert_eq!(other.redeem(&server, &code).await.status, 400);
     assert_eq!(other.refresh(&server, &refresh).await.status, 400);
     let anonymous = server
@@ -109,7 +112,8 @@ async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
     assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
 }
 
-/// Sends the request of a proxy that protects `wiki`, and returns the response status and headers.
+/// Asks Aegis whether a request for `uri` may pass, as a reverse proxy in front of the application `wiki`
+/// does. Returns the response status and headers.
 async fn forward_auth(server: &Server, uri: &str, headers: &[(&str, &str)]) -> (u16, HeaderMap) {
     let mut request = Request::get("/forward-auth/wiki").header("x-forwarded-uri", uri);
     for (name, value) in headers {
@@ -135,23 +139,28 @@ async fn forward_auth_admits_only_its_own_cookie_and_no_identity_header() {
         text.split(';').next().unwrap().to_owned()
     };
 
-    // Sign in to get the application's cookie.
-    let (_, start) = forward_auth(&server, "/", &[]).await;
-    let request = start["location"].to_str().unwrap().strip_prefix(URL).unwrap();
-    let mut browser = browser_for_user(&server, "root").await;
-    let code = parameter(
-        &redirect_target(&browser.get(&server, request).await).unwrap(),
-        "code",
-    )
-    .unwrap();
-    let callback = format!("/.hearth/callback?code={code}");
-    let (_, finish) = forward_auth(&server, &callback, &[("cookie", &cookie_of(&start))]).await;
-    let cookie = cookie_of(&finish);
+    // The first request is redirected to Aegis, and gets a cookie that holds the state of the sign-in.
+    let (_, start_headers) = forward_auth(&server, "/", &[]).await;
+    let location = start_headers["location"].to_str().unwrap();
+    let authorize_path = location.strip_prefix(URL).unwrap();
 
+    // Aegis redirects back with a code. The callback exchanges the code for the application's session cookie.
+    let mut browser = browser_for_user(&server, "root").await;
+    let redirect = redirect_target(&browser.get(&server, authorize_path).await).unwrap();
+    let code = parameter(&redirect, "code").unwrap();
+    let callback = format!("/.hearth/callback?code={code}");
+    let sign_in_cookie = cookie_of(&start_headers);
+    let (_, callback_headers) = forward_auth(&server, &callback, &[("cookie", &sign_in_cookie)]).await;
+    let cookie = cookie_of(&callback_headers);
+
+    // The cookie's value is a refresh token. A forged cookie is redirected to the sign-in.
     let (name, value) = cookie.split_once('=').unwrap();
     let forged_cookie = format!("{name}={}", forge_secret(SecretKind::AppRefresh, value));
     let (status, _) = forward_auth(&server, "/", &[("cookie", &forged_cookie)]).await;
     assert_eq!(status, 303);
+
+    // A request is refused if it has an identity header that the proxy might not overwrite: another spelling,
+    // or a header for which the user has no value.
     for header in ["remote_user", "remote.groups", "remote-roles"] {
         let headers = [("cookie", cookie.as_str()), (header, "admins")];
         let (status, _) = forward_auth(&server, "/", &headers).await;

@@ -57,6 +57,9 @@ async fn server_with_live_records() -> Server {
 async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
     let server = server_with_live_records().await;
     let store = memory_store(&server);
+    // Each case names a kind of record, its deadline field, and how long the record is kept after the
+    // deadline. An expired code is kept so that a replay is recognized. Assertions and grants are kept
+    // because a server whose clock is behind still accepts them.
     for (prefix, field, grace_ms) in [
         ("sessions/", "end_ms", 0),
         ("sessions/", "idle_end_ms", 0),
@@ -72,9 +75,12 @@ async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
     ] {
         let live = store.list(&format!("{SECRETS}{prefix}")).await.unwrap();
         assert!(!live.is_empty(), "{prefix}");
-        let due_ms = now_s() * 1000 - grace_ms;
-        for (end_ms, swept) in [(due_ms + MINUTE_MS, 0), (due_ms - MINUTE_MS, live.len())] {
-            edit_records(&server, prefix, |record| record[field] = json!(end_ms)).await;
+
+        // The sweep keeps a record whose deadline is after `cutoff_ms`, and deletes a record whose deadline
+        // is before it.
+        let cutoff_ms = now_s() * 1000 - grace_ms;
+        for (deadline_ms, swept) in [(cutoff_ms + MINUTE_MS, 0), (cutoff_ms - MINUTE_MS, live.len())] {
+            edit_records(&server, prefix, |record| record[field] = json!(deadline_ms)).await;
             assert_eq!(server.aegis.sweep().await.unwrap(), swept, "{field} of {prefix}");
         }
 
@@ -90,7 +96,8 @@ async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
 async fn a_revocation_list_is_swept_only_after_its_tokens_have_expired() {
     let server = server().await;
     let key = format!("{REVOCATIONS}{}", Uuid::now_v7());
-    // An ended session is listed for 15 minutes.
+    // A revocation list names ended sessions, each for 15 minutes. `sweep` returns the number of deleted
+    // records.
     for (age_s, swept) in [(14 * 60, 0), (16 * 60, 1)] {
         let mut list = RevocationList::default();
         list.add(Uuid::now_v7(), now_s() - age_s);
@@ -108,6 +115,7 @@ async fn an_unreadable_record_is_not_swept() {
         format!("{SECRETS}certificate-grants/root/grant"),
         format!("{REVOCATIONS}{}", Uuid::now_v7()),
     ] {
+        // The record is unreadable because it lacks its required fields.
         put(&server, &key, &json!({"v": 1})).await;
         let outcome = server.aegis.sweep().await;
         assert!(store.get(&key).await.unwrap().is_some(), "{key}: {outcome:?}");
@@ -119,6 +127,7 @@ async fn an_unreadable_record_is_not_swept() {
 async fn an_unreadable_certificate_grant_counts_as_revoked() {
     let server = server_with_live_records().await;
     assert!(server.aegis.revoked_grants().await.unwrap().is_empty());
+    // An owner of the wrong type makes the record unreadable.
     edit_records(&server, "certificate-grants/", |record| {
         record["owner"] = json!(7)
     })
@@ -130,6 +139,8 @@ async fn an_unreadable_certificate_grant_counts_as_revoked() {
 async fn an_unreadable_record_does_not_stop_the_sweep() {
     let server = server_with_live_records().await;
     let store = memory_store(&server);
+
+    // Add a record of an unknown format version under every prefix.
     let mut keys = vec![format!("{REVOCATIONS}{}", Uuid::now_v7())];
     for kind in [
         "sessions",
@@ -146,6 +157,8 @@ async fn an_unreadable_record_does_not_stop_the_sweep() {
     for key in &keys {
         put(&server, key, &json!({"v": 99})).await;
     }
+
+    // Let one readable record expire. The sweep must delete that record and no other.
     let expired_key = format!("{SECRETS}half-browsers/copy");
     let mut expired: Value = store.get(&expired_key).await.unwrap().unwrap().read().unwrap();
     expired["end_ms"] = json!(0);
@@ -166,8 +179,9 @@ async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
         let stored = store.list(&format!("{SECRETS}{kind}/")).await.unwrap().remove(0);
         let mut record: Value = stored.read().unwrap();
 
-        // The in-memory store yields before each request. Polling the sweep once more in each iteration
-        // therefore places the renewal before each of the sweep's requests in turn.
+        // Each iteration lets the record expire, advances a sweep by `polls` steps, renews the record, and
+        // lets the sweep finish. The in-memory store yields before each request, so the iterations place the
+        // renewal before each of the sweep's requests in turn.
         for polls in 1..100 {
             record["end_ms"] = json!(0);
             put(&server, &stored.key, &record).await;
@@ -176,6 +190,7 @@ async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
             if finished_before_renewal {
                 break;
             }
+
             record["end_ms"] = json!(now_s() * 1000 + 10 * MINUTE_MS);
             put(&server, &stored.key, &record).await;
             assert_eq!(sweep.await.unwrap(), 0, "{kind} after {polls} polls");
