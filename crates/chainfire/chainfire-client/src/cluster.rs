@@ -3,7 +3,7 @@
 use crate::{
     Client, Error, Result,
     conn::{CallKind, STATUS_DEADLINE, cluster_stub, maintenance_stub, request},
-    error::{AttemptFailure, classify_status},
+    error::final_error,
     login::auth_channel,
     wire::etcdserverpb::{self as pb, MemberListRequest, StatusRequest},
 };
@@ -27,7 +27,9 @@ impl Member {
     /// Returns the `host:port` for clients, or `None` if the member has never started.
     #[must_use]
     pub fn client_address(&self) -> Option<&str> {
-        Some(self.client_urls.first()?.split_once("://")?.1)
+        let url = self.client_urls.first()?;
+        let (_scheme, address) = url.split_once("://")?;
+        Some(address)
     }
 }
 
@@ -68,6 +70,25 @@ fn member_from_proto(member: pb::Member) -> Member {
         peer_urls: member.peer_ur_ls,
         client_urls: member.client_ur_ls,
         is_learner: member.is_learner,
+    }
+}
+
+fn status_from_proto(endpoint: &str, reply: pb::StatusResponse) -> MemberStatus {
+    let header = reply.header.unwrap_or_default();
+    MemberStatus {
+        endpoint: endpoint.to_owned(),
+        id: header.member_id,
+        leader: reply.leader,
+        revision: header.revision,
+        raft_term: reply.raft_term,
+        raft_index: reply.raft_index,
+        raft_applied_index: reply.raft_applied_index,
+        db_size: reply.db_size,
+        db_size_in_use: reply.db_size_in_use,
+        db_size_quota: reply.db_size_quota,
+        is_learner: reply.is_learner,
+        version: reply.version,
+        errors: reply.errors,
     }
 }
 
@@ -148,35 +169,14 @@ impl Client {
     #[hearth_service::boxed]
     pub async fn status(&self) -> Vec<(String, Result<MemberStatus>)> {
         let queries = self.endpoints().iter().map(|(endpoint, channel)| async move {
-            // Omit `hasleader`, so that a member without a leader still reports its status.
+            // The request lacks etcd's `hasleader` metadata, so that a member without a leader still replies.
             let mut stub = maintenance_stub(auth_channel(self.login(), channel.clone()));
-            let response = match tokio::time::timeout(STATUS_DEADLINE, stub.status(StatusRequest {})).await {
-                Err(_) => Err(Error::Timeout),
-                Ok(Err(status)) => Err(match classify_status(&status) {
-                    AttemptFailure::NotApplied(error) | AttemptFailure::Final(error) => error,
-                    AttemptFailure::Unknown(detail) => Error::Unavailable { detail },
-                }),
-                Ok(Ok(reply)) => Ok(reply.into_inner()),
+            let result = match tokio::time::timeout(STATUS_DEADLINE, stub.status(StatusRequest {})).await {
+                Ok(Ok(reply)) => Ok(status_from_proto(endpoint, reply.into_inner())),
+                Ok(Err(status)) => Err(final_error(&status)),
+                Err(_elapsed) => Err(Error::Timeout),
             };
-            let status = response.map(|reply| {
-                let header = reply.header.unwrap_or_default();
-                MemberStatus {
-                    endpoint: endpoint.clone(),
-                    id: header.member_id,
-                    leader: reply.leader,
-                    revision: header.revision,
-                    raft_term: reply.raft_term,
-                    raft_index: reply.raft_index,
-                    raft_applied_index: reply.raft_applied_index,
-                    db_size: reply.db_size,
-                    db_size_in_use: reply.db_size_in_use,
-                    db_size_quota: reply.db_size_quota,
-                    is_learner: reply.is_learner,
-                    version: reply.version,
-                    errors: reply.errors,
-                }
-            });
-            (endpoint.clone(), status)
+            (endpoint.clone(), result)
         });
         futures::future::join_all(queries).await
     }

@@ -113,17 +113,17 @@ impl Client {
         tls: Option<&ExternalTls>,
         user: Option<(String, String)>,
     ) -> Result<Client> {
-        let open = |endpoint: &str| external_channel(endpoint, tls, &ChannelOptions::default());
+        let open_endpoint = |endpoint: &str| external_channel(endpoint, tls, &ChannelOptions::default());
         Client::open(
             config,
-            &open,
+            &open_endpoint,
             user.map(|(name, password)| Login::new(name, password)),
         )
     }
 
     fn open(
         config: &ClientConfig,
-        open: &dyn Fn(&str) -> ChannelResult,
+        open_endpoint: &dyn Fn(&str) -> ChannelResult,
         login: Option<Login>,
     ) -> Result<Client> {
         if config.endpoints.is_empty() {
@@ -135,7 +135,7 @@ impl Client {
         let endpoints = config
             .endpoints
             .iter()
-            .map(|endpoint| match open(endpoint) {
+            .map(|endpoint| match open_endpoint(endpoint) {
                 Ok(channel) => Ok((endpoint.clone(), channel)),
                 Err(error) => Err(Error::Endpoint {
                     endpoint: endpoint.clone(),
@@ -265,13 +265,14 @@ impl Client {
                         continue;
                     }
                     Ok(Err(status)) => classify_status(&status),
-                    Err(_) => AttemptFailure::Unknown("no answer within the deadline".into()),
+                    Err(_elapsed) => AttemptFailure::Unknown("no answer within the deadline".into()),
                 },
                 Ok(Err(status)) => classify_sign_in_status(&status),
-                Err(_) => AttemptFailure::NotApplied(Error::Unavailable {
+                Err(_elapsed) => AttemptFailure::NotApplied(Error::Unavailable {
                     detail: "no answer to the sign-in within the deadline".into(),
                 }),
             };
+
             // Rotate even if this call returns now, so that the next call does not wait for the same
             // unresponsive member.
             if !matches!(failure, AttemptFailure::Final(_)) {
@@ -279,17 +280,21 @@ impl Client {
             }
 
             // Return unless the call may be retried.
-            let error = match (failure, kind) {
-                (AttemptFailure::Final(error), _) => return Err(error),
-                (AttemptFailure::NotApplied(error), _) => error,
-                (AttemptFailure::Unknown(detail), CallKind::Write) => {
-                    return Err(Error::UnknownOutcome { detail });
+            let error = match failure {
+                AttemptFailure::Final(error) => return Err(error),
+                AttemptFailure::NotApplied(error) => error,
+                AttemptFailure::Unknown(detail) => {
+                    if kind == CallKind::Write {
+                        return Err(Error::UnknownOutcome { detail });
+                    }
+                    if Instant::now() >= deadline {
+                        return Err(last_error.unwrap_or(Error::Timeout));
+                    }
+                    Error::Unavailable { detail }
                 }
-                (AttemptFailure::Unknown(_), _) if Instant::now() >= deadline => {
-                    return Err(last_error.unwrap_or(Error::Timeout));
-                }
-                (AttemptFailure::Unknown(detail), _) => Error::Unavailable { detail },
             };
+
+            // Try the next endpoint at once, but back off when every endpoint has failed.
             failures += 1;
             let is_end_of_round = failures % self.shared.endpoints.len() == 0;
             if is_end_of_round {
@@ -387,6 +392,8 @@ mod tests {
         let config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2"]);
         let client = Client::connect(&config, None).unwrap();
         let dry_run = client.for_dry_run();
+        // The first attempt fails with `first_error`, and a second attempt would succeed. A reset connection
+        // leaves the outcome unknown, whereas a member without a leader has applied nothing.
         for (sender, kind, first_error, expected_attempts) in [
             (&client, CallKind::Write, "connection reset", 1),
             (&client, CallKind::Write, "etcdserver: no leader", 2),
@@ -403,7 +410,8 @@ mod tests {
             });
             let outcome = call.await;
             assert_eq!(attempts.get(), expected_attempts, "{kind:?} {first_error}");
-            assert_eq!(outcome.is_ok(), expected_attempts == 2, "{outcome:?}");
+            let is_retried = expected_attempts == 2;
+            assert_eq!(outcome.is_ok(), is_retried, "{outcome:?}");
         }
     }
 }

@@ -120,6 +120,7 @@ pub(crate) fn classify_status(status: &Status) -> AttemptFailure {
         Some("permission denied") => return AttemptFailure::Final(Error::PermissionDenied),
         _ => {}
     }
+    // Only a status that tonic has built from a local transport error has a source.
     let is_transport_error = std::error::Error::source(status).is_some();
     if is_transport_error {
         // The status comes from the transport, not from the server, so its code is misleading: HTTP/2's
@@ -130,7 +131,7 @@ pub(crate) fn classify_status(status: &Status) -> AttemptFailure {
         Code::PermissionDenied => AttemptFailure::Final(Error::PermissionDenied),
         // The stream or connection broke, or the server gave up waiting: the write may be in the log.
         Code::Unavailable => AttemptFailure::Unknown(message.to_owned()),
-        // These codes mean the same, unless the message is one of etcd's own errors.
+        // These codes also leave the outcome unknown, unless the message is one of etcd's own errors.
         Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal
             if !message.starts_with(ETCD_PREFIX) =>
         {
@@ -140,6 +141,14 @@ pub(crate) fn classify_status(status: &Status) -> AttemptFailure {
             code,
             message: message.to_owned(),
         }),
+    }
+}
+
+/// Returns the error for a failed read that is not retried.
+pub(crate) fn final_error(status: &Status) -> Error {
+    match classify_status(status) {
+        AttemptFailure::NotApplied(error) | AttemptFailure::Final(error) => error,
+        AttemptFailure::Unknown(detail) => Error::Unavailable { detail },
     }
 }
 

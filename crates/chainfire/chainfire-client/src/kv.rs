@@ -169,7 +169,8 @@ impl Client {
             match self.list_pages(prefix, |page| kvs.extend(page)).await {
                 // The revision was compacted between two pages. Restart at a newer revision.
                 Err(Error::Compacted) if restarts < MAX_LIST_RESTARTS => restarts += 1,
-                result => return result.map(|revision| Listing { revision, kvs }),
+                Err(error) => return Err(error),
+                Ok(revision) => return Ok(Listing { revision, kvs }),
             }
         }
     }
@@ -193,12 +194,15 @@ impl Client {
         };
         let mut deliver_and_advance = |remaining: &mut RangeRequest, page: RangeResponse| {
             if let Some(last) = page.kvs.last() {
-                // Continue at the smallest key after `last`.
+                // Continue at the smallest key after `last`, which is `last` with a zero byte appended.
                 remaining.key = [&last.key[..], &[0]].concat().into();
             }
             on_page(page.kvs.into_iter().map(KeyValue::from).collect());
         };
+
         loop {
+            // Read one page. Normally the loop runs at most twice: for the first page, and to confirm that
+            // the stream has delivered the rest.
             let page = self
                 .range(RangeRequest {
                     limit: PAGE_KEYS,
@@ -209,11 +213,13 @@ impl Client {
             if remaining.revision == LATEST_REVISION {
                 remaining.revision = revision_of(page.header.as_ref());
             }
-            let more = page.more && !page.kvs.is_empty();
+            let has_more = page.more && !page.kvs.is_empty();
             deliver_and_advance(&mut remaining, page);
-            if !more {
+            if !has_more {
                 return Ok(remaining.revision);
             }
+
+            // Stream the rest of the range.
             let Ok(mut stream) = self.range_stream(&remaining).await else {
                 continue;
             };

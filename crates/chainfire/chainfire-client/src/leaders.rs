@@ -51,13 +51,14 @@ impl Client {
 }
 
 fn parse_leader_status(reply: &tonic::Response<StatusResponse>) -> LeaderProbeResult {
-    if reply.get_ref().leader != 0 {
+    let has_leader = reply.get_ref().leader != 0;
+    if has_leader {
         return LeaderProbeResult::Leader;
     }
-    let for_ms = reply
-        .metadata()
-        .get(LEADERLESS_MS_KEY)
-        .and_then(|v| v.to_str().ok()?.parse().ok());
+    let leaderless_ms = reply.metadata().get(LEADERLESS_MS_KEY);
+    let for_ms = leaderless_ms
+        .and_then(|value| value.to_str().ok())
+        .and_then(|text| text.parse().ok());
     LeaderProbeResult::NoLeader {
         for_ms: for_ms.unwrap_or(0),
     }

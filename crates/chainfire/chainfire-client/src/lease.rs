@@ -207,12 +207,8 @@ impl Lease {
                 state_tx.send_replace(LeaseState::Lost);
                 return;
             }
-            match self
-                .client
-                .with_deadline(expires_at - now)
-                .lease_keep_alive_once(self.id)
-                .await
-            {
+            let client = self.client.with_deadline(expires_at - now);
+            match client.lease_keep_alive_once(self.id).await {
                 Ok(ttl_s) => {
                     sent_at = now;
                     ttl = seconds(ttl_s);

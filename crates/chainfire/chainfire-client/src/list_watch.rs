@@ -77,7 +77,8 @@ impl ListWatch {
     }
 }
 
-/// The decoded records of a [`Table`], kept current by one task. For other indexes, apply a [`ListWatch`] yourself.
+/// The decoded records of a [`Table`] by name, which the owner keeps current by calling [`Self::refresh`]. To
+/// index records by anything else, use a [`ListWatch`] directly.
 #[derive(Debug)]
 pub struct WatchCache<T> {
     table: Table<T>,
@@ -88,8 +89,9 @@ pub struct WatchCache<T> {
 impl<T: Serialize + DeserializeOwned> WatchCache<T> {
     /// An empty cache; the first [`Self::refresh`] fills it.
     pub fn new(table: Table<T>) -> Self {
+        let table_prefix = table.key("");
         Self {
-            updates: table.client().list_watch(table.key("")),
+            updates: table.client().list_watch(table_prefix),
             table,
             records: BTreeMap::new(),
         }
@@ -100,11 +102,15 @@ impl<T: Serialize + DeserializeOwned> WatchCache<T> {
         &self.records
     }
 
-    /// Waits for the next update, applies it and returns its revision. After an error the records may be incomplete,
-    /// and the next call loads them all again. Cancel-safe.
+    /// Waits for the next update, applies it and returns its revision. After an error the records may be
+    /// incomplete, and the next call loads them all again. Cancel-safe.
     pub async fn refresh(&mut self) -> std::result::Result<i64, TableError> {
         let update = self.updates.next().await?;
-        self.apply(update).inspect_err(|_| self.updates.reset())
+        let applied = self.apply(update);
+        if applied.is_err() {
+            self.updates.reset();
+        }
+        applied
     }
 
     fn apply(&mut self, update: ListWatchUpdate) -> std::result::Result<i64, TableError> {

@@ -126,10 +126,11 @@ pub(crate) fn discard_rejected_token(login: Option<&Arc<Login>>, message: &str) 
     let Some(login) = login else {
         return false;
     };
-    let stale =
-        STALE_TOKEN_ERRORS.contains(&message) || (message == NO_TOKEN_ERROR && login.token().is_none());
-    if stale {
+    let is_stale = STALE_TOKEN_ERRORS.contains(&message);
+    let is_missing = message == NO_TOKEN_ERROR && login.token().is_none();
+    let needs_sign_in = is_stale || is_missing;
+    if needs_sign_in {
         login.set_token(None);
     }
-    stale
+    needs_sign_in
 }

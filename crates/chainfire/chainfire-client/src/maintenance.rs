@@ -7,7 +7,7 @@ use tonic::Streaming;
 use crate::{
     Client, Error, Result,
     conn::{CallKind, maintenance_stub, request},
-    error::{AttemptFailure, classify_status},
+    error::final_error,
     wire::etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
 
@@ -58,13 +58,6 @@ impl SnapshotChunks {
     }
 }
 
-fn final_error(status: &tonic::Status) -> Error {
-    match classify_status(status) {
-        AttemptFailure::NotApplied(error) | AttemptFailure::Final(error) => error,
-        AttemptFailure::Unknown(detail) => Error::Unavailable { detail },
-    }
-}
-
 impl Client {
     /// Starts streaming a snapshot of the serving member's state. The client's deadline applies only to
     /// opening the stream.
@@ -72,7 +65,8 @@ impl Client {
     pub async fn snapshot(&self) -> Result<SnapshotChunks> {
         let stream = self
             .call(CallKind::Idempotent, |channel| async move {
-                // Omit `hasleader`, so that a member without a leader can still be backed up.
+                // The request lacks etcd's `hasleader` metadata, so that a member without a leader can still
+                // be backed up.
                 let mut stub = maintenance_stub(channel);
                 Ok(stub.snapshot(pb::SnapshotRequest {}).await?.into_inner())
             })
@@ -114,7 +108,9 @@ impl Client {
     /// Lists the active alarms.
     #[hearth_service::boxed]
     pub async fn alarms(&self) -> Result<Vec<Alarm>> {
-        self.alarm(AlarmAction::Get, 0, pb::AlarmType::None).await
+        let all_members = 0;
+        self.alarm(AlarmAction::Get, all_members, pb::AlarmType::None)
+            .await
     }
 
     /// Clears an alarm whose cause has been fixed. Returns the alarms that were cleared.
@@ -135,11 +131,11 @@ impl Client {
                 Ok(maintenance_stub(channel).alarm(message).await?.into_inner())
             })
             .await?;
-        let alarm = |alarm: pb::AlarmMember| Alarm {
+        let from_proto = |alarm: pb::AlarmMember| Alarm {
             member_id: alarm.member_id,
             kind: alarm.alarm().as_str_name().to_owned(),
         };
-        Ok(reply.alarms.into_iter().map(alarm).collect())
+        Ok(reply.alarms.into_iter().map(from_proto).collect())
     }
 
     /// Makes the serving member rewrite its tables, and waits until it has finished. A large database needs a

@@ -1,4 +1,5 @@
-//! A copy-on-write view of the store, for dry runs: reads see one revision and the view's own writes, which stay in memory.
+//! A copy-on-write view of the store, for dry runs. Reads see the store at one revision, the *base revision*,
+//! with the view's own writes on top. Those writes stay in memory.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,19 +20,22 @@ use crate::{Client, Error, OpOutcome, Result, TxnOutcome};
 
 /// Maximum total number of bytes that one view may read and write.
 const MAX_BYTES: usize = 64 << 20;
+/// As the revision of a read, selects the current state.
+const LATEST_REVISION: i64 = 0;
 
+/// The [`View`] that the clones of a dry-run client share.
 #[derive(Debug)]
 pub(crate) struct Overlay(Mutex<View>);
 
 #[derive(Debug)]
 struct View {
     store: Client,
-    /// The header of the first read. All later reads use its revision.
-    base: Option<ResponseHeader>,
+    /// The header of the first response from the store. It holds the base revision.
+    base_header: Option<ResponseHeader>,
     /// Number of transactions that have written to the view.
     commits: i64,
     /// Cached responses, keyed by encoded request.
-    reads: HashMap<Vec<u8>, RangeResponse>,
+    read_cache: HashMap<Vec<u8>, RangeResponse>,
     /// The view's own writes. `None` marks a deleted key.
     writes: BTreeMap<Bytes, Option<KeyValue>>,
     /// The written keys that do not exist in the underlying store.
@@ -39,7 +43,7 @@ struct View {
     /// The keys written or deleted since the last `take_changed`.
     changed: BTreeSet<Bytes>,
     /// Bytes read and written so far, limited by [`MAX_BYTES`].
-    bytes: usize,
+    charged_bytes: usize,
 }
 
 /// The operations that a transaction's comparisons have selected.
@@ -74,13 +78,13 @@ impl Overlay {
     pub(crate) fn new(store: Client) -> Self {
         Self(Mutex::new(View {
             store,
-            base: None,
+            base_header: None,
             commits: 0,
-            reads: HashMap::new(),
+            read_cache: HashMap::new(),
             writes: BTreeMap::new(),
             created: BTreeSet::new(),
             changed: BTreeSet::new(),
-            bytes: 0,
+            charged_bytes: 0,
         }))
     }
 
@@ -93,8 +97,8 @@ impl Overlay {
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnOutcome> {
         let mut view = self.0.lock().await;
         let branch = view.choose_branch(txn).await?;
-        let commit = view.commits + 1;
-        view.apply(branch, commit).await
+        let commit_number = view.commits + 1;
+        view.apply(branch, commit_number).await
     }
 
     pub(crate) async fn take_changed(&self) -> BTreeSet<Bytes> {
@@ -103,7 +107,7 @@ impl Overlay {
 }
 
 /// As in etcd, an empty range end selects a single key, and `\0` leaves the range unbounded.
-fn contains(range: &RangeRequest, key: &Bytes) -> bool {
+fn range_contains(range: &RangeRequest, key: &Bytes) -> bool {
     match &range.range_end[..] {
         b"" => *key == range.key,
         b"\0" => *key >= range.key,
@@ -114,13 +118,13 @@ fn contains(range: &RangeRequest, key: &Bytes) -> bool {
 impl View {
     /// Returns the simulated revision: the base revision, plus one for each transaction that wrote.
     fn revision(&self) -> i64 {
-        self.base.map_or(0, |header| header.revision) + self.commits
+        self.base_header.map_or(0, |header| header.revision) + self.commits
     }
 
     /// Counts `bytes` against [`MAX_BYTES`].
     fn charge(&mut self, bytes: usize) -> Result<()> {
-        self.bytes += bytes;
-        if self.bytes > MAX_BYTES {
+        self.charged_bytes += bytes;
+        if self.charged_bytes > MAX_BYTES {
             return Err(Error::Etcd {
                 code: Code::ResourceExhausted,
                 message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
@@ -132,28 +136,34 @@ impl View {
     /// Reads from Chainfire at the view's base revision, without the view's writes.
     async fn read_store(&mut self, mut range: RangeRequest) -> Result<RangeResponse> {
         // The cache key leaves out the revision, which is unknown until the first read returns.
-        range.revision = 0;
-        let id = range.encode_to_vec();
-        if let Some(cached) = self.reads.get(&id) {
+        range.revision = LATEST_REVISION;
+        let cache_key = range.encode_to_vec();
+        if let Some(cached) = self.read_cache.get(&cache_key) {
             return Ok(cached.clone());
         }
-        range.revision = self.base.map_or(0, |header| header.revision);
+
+        // The first read gets the latest revision, which then becomes the base revision.
+        range.revision = self.base_header.map_or(LATEST_REVISION, |header| header.revision);
         let read = self.store.call(CallKind::Idempotent, |channel| {
             let message = request(range.clone());
             async move { Ok(kv_stub(channel).range(message).await?.into_inner()) }
         });
         let response = read.await?;
-        self.charge(id.len() + response.encoded_len())?;
-        self.base = self.base.or(response.header);
-        self.reads.insert(id, response.clone());
+        self.charge(cache_key.len() + response.encoded_len())?;
+        if self.base_header.is_none() {
+            self.base_header = response.header;
+        }
+        self.read_cache.insert(cache_key, response.clone());
         Ok(response)
     }
 
     /// Reads a range with the view's writes applied. The view has no history, so the request's revision is
     /// ignored.
     async fn range(&mut self, range: RangeRequest) -> Result<RangeResponse> {
-        let written: Vec<_> = (self.writes.range(range.key.clone()..))
-            .take_while(|(key, _)| contains(&range, key))
+        let written: Vec<_> = self
+            .writes
+            .range(range.key.clone()..)
+            .take_while(|(key, _)| range_contains(&range, key))
             .map(|(key, kv)| (key.clone(), kv.clone()))
             .collect();
         let mut response = if written.is_empty() {
@@ -161,9 +171,9 @@ impl View {
         } else {
             self.merge(range, written).await?
         };
-        response.header = self.base.map(|base| ResponseHeader {
+        response.header = self.base_header.map(|header| ResponseHeader {
             revision: self.revision(),
-            ..base
+            ..header
         });
         Ok(response)
     }
@@ -205,6 +215,7 @@ impl View {
             }
         }
 
+        // The view's writes replace the stored pairs. Deleted keys are `None`, so `flatten` drops them.
         let stored = self.read_store(widened).await?;
         let count = stored.count + count_delta;
         let mut merged: BTreeMap<_, _> = stored
@@ -223,9 +234,12 @@ impl View {
             kvs.truncate(usize::try_from(range.limit).unwrap_or(usize::MAX));
         }
         if range.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value.clear());
+            for kv in &mut kvs {
+                kv.value.clear();
+            }
         }
         Ok(RangeResponse {
+            // `Self::range` sets the header.
             header: None,
             kvs,
             more,
@@ -234,29 +248,31 @@ impl View {
     }
 
     /// Returns the pairs that the view has in a range. An empty `range_end` selects only `key`.
-    async fn pairs(&mut self, key: Bytes, range_end: Bytes, values: Values) -> Result<Vec<KeyValue>> {
+    async fn read_pairs(&mut self, key: Bytes, range_end: Bytes, values: Values) -> Result<Vec<KeyValue>> {
         // A single key is always read with its value, because that response is usually cached already.
         let is_single_key = range_end.is_empty();
         let keys_only = values == Values::Optional && !is_single_key;
-        Ok(self
-            .range(RangeRequest {
-                key,
-                range_end,
-                keys_only,
-                ..RangeRequest::default()
-            })
-            .await?
-            .kvs)
+        let range = RangeRequest {
+            key,
+            range_end,
+            keys_only,
+            ..RangeRequest::default()
+        };
+        Ok(self.range(range).await?.kvs)
     }
 
     /// Evaluates the comparisons and selects the operations to run. As in Chainfire, nested comparisons are
     /// also evaluated before the first write.
     async fn choose_branch(&mut self, txn: TxnRequest) -> Result<Branch> {
         let mut succeeded = true;
-        let mut steps = Vec::new();
         for compare in &txn.compare {
-            succeeded = succeeded && self.holds(compare).await?;
+            if !self.holds(compare).await? {
+                succeeded = false;
+                break;
+            }
         }
+
+        let mut steps = Vec::new();
         let ops = if succeeded { txn.success } else { txn.failure };
         for op in ops {
             steps.push(match op.request.ok_or_else(unsupported)? {
@@ -269,18 +285,22 @@ impl View {
         Ok(Branch { succeeded, steps })
     }
 
-    /// Runs the steps of a transaction. `commit` is the transaction's sequence number. Only a step that
-    /// writes stores it in `self.commits`, so a read-only transaction creates no revision.
-    async fn apply(&mut self, branch: Branch, commit: i64) -> Result<TxnOutcome> {
+    /// Runs the steps of a transaction, whose sequence number is `commit_number`. Each step that writes sets
+    /// `self.commits` to that number. The revision therefore advances once for a transaction that writes, and
+    /// not at all for one that only reads.
+    async fn apply(&mut self, branch: Branch, commit_number: i64) -> Result<TxnOutcome> {
         let mut responses = Vec::new();
         for step in branch.steps {
             responses.push(match step {
-                Step::Get(range) => OpOutcome::Get {
-                    kvs: self.range(range).await?.kvs.into_iter().map(Into::into).collect(),
-                },
-                Step::Put(put) => self.put(put, commit).await?,
-                Step::Delete(delete) => self.delete(delete, commit).await?,
-                Step::Txn(nested) => OpOutcome::Txn(Box::pin(self.apply(nested, commit)).await?),
+                Step::Get(range) => {
+                    let kvs = self.range(range).await?.kvs;
+                    OpOutcome::Get {
+                        kvs: kvs.into_iter().map(Into::into).collect(),
+                    }
+                }
+                Step::Put(put) => self.put(put, commit_number).await?,
+                Step::Delete(delete) => self.delete(delete, commit_number).await?,
+                Step::Txn(nested) => OpOutcome::Txn(Box::pin(self.apply(nested, commit_number)).await?),
             });
         }
         Ok(TxnOutcome {
@@ -300,9 +320,9 @@ impl View {
             Values::Optional
         };
         let kvs = self
-            .pairs(compare.key.clone(), compare.range_end.clone(), values)
+            .read_pairs(compare.key.clone(), compare.range_end.clone(), values)
             .await?;
-        let holds = |kv: &KeyValue| {
+        let holds_for = |kv: &KeyValue| {
             let order = match target {
                 TargetUnion::Version(version) => kv.version.cmp(version),
                 TargetUnion::CreateRevision(revision) => kv.create_revision.cmp(revision),
@@ -319,22 +339,24 @@ impl View {
         };
         if kvs.is_empty() {
             // A missing key fails every comparison of its value. Its other properties count as 0.
-            return Ok(!compares_value && holds(&KeyValue::default()));
+            return Ok(!compares_value && holds_for(&KeyValue::default()));
         }
-        Ok(kvs.iter().all(holds))
+        Ok(kvs.iter().all(holds_for))
     }
 
-    async fn put(&mut self, put: PutRequest, commit: i64) -> Result<OpOutcome> {
+    async fn put(&mut self, put: PutRequest, commit_number: i64) -> Result<OpOutcome> {
+        let no_range_end = Bytes::new();
         let old = self
-            .pairs(put.key.clone(), Bytes::new(), Values::Optional)
+            .read_pairs(put.key.clone(), no_range_end, Values::Optional)
             .await?
             .pop();
         self.charge(put.encoded_len())?;
-        // A missing key that is in `writes` was deleted by this view, and may still be in the store.
-        if old.is_none() && !self.writes.contains_key(&put.key) {
+        // A key that this view has deleted is also missing, but may still be in the store.
+        let was_written_by_view = self.writes.contains_key(&put.key);
+        if old.is_none() && !was_written_by_view {
             self.created.insert(put.key.clone());
         }
-        self.commits = commit;
+        self.commits = commit_number;
         let revision = self.revision();
         let kv = KeyValue {
             key: put.key.clone(),
@@ -349,10 +371,13 @@ impl View {
         Ok(OpOutcome::Put)
     }
 
-    async fn delete(&mut self, delete: DeleteRangeRequest, commit: i64) -> Result<OpOutcome> {
+    async fn delete(&mut self, delete: DeleteRangeRequest, commit_number: i64) -> Result<OpOutcome> {
         let mut deleted = 0;
-        for kv in self.pairs(delete.key, delete.range_end, Values::Optional).await? {
-            self.commits = commit;
+        let kvs = self
+            .read_pairs(delete.key, delete.range_end, Values::Optional)
+            .await?;
+        for kv in kvs {
+            self.commits = commit_number;
             deleted += 1;
             self.changed.insert(kv.key.clone());
             self.writes.insert(kv.key, None);

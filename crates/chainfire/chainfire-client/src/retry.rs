@@ -28,7 +28,8 @@ impl From<ContendedError> for ApiError {
     }
 }
 
-/// Counts the attempts of a read-modify-write loop over several keys. For one record, use [`crate::Table::update`].
+/// Counts the attempts of a read-modify-write loop over several keys. For one record, use
+/// [`crate::Table::update`].
 ///
 /// ```text
 /// let mut retry = Retry::new();
@@ -70,8 +71,10 @@ impl Retry {
         self.attempts += 1;
         if self.attempts > IMMEDIATE_ATTEMPTS {
             let max_pause = (PAUSE_STEP * (self.attempts - IMMEDIATE_ATTEMPTS)).min(MAX_PAUSE);
-            let random = RandomState::new().hash_one(self.attempts) as u8;
-            tokio::time::sleep(max_pause * u32::from(random) / u32::from(u8::MAX)).await;
+            // Every `RandomState` has new random keys, so its hash of any value serves as a random number.
+            let random_byte = RandomState::new().hash_one(self.attempts) as u8;
+            let pause = max_pause * u32::from(random_byte) / u32::from(u8::MAX);
+            tokio::time::sleep(pause).await;
         }
         Ok(())
     }

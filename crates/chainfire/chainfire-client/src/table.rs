@@ -143,7 +143,8 @@ impl<T> Table<T> {
     }
 
     pub(crate) fn name_of(&self, key: &[u8]) -> String {
-        String::from_utf8_lossy(key.strip_prefix(self.prefix.as_bytes()).unwrap_or(key)).into_owned()
+        let name = key.strip_prefix(self.prefix.as_bytes()).unwrap_or(key);
+        String::from_utf8_lossy(name).into_owned()
     }
 
     fn invalid(&self, name: &str, source: serde_json::Error) -> TableError {
@@ -188,8 +189,11 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
 
     /// Reads up to `limit` records whose names sort after `after`. Also returns whether there are more.
     pub async fn page(&self, after: Option<&str>, limit: u32) -> Result<(Vec<Stored<T>>, bool), TableError> {
-        // The next key in byte order is the same one with a zero byte appended.
-        let start = after.map_or_else(|| self.key(""), |name| self.key(name) + "\0");
+        let start = match after {
+            // The next key in byte order is the same one with a zero byte appended.
+            Some(name) => self.key(name) + "\0",
+            None => self.prefix.clone(),
+        };
         let range = RangeRequest {
             key: start.into(),
             range_end: prefix_end(self.prefix.as_bytes()),
@@ -197,14 +201,19 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
             ..Default::default()
         };
         let page = self.client.range(range).await?;
-        let records = page.kvs.into_iter().map(|kv| self.decode(&kv.into()));
-        Ok((records.collect::<Result<_, _>>()?, page.more))
+        let records = page
+            .kvs
+            .into_iter()
+            .map(|kv| self.decode(&kv.into()))
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok((records, page.more))
     }
 
     /// Reads a record, applies `change`, and writes the result with a compare-and-swap. Retries if the record
     /// changed in between, so `change` may run several times.
     ///
-    /// Returns the second value of `change` and the revision of the write (0 for [`Update::Keep`]).
+    /// `change` returns the action and a result for the caller. This method returns that result and the
+    /// revision of the write, which is 0 for [`Update::Keep`].
     pub async fn update<R, E: From<TableError>>(
         &self,
         name: &str,
@@ -216,10 +225,11 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
             let current = self.get(name).await?;
             let read_revision = current.as_ref().map_or(ABSENT_REVISION, |stored| stored.revision);
             let unchanged = self.unchanged(name, read_revision);
-            let (op, result) = match change(current.map(|stored| stored.value))? {
-                (Update::Put(value), result) => (self.put_op(name, &value, NO_LEASE)?, result),
-                (Update::Delete, result) => (Op::delete(self.key(name)), result),
-                (Update::Keep, result) => return Ok((result, 0)),
+            let (action, result) = change(current.map(|stored| stored.value))?;
+            let op = match action {
+                Update::Put(value) => self.put_op(name, &value, NO_LEASE)?,
+                Update::Delete => Op::delete(self.key(name)),
+                Update::Keep => return Ok((result, 0)),
             };
             let txn = Txn::new().when([unchanged]).then([op]);
             let outcome = self.client.txn(txn).await.map_err(TableError::from)?;

@@ -23,7 +23,8 @@ pub struct CompareTarget<V> {
     key: Bytes,
     range_end: Bytes,
     target: compare::CompareTarget,
-    wrap: fn(V) -> compare::TargetUnion,
+    /// Wraps the right-hand side in the protobuf variant that belongs to `target`.
+    wrap_operand: fn(V) -> compare::TargetUnion,
 }
 
 impl Compare {
@@ -80,13 +81,13 @@ impl Compare {
 fn target<V>(
     key: impl AsRef<[u8]>,
     target: compare::CompareTarget,
-    wrap: fn(V) -> compare::TargetUnion,
+    wrap_operand: fn(V) -> compare::TargetUnion,
 ) -> CompareTarget<V> {
     CompareTarget {
         key: Bytes::copy_from_slice(key.as_ref()),
         range_end: Bytes::new(),
         target,
-        wrap,
+        wrap_operand,
     }
 }
 
@@ -125,7 +126,7 @@ impl<V> CompareTarget<V> {
             target: self.target.into(),
             key: self.key,
             range_end: self.range_end,
-            target_union: Some((self.wrap)(value.into())),
+            target_union: Some((self.wrap_operand)(value.into())),
         })
     }
 }
@@ -137,7 +138,8 @@ pub struct Op(OpRequest);
 impl Op {
     /// Stores a value without a lease.
     pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
-        Op::put_with_lease(key, value, 0)
+        let no_lease = 0;
+        Op::put_with_lease(key, value, no_lease)
     }
 
     /// Stores a value and attaches the key to `lease`.
@@ -260,15 +262,15 @@ impl Txn {
 
 impl From<Txn> for TxnRequest {
     fn from(txn: Txn) -> TxnRequest {
-        let ops = |ops: Vec<Op>| {
+        let to_proto = |ops: Vec<Op>| {
             ops.into_iter()
                 .map(|op| RequestOp { request: Some(op.0) })
                 .collect()
         };
         TxnRequest {
             compare: txn.compare.into_iter().map(|compare| compare.0).collect(),
-            success: ops(txn.success),
-            failure: ops(txn.failure),
+            success: to_proto(txn.success),
+            failure: to_proto(txn.failure),
         }
     }
 }
@@ -318,12 +320,16 @@ impl From<TxnResponse> for TxnOutcome {
         TxnOutcome {
             succeeded: reply.succeeded,
             revision: revision_of(reply.header.as_ref()),
-            responses: reply.responses.into_iter().filter_map(outcome).collect(),
+            responses: reply
+                .responses
+                .into_iter()
+                .filter_map(op_outcome_from_proto)
+                .collect(),
         }
     }
 }
 
-fn outcome(op: ResponseOp) -> Option<OpOutcome> {
+fn op_outcome_from_proto(op: ResponseOp) -> Option<OpOutcome> {
     Some(match op.response? {
         OpResponse::ResponsePut(_) => OpOutcome::Put,
         OpResponse::ResponseDeleteRange(delete) => OpOutcome::Delete {

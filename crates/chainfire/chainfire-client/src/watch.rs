@@ -41,6 +41,8 @@ use crate::{
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// Time limit for a member to accept a watch.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
+/// As a start revision, starts the watch after the server's current revision.
+const FROM_NOW: i64 = 0;
 /// Capacity of a stream's request queue, which carries the create request and progress requests.
 const REQUEST_QUEUE_CAPACITY: usize = 4;
 
@@ -60,7 +62,7 @@ impl WatchOptions {
         WatchOptions {
             key,
             range_end,
-            from_revision: 0,
+            from_revision: FROM_NOW,
             prev_kv: false,
         }
     }
@@ -71,7 +73,7 @@ impl WatchOptions {
         WatchOptions {
             key,
             range_end: Bytes::new(),
-            from_revision: 0,
+            from_revision: FROM_NOW,
             prev_kv: false,
         }
     }
@@ -144,9 +146,9 @@ pub enum WatchUpdate {
 pub struct Watcher {
     client: Client,
     options: WatchOptions,
-    /// First revision not yet delivered. For a watch that starts now, it is 0 until the server reports its
-    /// current revision.
-    next: i64,
+    /// First revision not yet delivered. For a watch that starts now, it is [`FROM_NOW`] until the server
+    /// reports its current revision.
+    next_revision: i64,
     state: State,
     backoff: Backoff,
 }
@@ -155,17 +157,26 @@ impl std::fmt::Debug for Watcher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Watcher")
             .field("options", &self.options)
-            .field("next", &self.next)
+            .field("next", &self.next_revision)
             .finish_non_exhaustive()
     }
 }
 
 type OpenFuture = Pin<Box<dyn Future<Output = std::result::Result<OpenStream, Status>> + Send>>;
 
+/// See the diagram in the module's header. `endpoint` is an index into the client's endpoints.
 enum State {
-    Waiting { until: Instant },
-    Opening { endpoint: usize, opening: OpenFuture },
-    Open { endpoint: usize, open: Box<OpenStream> },
+    Waiting {
+        until: Instant,
+    },
+    Opening {
+        endpoint: usize,
+        opening: OpenFuture,
+    },
+    Open {
+        endpoint: usize,
+        stream: Box<OpenStream>,
+    },
     Done(Error),
 }
 
@@ -173,7 +184,7 @@ struct OpenStream {
     requests: mpsc::Sender<WatchRequest>,
     replies: Streaming<WatchResponse>,
     /// The server's response to the create request, until it has been handled.
-    created: Option<WatchResponse>,
+    create_response: Option<WatchResponse>,
 }
 
 impl Client {
@@ -184,14 +195,14 @@ impl Client {
 
     /// Creates a watcher from `options`. Nothing is sent before the first [`Watcher::next`].
     pub fn watch_with(&self, options: WatchOptions) -> Watcher {
-        let next = options.from_revision;
+        let next_revision = options.from_revision;
         let state = State::Waiting {
             until: Instant::now(),
         };
         Watcher {
             client: self.clone(),
             options,
-            next,
+            next_revision,
             state,
             backoff: RECONNECT_BACKOFF,
         }
@@ -212,24 +223,25 @@ impl Watcher {
                     sleep_until(*until).await;
                     let (endpoint, channel) = self.client.current();
                     let login = self.client.login().cloned();
-                    let opening = Box::pin(open_stream(channel, login, self.options.clone(), self.next));
+                    let options = self.options.clone();
+                    let opening = Box::pin(open_stream(channel, login, options, self.next_revision));
                     self.state = State::Opening { endpoint, opening };
                 }
                 State::Opening { endpoint, opening } => {
                     let endpoint = *endpoint;
                     match opening.await {
-                        Ok(open) => {
-                            let open = Box::new(open);
-                            self.state = State::Open { endpoint, open };
+                        Ok(stream) => {
+                            let stream = Box::new(stream);
+                            self.state = State::Open { endpoint, stream };
                         }
                         Err(status) => self.handle_stream_error(endpoint, &status),
                     }
                 }
-                State::Open { endpoint, open } => {
+                State::Open { endpoint, stream } => {
                     let endpoint = *endpoint;
-                    let reply = match open.created.take() {
-                        Some(created) => Some(Ok(created)),
-                        None => open.replies.next().await,
+                    let reply = match stream.create_response.take() {
+                        Some(create_response) => Some(Ok(create_response)),
+                        None => stream.replies.next().await,
                     };
                     match reply {
                         Some(Ok(reply)) => {
@@ -250,18 +262,18 @@ impl Watcher {
     /// Asks the server to send [`WatchUpdate::Progress`] once all current events have been delivered. Does
     /// nothing if the stream is not open or the request queue is full.
     pub fn request_progress(&self) {
-        if let State::Open { open, .. } = &self.state {
+        if let State::Open { stream, .. } = &self.state {
             let progress_request = WatchRequest {
                 request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
             };
-            let _ = open.requests.try_send(progress_request);
+            let _ = stream.requests.try_send(progress_request);
         }
     }
 
     /// Returns the first revision not yet delivered, or 0 if the watch starts now and the server has not yet
     /// reported its current revision.
     pub fn next_revision(&self) -> i64 {
-        self.next
+        self.next_revision
     }
 
     /// Schedules a reconnect to the next endpoint at the same revision, or ends the watcher if the error is
@@ -271,7 +283,7 @@ impl Watcher {
         self.state = match classify_status(status) {
             AttemptFailure::Final(error) if !needs_new_token => State::Done(error),
             _ => {
-                tracing::debug!(%status, next = self.next, "watch stream broke; resuming");
+                tracing::debug!(%status, next = self.next_revision, "watch stream broke; resuming");
                 self.client.rotate(endpoint);
                 let until = Instant::now() + self.backoff.next_delay();
                 State::Waiting { until }
@@ -317,24 +329,20 @@ impl Watcher {
 
         self.backoff.reset();
         if reply.created {
-            // Fix the start of a watch "from now", so that a reconnect misses nothing in between.
-            if self.next == 0 {
-                self.next = revision + 1;
+            // Pin a watch "from now" to a revision, so that a reconnect misses nothing in between.
+            if self.next_revision == FROM_NOW {
+                self.next_revision = revision + 1;
             }
             return None;
         }
-        let Some(last_revision) = reply
-            .events
-            .iter()
-            .filter_map(|event| event.kv.as_ref())
-            .map(|kv| kv.mod_revision)
-            .max()
-        else {
+
+        let changed_pairs = reply.events.iter().filter_map(|event| event.kv.as_ref());
+        let Some(last_revision) = changed_pairs.map(|kv| kv.mod_revision).max() else {
             // A response without events is a progress notification.
-            self.next = self.next.max(revision + 1);
+            self.next_revision = self.next_revision.max(revision + 1);
             return Some(WatchUpdate::Progress { revision });
         };
-        self.next = last_revision + 1;
+        self.next_revision = last_revision + 1;
         Some(WatchUpdate::Events {
             revision: last_revision,
             events: reply.events.into_iter().filter_map(event_from_proto).collect(),
@@ -342,6 +350,7 @@ impl Watcher {
     }
 }
 
+/// Opens a watch stream, and waits for the server's response to the create request.
 async fn open_stream(
     channel: tonic::transport::Channel,
     login: Option<Arc<Login>>,
@@ -363,17 +372,18 @@ async fn open_stream(
     requests
         .try_send(create)
         .map_err(|_| Status::internal("the watch request queue is full"))?;
+
     let open = async move {
         let authenticated = login::sign_in(login.as_ref(), channel).await?;
         let mut replies = watch_stub(authenticated)
             .watch(request(ReceiverStream::new(queue)))
             .await?
             .into_inner();
-        let created = replies.next().await.transpose()?;
+        let create_response = replies.next().await.transpose()?;
         Ok(OpenStream {
             requests,
             replies,
-            created,
+            create_response,
         })
     };
     match timeout(OPEN_DEADLINE, open).await {
@@ -383,10 +393,10 @@ async fn open_stream(
 }
 
 fn event_from_proto(event: mvccpb::Event) -> Option<WatchEvent> {
-    let deleted = event.r#type == i32::from(mvccpb::event::EventType::Delete);
+    let is_delete = event.r#type == i32::from(mvccpb::event::EventType::Delete);
     let kv = event.kv?;
     let prev = event.prev_kv.map(KeyValue::from);
-    Some(if deleted {
+    Some(if is_delete {
         WatchEvent::Delete {
             key: kv.key,
             mod_revision: kv.mod_revision,

@@ -34,7 +34,7 @@ fn free_port() -> u16 {
     test_env::reserve_port().unwrap()
 }
 
-fn spawn(dir: &std::path::Path, port: u16, peer: u16) -> Child {
+fn spawn(dir: &std::path::Path, port: u16, peer_port: u16) -> Child {
     Command::new("etcd")
         .args([
             "--data-dir",
@@ -46,39 +46,39 @@ fn spawn(dir: &std::path::Path, port: u16, peer: u16) -> Child {
         ])
         .args(["--listen-client-urls", &format!("http://127.0.0.1:{port}")])
         .args(["--advertise-client-urls", &format!("http://127.0.0.1:{port}")])
-        .args(["--listen-peer-urls", &format!("http://127.0.0.1:{peer}")])
+        .args(["--listen-peer-urls", &format!("http://127.0.0.1:{peer_port}")])
         .args([
             "--initial-advertise-peer-urls",
-            &format!("http://127.0.0.1:{peer}"),
+            &format!("http://127.0.0.1:{peer_port}"),
         ])
-        .args(["--initial-cluster", &format!("one=http://127.0.0.1:{peer}")])
+        .args(["--initial-cluster", &format!("one=http://127.0.0.1:{peer_port}")])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .unwrap()
 }
 
+/// Starts etcd, which is not ready yet on return. Returns `None` if etcd is not installed.
 fn start() -> Option<(Etcd, Client)> {
-    if Command::new("etcd")
+    let version_check = Command::new("etcd")
         .arg("--version")
         .stdout(Stdio::null())
-        .status()
-        .is_err()
-    {
+        .status();
+    if version_check.is_err() {
         println!("SKIPPED: etcd is not installed (apt install etcd-server)");
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();
-    let peer = free_port();
-    let child = spawn(dir.path(), port, peer);
+    let peer_port = free_port();
+    let child = spawn(dir.path(), port, peer_port);
     let client = Client::connect(&ClientConfig::new([format!("127.0.0.1:{port}")]), None).unwrap();
     Some((
         Etcd {
             child,
             dir,
             port,
-            peer_port: peer,
+            peer_port,
         },
         client,
     ))
@@ -115,15 +115,17 @@ async fn keys_lists_and_transactions() {
     check_transactions(&client).await;
 }
 
-/// The keys do not fit in one page of a range request.
 async fn check_list_of_several_pages(client: &Client) {
-    for n in 0..1203 {
+    // Two full pages of 500 keys and a partial one.
+    const KEY_COUNT: usize = 1203;
+    for n in 0..KEY_COUNT {
         client.put(format!("many/{n:05}"), "x").await.unwrap();
     }
     let listing = client.list("many/").await.unwrap();
-    assert_eq!(listing.kvs.len(), 1203);
+    assert_eq!(listing.kvs.len(), KEY_COUNT);
     assert!(listing.kvs.is_sorted_by(|a, b| a.key < b.key));
-    assert_eq!(client.delete_prefix("many/").await.unwrap().deleted, 1203);
+    let deleted = client.delete_prefix("many/").await.unwrap().deleted;
+    assert_eq!(deleted, i64::try_from(KEY_COUNT).unwrap());
 }
 
 async fn check_transactions(client: &Client) {
@@ -137,6 +139,7 @@ async fn check_transactions(client: &Client) {
     let second = client.txn(claim("second")).await.unwrap();
     assert!(!second.succeeded);
     assert_eq!(second.get(0).unwrap().value.as_ref(), b"first");
+
     let duplicate_key = Txn::new().then([Op::put("twice", "1"), Op::put("twice", "2")]);
     assert!(matches!(
         client.txn(duplicate_key).await,
@@ -151,8 +154,10 @@ async fn check_transactions(client: &Client) {
 async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
     let Some((mut etcd, client)) = start() else { return };
     wait_until_ready(&client).await;
-    let first = client.put("w/0", "0").await.unwrap().revision;
-    let mut watcher = client.watch("w/", first);
+
+    // The watcher sees `w/0` to `w/5`.
+    let first_revision = client.put("w/0", "0").await.unwrap().revision;
+    let mut watcher = client.watch("w/", first_revision);
     let mut keys = Vec::new();
     for n in 1..=5 {
         client.put(format!("w/{n}"), "x").await.unwrap();
@@ -172,16 +177,19 @@ async fn a_watcher_survives_a_restart_without_gap_or_duplicate() {
     assert_eq!(keys, expected);
 
     // A watch from a compacted revision reports that once, and then ends.
-    let head = client.put("w/0", "y").await.unwrap().revision;
-    client.compact(head).await.unwrap();
-    let mut late = client.watch("w/", first);
+    let latest_revision = client.put("w/0", "y").await.unwrap().revision;
+    client.compact(latest_revision).await.unwrap();
+    let mut late_watcher = client.watch("w/", first_revision);
     assert_eq!(
-        next_update(&mut late).await,
-        WatchUpdate::Compacted { revision: head }
+        next_update(&mut late_watcher).await,
+        WatchUpdate::Compacted {
+            revision: latest_revision
+        }
     );
-    assert_eq!(late.next().await, Err(Error::Compacted));
+    assert_eq!(late_watcher.next().await, Err(Error::Compacted));
 }
 
+/// Appends the keys of the watcher's events to `keys`, until it holds `count` keys in total.
 async fn collect_keys(watcher: &mut chainfire_client::Watcher, keys: &mut Vec<String>, count: usize) {
     while keys.len() < count {
         if let WatchUpdate::Events { events, .. } = next_update(watcher).await {
@@ -199,15 +207,18 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     let Some((_etcd, client)) = start() else { return };
     wait_until_ready(&client).await;
     let tasks = Tasks::new();
-    let first = client.lease_grant(5).await.unwrap();
-    let mut keep_alive = first.keep_alive_in(&tasks);
-    let second = client.lease_grant(60).await.unwrap();
+
+    // Two candidates campaign, each under its own lease. The first wins, so its lease holds the election key.
+    let first_lease = client.lease_grant(5).await.unwrap();
+    let mut keep_alive = first_lease.keep_alive_in(&tasks);
+    let second_lease = client.lease_grant(60).await.unwrap();
     let election = client.election("leader");
-    let leader = election.campaign(&first, "first").await.unwrap();
-    assert_eq!(client.lease_time_to_live(first.id()).await.unwrap().keys.len(), 1);
+    let leader = election.campaign(&first_lease, "first").await.unwrap();
+    let lease_status = client.lease_time_to_live(first_lease.id()).await.unwrap();
+    assert_eq!(lease_status.keys.len(), 1);
 
     // The second candidate waits while the first one leads.
-    let second_campaign = election.campaign(&second, "second");
+    let second_campaign = election.campaign(&second_lease, "second");
     tokio::pin!(second_campaign);
     assert!(
         timeout(Duration::from_millis(300), &mut second_campaign)
@@ -219,7 +230,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     assert!(client.txn(guarded.clone()).await.unwrap().succeeded);
 
     // Revoking the lease elects the second candidate and fences the first.
-    first.clone().revoke().await.unwrap();
+    first_lease.clone().revoke().await.unwrap();
     let successor = timeout(WAIT_TIMEOUT, second_campaign).await.unwrap().unwrap();
     assert!(successor.token() > leader.token(), "tokens must grow");
     timeout(WAIT_TIMEOUT, leader.lost()).await.unwrap().unwrap();
@@ -230,12 +241,15 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     timeout(WAIT_TIMEOUT, keep_alive.lost())
         .await
         .expect("the loss of the lease must be seen");
-    assert_eq!(first.keep_alive_once().await, Err(Error::LeaseNotFound));
-    assert_eq!(client.lease_revoke(first.id()).await, Err(Error::LeaseNotFound));
+    assert_eq!(first_lease.keep_alive_once().await, Err(Error::LeaseNotFound));
+    assert_eq!(
+        client.lease_revoke(first_lease.id()).await,
+        Err(Error::LeaseNotFound)
+    );
 
     // A late resignation has no effect.
     leader.clone().resign().await.unwrap();
-    let repeated_campaign = timeout(WAIT_TIMEOUT, election.campaign(&second, "second"))
+    let repeated_campaign = timeout(WAIT_TIMEOUT, election.campaign(&second_lease, "second"))
         .await
         .unwrap()
         .unwrap();
@@ -245,18 +259,21 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
         "a former leader must not depose its successor"
     );
 
-    // Resigning deletes the key. The delay lets the watch start first.
+    // Resigning deletes the key. The watch starts only when it is polled, so the resignation is delayed.
     let from_now = 0;
     let mut watcher = client.watch("leader", from_now);
     let (update, ()) = tokio::join!(next_update(&mut watcher), async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         successor.resign().await.unwrap();
     });
-    assert!(
-        matches!(update, WatchUpdate::Events { events, .. } if matches!(events[..], [WatchEvent::Delete { .. }]))
-    );
+    let WatchUpdate::Events { events, .. } = update else {
+        panic!("expected events, got {update:?}");
+    };
+    assert!(matches!(events[..], [WatchEvent::Delete { .. }]));
     tasks.stop("end of test");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
+
+    // The table checks are independent of the election. They only share its etcd process.
     tables_lose_no_update_and_keep_unreadable_records(&client).await;
 }
 
@@ -271,6 +288,7 @@ async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
         assert_eq!(counters.get("a").await.unwrap().unwrap().value, expected);
     }
 
+    // A record that cannot be decoded fails every call that reads it, instead of being replaced or skipped.
     client.put("counters/b", "damaged").await.unwrap();
     assert!(matches!(
         counters.update("b", increment).await,
@@ -282,6 +300,7 @@ async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
         Err(TableError::Invalid { .. })
     ));
 
+    // This table supports format version 1, and finds a record's version in the field `v`.
     let records =
         Table::<serde_json::Value>::new(client, "records/").versioned(Format::new("a record", 1), "v");
     client.put("records/current", r#"{"v":1}"#).await.unwrap();
@@ -297,6 +316,8 @@ async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
 async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
     let Some((etcd, client)) = start() else { return };
     wait_until_ready(&client).await;
+
+    // Nothing listens on the first endpoint.
     let endpoints = [
         format!("127.0.0.1:{}", free_port()),
         format!("127.0.0.1:{}", etcd.port),
@@ -311,11 +332,16 @@ async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
     let member = live_status.as_ref().unwrap();
     assert_eq!(member.leader, member.id);
 
-    let dead = Client::connect(&ClientConfig::new([format!("127.0.0.1:{}", free_port())]), None).unwrap();
-    let dead = dead.with_deadline(Duration::from_millis(500));
-    assert!(matches!(dead.put("k", "v").await, Err(Error::Unavailable { .. })));
+    // The only endpoint is dead. The write was never sent, so its outcome is not unknown.
+    let dead_client =
+        Client::connect(&ClientConfig::new([format!("127.0.0.1:{}", free_port())]), None).unwrap();
+    let dead_client = dead_client.with_deadline(Duration::from_millis(500));
     assert!(matches!(
-        dead.get("k").await,
+        dead_client.put("k", "v").await,
+        Err(Error::Unavailable { .. })
+    ));
+    assert!(matches!(
+        dead_client.get("k").await,
         Err(Error::Unavailable { .. } | Error::Timeout)
     ));
 }
@@ -324,7 +350,8 @@ async fn a_dead_endpoint_is_skipped_and_calls_fail_when_all_are_dead() {
 async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
     let Some((_etcd, client)) = start() else { return };
     wait_until_ready(&client).await;
-    // Write more keys than fit in one page.
+    // Write more keys than fit in one page. An empty store is at revision 1, so these 11 transactions leave
+    // it at revision 12.
     for batch in 0..11 {
         let puts = (0..100).map(|key| Op::put(format!("/k/{batch:02}/{key:02}"), "old"));
         client.txn(Txn::new().then(puts)).await.unwrap();
@@ -357,19 +384,21 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
                 .then([Op::delete_prefix("/k/")]),
         ] {
             let outcome = client.txn(txn).await.unwrap();
-            results.push((
-                outcome.succeeded,
-                outcome.revision,
-                outcome.get(1).cloned(),
-                client.list("/k/").await.unwrap().kvs,
-            ));
+            // Only the third transaction has a get at index 1.
+            let pair_read = outcome.get(1).cloned();
+            let pairs_afterwards = client.list("/k/").await.unwrap().kvs;
+            results.push((outcome.succeeded, outcome.revision, pair_read, pairs_afterwards));
         }
         results
     };
+
+    // The dry run leaves the store unchanged, and refuses a call that it cannot simulate.
     let before = client.list("/k/").await.unwrap().kvs;
     let dry_run = client.for_dry_run();
     let dry_run_results = run_transactions(&dry_run).await;
     assert!(dry_run.compact(5).await.is_err());
     assert!(client.list("/k/").await.unwrap().kvs == before);
+
+    // The same transactions give the same results when they really run.
     assert!(dry_run_results == run_transactions(&client).await);
 }

@@ -59,9 +59,8 @@ impl Alarms {
             kind: AlarmKind::Corrupt,
             member: 0,
         };
-        if self.is_active(unattributed_corruption)
-            && !matches!(command, Command::Alarm(_) | Command::LeaseExpire { .. })
-        {
+        let is_always_allowed = matches!(command, Command::Alarm(_) | Command::LeaseExpire { .. });
+        if self.is_active(unattributed_corruption) && !is_always_allowed {
             return Some(OpError::Corrupt);
         }
         let adds_data = match command {
@@ -112,6 +111,8 @@ mod tests {
             generation: 1,
         };
         assert_eq!(alarms.rejection_for(&put), None);
+
+        // Members 7 and 8 run out of space. Raising an active alarm again changes nothing.
         let no_space = |member| Alarm {
             kind: AlarmKind::NoSpace,
             member,
@@ -129,6 +130,8 @@ mod tests {
         ] {
             assert_eq!(alarms.rejection_for(command), None);
         }
+
+        // Puts are refused until the alarms of both members have been cleared.
         assert!(alarms.clear(no_space(7)));
         assert!(!alarms.clear(no_space(7)));
         assert_eq!(
@@ -150,7 +153,8 @@ mod tests {
         let revoke = Command::LeaseRevoke { id: 1 };
         alarms.raise(corrupt(7));
         assert_eq!(alarms.rejection_for(&revoke), None);
-        alarms.raise(corrupt(0));
+        let unknown_member = 0;
+        alarms.raise(corrupt(unknown_member));
         assert_eq!(alarms.rejection_for(&revoke), Some(OpError::Corrupt));
         assert_eq!(
             alarms.rejection_for(&Command::LeaseExpire { leases: vec![] }),

@@ -13,7 +13,7 @@ pub const MAX_TXN_OPS: usize = 128;
 /// overflow the stack.
 pub const MAX_TXN_DEPTH: usize = 64;
 
-/// Maximum size of a key in storage. Each zero byte counts twice.
+/// Maximum size of a key in storage. Each zero byte counts twice, because storage escapes it.
 pub const MAX_KEY_BYTES: usize = 65_000;
 
 /// Validates a range request.
@@ -46,7 +46,9 @@ pub fn txn(txn: &Txn) -> Result<(), OpError> {
 
 /// Like [`txn`], but with `max_ops` in place of [`MAX_TXN_OPS`].
 pub fn txn_with_limit(txn: &Txn, max_ops: usize) -> Result<(), OpError> {
-    check_sizes_and_ops(txn, max_ops, 0)?;
+    let depth = 0;
+    check_sizes_and_ops(txn, max_ops, depth)?;
+    // Only the check for duplicate writes matters here, not the collected writes.
     collect_writes(&txn.success)?;
     collect_writes(&txn.failure)?;
     Ok(())
@@ -62,21 +64,23 @@ fn require_key(key: &Bytes) -> Result<(), OpError> {
 
 /// Rejects a key that is too long to store. etcd limits only the size of the whole request.
 pub(crate) fn key_size(key: &Bytes) -> Result<(), OpError> {
-    // Most keys are too short to exceed the limit, and need not be scanned for zero bytes.
-    let is_too_long = key.len() > MAX_KEY_BYTES / 2
-        && key.len() + key.iter().filter(|byte| **byte == 0).count() > MAX_KEY_BYTES;
-    if is_too_long {
+    // Even if every byte counts twice, a key of half the limit fits. Most keys therefore need no scan.
+    if key.len() <= MAX_KEY_BYTES / 2 {
+        return Ok(());
+    }
+    let zero_bytes = key.iter().filter(|byte| **byte == 0).count();
+    if key.len() + zero_bytes > MAX_KEY_BYTES {
         Err(OpError::RequestTooLarge)
     } else {
         Ok(())
     }
 }
 
-/// Checks the list lengths, the nesting depth and each operation. A nested transaction gets the `budget` that
-/// its parent's longest list leaves.
+/// Checks the list lengths, the nesting depth and each operation. No list may be longer than `budget`. A
+/// nested transaction's budget is its parent's, less the length of the parent's longest list.
 fn check_sizes_and_ops(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpError> {
-    let used = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    if used > budget || depth > MAX_TXN_DEPTH {
+    let longest_list_len = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+    if longest_list_len > budget || depth > MAX_TXN_DEPTH {
         return Err(OpError::TooManyOps);
     }
     for compare in &txn.compare {
@@ -87,7 +91,7 @@ fn check_sizes_and_ops(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpE
             Op::Range(op) => range(op)?,
             Op::Put(op) => put(op)?,
             Op::Delete(op) => delete(op)?,
-            Op::Txn(op) => check_sizes_and_ops(op, budget - used, depth + 1)?,
+            Op::Txn(op) => check_sizes_and_ops(op, budget - longest_list_len, depth + 1)?,
             // etcd reports an empty operation with this error.
             Op::Unset => return Err(OpError::KeyNotFound),
         }
@@ -161,6 +165,7 @@ mod tests {
         })
     }
 
+    /// Deletes the range `key..end`, or only `key` if `end` is empty.
     fn delete(key: &'static str, end: &'static str) -> Op {
         let keys = KeyRange::new(
             Bytes::from_static(key.as_bytes()),
@@ -193,6 +198,9 @@ mod tests {
         assert_eq!(check_ops(vec![put("b"), delete("a", "c")]), duplicate);
         assert_eq!(check_ops(vec![put("c"), delete("a", "c")]), Ok(()));
         assert_eq!(check_ops(vec![delete("a", "c"), delete("b", "")]), Ok(()));
+
+        // Nested transactions conflict with their parent and with each other, but the two branches of one
+        // nested transaction do not conflict.
         assert_eq!(
             check_ops(vec![put("a"), nested(vec![put("a")], vec![])]),
             duplicate
@@ -240,6 +248,8 @@ mod tests {
             Err(OpError::TooManyOps)
         );
         assert_eq!(check_ops(duplicate_puts(MAX_TXN_OPS)), Err(OpError::DuplicateKey));
+
+        // The parent's one operation leaves a budget of `MAX_TXN_OPS - 1` for the child.
         let child = |n: usize| nested((0..n).map(|_| delete("x", "")).collect(), vec![]);
         assert_eq!(check_ops(vec![child(MAX_TXN_OPS - 1)]), Ok(()));
         assert_eq!(check_ops(vec![child(MAX_TXN_OPS)]), Err(OpError::TooManyOps));

@@ -54,6 +54,7 @@ impl Digest {
         for word in words {
             self.mix_word(u64::from_le_bytes(*word));
         }
+        // The remaining bytes are padded with zeros to a whole word.
         let mut last = [0; 8];
         for (to, from) in last.iter_mut().zip(rest) {
             *to = *from;
@@ -68,10 +69,12 @@ impl Digest {
     /// Callers must pass only actual changes, in log order, and never data that is local to one member.
     pub fn add(&mut self, effect: Effect, numbers: &[i64], parts: &[&[u8]]) {
         self.mix_word(u64::from(effect as u8));
-        numbers
-            .iter()
-            .for_each(|number| self.mix_word(number.cast_unsigned()));
-        parts.iter().for_each(|part| self.mix_bytes(part));
+        for number in numbers {
+            self.mix_word(number.cast_unsigned());
+        }
+        for part in parts {
+            self.mix_bytes(part);
+        }
     }
 
     /// Hashes all effects of an applied command. A refused command has none.

@@ -18,7 +18,7 @@ pub enum PlantedBug {
     SplitRevision,
     /// An event's `prev_kv` holds the new value instead of the previous one.
     PrevKvAfter,
-    /// In the server: leases that expired by a former leader's clock are still expired in a later term.
+    /// In the server: a lease expiry that a former leader decided still takes effect in a later term.
     OldLeadersClock,
     /// In the server: the applied index is not stored atomically with the effects.
     AppliedIndexApart,

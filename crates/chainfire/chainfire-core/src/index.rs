@@ -88,6 +88,7 @@ impl KeyIndex {
 
     /// Iterates over the keys of a range in order, with their current versions.
     pub fn range<'a>(&'a self, keys: &'a KeyRange) -> impl Iterator<Item = (&'a Bytes, Version)> + 'a {
+        // An empty range has no bounds, and yields nothing.
         keys.bounds()
             .into_iter()
             .flat_map(|bounds| self.keys.range::<[u8], _>(bounds))

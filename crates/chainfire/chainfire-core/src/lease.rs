@@ -67,6 +67,7 @@ pub struct Leases {
 impl Leases {
     /// Creates a lease, and returns the TTL that was granted.
     pub(crate) fn grant(&mut self, id: i64, ttl_s: i64, generation: u64) -> Result<i64, OpError> {
+        // ID 0 means "no lease" in a put, so it cannot be granted.
         if id == 0 {
             return Err(OpError::LeaseNotFound);
         }
@@ -105,10 +106,10 @@ impl Leases {
     /// Records a lease's remaining time, or clears it if `remaining_s` is 0. Returns the record to persist,
     /// or `None` if the lease no longer exists.
     pub(crate) fn checkpoint(&mut self, lease_ref: LeaseRef, remaining_s: i64) -> Option<SavedLease> {
-        let lease = self
-            .leases
-            .get_mut(&lease_ref.id)
-            .filter(|lease| lease_ref.matches(lease))?;
+        let lease = self.leases.get_mut(&lease_ref.id)?;
+        if !lease_ref.matches(lease) {
+            return None;
+        }
         lease.remaining_s = remaining_s.clamp(0, lease.ttl_s);
         Some(SavedLease {
             id: lease_ref.id,
@@ -129,6 +130,7 @@ impl Leases {
         self.leases.remove(&id)
     }
 
+    /// Attaches `key` to the lease `id`. Does nothing if there is no such lease, as for ID 0.
     pub(crate) fn attach(&mut self, id: i64, key: &Bytes) {
         if let Some(lease) = self.leases.get_mut(&id) {
             // Copy the key, so that it does not keep the whole request buffer alive.

@@ -26,6 +26,7 @@ pub struct RangePlan {
 enum Selection {
     /// A read at the current revision, with the versions selected from the index.
     Current {
+        /// Number of keys in the whole range, regardless of the limit and the filters.
         count: i64,
         entries: Vec<(Bytes, Version)>,
     },
@@ -106,6 +107,7 @@ pub struct Page {
 enum PageSelection {
     Current {
         entries: Vec<(Bytes, Version)>,
+        /// Whether the range has more keys after `entries`.
         more: bool,
     },
     /// Up to `limit` keys of the range, at the past revision `revision`.
@@ -154,6 +156,7 @@ impl Page {
         keys_only: bool,
         max_bytes: usize,
     ) -> Result<Option<(Vec<KeyValue>, bool)>, S::Error> {
+        // Select the versions.
         let (entries, more) = match self.selection {
             PageSelection::Current { entries, more } => (entries, more),
             PageSelection::Past {
@@ -164,8 +167,8 @@ impl Page {
                 let mut entries = Vec::new();
                 let mut more = false;
                 let is_readable = storage.versions_at(&keys, read_revision, &mut |key, version| {
-                    more = entries.len() == limit;
-                    if more {
+                    if entries.len() == limit {
+                        more = true;
                         return ControlFlow::Break(());
                     }
                     entries.push((key.clone(), version));
@@ -177,11 +180,14 @@ impl Page {
                 (entries, more)
             }
         };
+
+        // Fetch their values, up to the size limit.
         let mut kvs = Vec::new();
-        let mut bytes = 0;
+        let mut fetched_bytes = 0;
         for (key, version) in entries {
-            if bytes >= max_bytes {
-                return Ok(Some((kvs, true)));
+            if fetched_bytes >= max_bytes {
+                let is_cut_short = true;
+                return Ok(Some((kvs, is_cut_short)));
             }
             let value = if keys_only {
                 Bytes::new()
@@ -191,7 +197,7 @@ impl Page {
                 };
                 value
             };
-            bytes += key.len() + value.len();
+            fetched_bytes += key.len() + value.len();
             kvs.push(to_key_value(key, version, value));
         }
         Ok(Some((kvs, more)))
@@ -209,9 +215,9 @@ struct Selector<'a> {
 
 impl<'a> Selector<'a> {
     fn new(range: &'a Range) -> Selector<'a> {
-        // Sorting and filtering need every entry. Otherwise one entry beyond the limit is enough to determine
-        // `more`. With a sort target but no sort order, the limit applies before sorting; that is what etcd
-        // does.
+        // Sorting and filtering need every entry. Otherwise one entry beyond the limit is enough to tell
+        // whether the response has `more`. A request with a sort target but no sort order is sorted too, but
+        // as in etcd, only the entries collected here take part.
         let max_entries = if range.count_only {
             0
         } else if range.sort_order != SortOrder::None || is_filtered(range) {
@@ -251,32 +257,41 @@ fn build_outcome<S: RevisionReader>(
     } else {
         count
     };
+
     // Sorting by value needs every value, so in that case the limit applies only after fetching.
-    let value_order = sort_unless_by_value(range, &mut entries);
+    let sorts_by_value = range.sort_target == SortTarget::Value;
     let more = entries.len() > limit;
-    if value_order.is_none() {
+    sort_entries(range, &mut entries);
+    if !sorts_by_value {
         entries.truncate(limit);
     }
+
+    let needs_values = !range.keys_only || sorts_by_value;
     let mut kvs = Vec::with_capacity(entries.len());
     for (key, version) in entries {
-        let value = if range.keys_only && value_order.is_none() {
-            Bytes::new()
-        } else {
+        let value = if needs_values {
             let Some(value) = storage.value(version.revision)? else {
                 return Ok(None);
             };
             value
+        } else {
+            Bytes::new()
         };
         kvs.push(to_key_value(key, version, value));
     }
-    match value_order {
-        Some(SortOrder::Descend) => kvs.sort_by(|a, b| b.value.cmp(&a.value)),
-        Some(_) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
-        None => {}
+
+    if sorts_by_value {
+        if is_descending(range) {
+            kvs.sort_by(|a, b| b.value.cmp(&a.value));
+        } else {
+            kvs.sort_by(|a, b| a.value.cmp(&b.value));
+        }
+        kvs.truncate(limit);
     }
-    kvs.truncate(limit);
     if range.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        for kv in &mut kvs {
+            kv.value = Bytes::new();
+        }
     }
     Ok(Some(RangeOutcome {
         revision: store_revision,
@@ -299,10 +314,11 @@ fn to_key_value(key: Bytes, version: Version, value: Bytes) -> KeyValue {
 
 /// Returns the request's limit, or `usize::MAX` if it has none (0 or less).
 fn effective_limit(range: &Range) -> usize {
-    usize::try_from(range.limit)
-        .ok()
-        .filter(|limit| *limit > 0)
-        .unwrap_or(usize::MAX)
+    if range.limit > 0 {
+        usize::try_from(range.limit).unwrap_or(usize::MAX)
+    } else {
+        usize::MAX
+    }
 }
 
 fn is_filtered(range: &Range) -> bool {
@@ -319,39 +335,45 @@ fn is_filtered(range: &Range) -> bool {
 /// Whether a version is within the request's revision bounds. A bound of 0 is disabled.
 fn matches_filters(range: &Range, version: &Version) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    within(
-        version.revision.main,
-        range.min_mod_revision,
-        range.max_mod_revision,
-    ) && within(
-        version.create_revision,
-        range.min_create_revision,
-        range.max_create_revision,
-    )
+    let mod_revision = version.revision.main;
+    let create_revision = version.create_revision;
+    within(mod_revision, range.min_mod_revision, range.max_mod_revision)
+        && within(
+            create_revision,
+            range.min_create_revision,
+            range.max_create_revision,
+        )
 }
 
-/// Sorts `entries` if the index has the sort target. If the target is the value, returns the order for the
-/// caller to apply after fetching.
-fn sort_unless_by_value(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
-    let order = match (range.sort_order, range.sort_target) {
-        (SortOrder::None, SortTarget::Key) => return None,
-        (SortOrder::None, _) if planted::is(Bug::SortDescends) => SortOrder::Descend,
-        (SortOrder::None, _) => SortOrder::Ascend,
-        (order, _) => order,
-    };
-    let sort_by_field = |field: fn(&Version) -> i64, entries: &mut [(Bytes, Version)]| match order {
-        SortOrder::Descend => entries.sort_by_key(|(_, version)| std::cmp::Reverse(field(version))),
-        _ => entries.sort_by_key(|(_, version)| field(version)),
-    };
-    match range.sort_target {
-        SortTarget::Key if order == SortOrder::Descend => entries.reverse(),
-        SortTarget::Key => {}
-        SortTarget::Version => sort_by_field(|version| version.version, entries),
-        SortTarget::Create => sort_by_field(|version| version.create_revision, entries),
-        SortTarget::Mod => sort_by_field(|version| version.revision.main, entries),
-        SortTarget::Value => return Some(order),
+/// Whether the response is in descending order. Without a sort order it is ascending.
+fn is_descending(range: &Range) -> bool {
+    match range.sort_order {
+        SortOrder::Ascend => false,
+        SortOrder::Descend => true,
+        SortOrder::None => planted::is(Bug::SortDescends) && range.sort_target != SortTarget::Key,
     }
-    None
+}
+
+/// Sorts `entries`, which arrive in ascending key order, by the request's sort target. Does nothing if the
+/// target is the value, because values have not been fetched yet.
+fn sort_entries(range: &Range, entries: &mut [(Bytes, Version)]) {
+    let sort_field: fn(&Version) -> i64 = match range.sort_target {
+        SortTarget::Version => |version: &Version| version.version,
+        SortTarget::Create => |version: &Version| version.create_revision,
+        SortTarget::Mod => |version: &Version| version.revision.main,
+        SortTarget::Key => {
+            if is_descending(range) {
+                entries.reverse();
+            }
+            return;
+        }
+        SortTarget::Value => return,
+    };
+    if is_descending(range) {
+        entries.sort_by_key(|(_, version)| std::cmp::Reverse(sort_field(version)));
+    } else {
+        entries.sort_by_key(|(_, version)| sort_field(version));
+    }
 }
 
 /// Resolves a requested revision, where 0 or less means the current one. Fails if it is in the future or has

@@ -71,6 +71,7 @@ impl KeyRange {
 
     /// Returns the part of the range that follows `key`. The range must contain `key`.
     pub fn after(&self, key: &[u8]) -> KeyRange {
+        // The next key in byte order is the same one with a zero byte appended.
         let mut next = Vec::with_capacity(key.len() + 1);
         next.extend_from_slice(key);
         next.push(0);
@@ -89,12 +90,12 @@ impl KeyRange {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        key >= self.start.as_ref()
-            && match &self.end {
-                End::Single => key == self.start.as_ref(),
-                End::Unbounded => true,
-                End::Before(end) => key < end.as_ref(),
-            }
+        let is_before_end = match &self.end {
+            End::Single => key == self.start.as_ref(),
+            End::Unbounded => true,
+            End::Before(end) => key < end.as_ref(),
+        };
+        key >= self.start.as_ref() && is_before_end
     }
 
     /// Whether the range holds no keys, because its end is not after its start.
@@ -105,7 +106,7 @@ impl KeyRange {
     /// Whether every key in the range starts with `prefix`.
     pub fn within_prefix(&self, prefix: &[u8]) -> bool {
         if !self.start.starts_with(prefix) {
-            return prefix.is_empty();
+            return false;
         }
         match &self.end {
             End::Single => true,
@@ -122,16 +123,17 @@ impl KeyRange {
         if self.is_empty() {
             return false;
         }
-        let starts_before_end = match prefix_end(prefix) {
+        // The range and the keys with the prefix overlap if each starts before the other ends.
+        let starts_before_prefix_ends = match prefix_end(prefix) {
             None => true,
             Some(limit) => self.start.as_ref() < limit.as_slice(),
         };
-        starts_before_end
-            && match &self.end {
-                End::Single => self.start.starts_with(prefix),
-                End::Unbounded => true,
-                End::Before(end) => end.as_ref() > prefix,
-            }
+        let ends_after_prefix_starts = match &self.end {
+            End::Single => self.start.starts_with(prefix),
+            End::Unbounded => true,
+            End::Before(end) => end.as_ref() > prefix,
+        };
+        starts_before_prefix_ends && ends_after_prefix_starts
     }
 
     /// Returns the bounds for querying an ordered map, or `None` for an empty range, whose bounds could make
@@ -193,6 +195,7 @@ mod tests {
     #[test]
     fn within_prefix_requires_every_key_to_match() {
         assert!(range(b"/aegis/x", b"").within_prefix(b"/aegis/"));
+        // `0` is the byte after `/`, so `/aegis0` is the exclusive end of the prefix.
         assert!(range(b"/aegis/", b"/aegis0").within_prefix(b"/aegis/"));
         assert!(!range(b"/aegis/", b"/aegis1").within_prefix(b"/aegis/"));
         assert!(!range(b"/aegis/", b"\0").within_prefix(b"/aegis/"));

@@ -5,9 +5,11 @@
 //! obsolete itself.
 //!
 //! ```text
-//!   revisions     1 ........ from ........ compacted ........ newest
-//!                 earlier scans │  this scan   │   retained
+//!   revisions     1 ........ previously compacted ........ compacted ........ newest
+//!                    earlier scans       │      this scan      │   retained
 //! ```
+//!
+//! An [`EventRevision`] locates an event: `main` is its revision, and `sub` its position in that revision.
 
 use crate::{
     Event, EventKind, EventRevision,
@@ -17,9 +19,9 @@ use crate::{
 /// Returns the events that the event at `at` makes obsolete, given that all revisions before `compacted` are
 /// unreadable. `at` must not be after `compacted`.
 ///
-/// Every event at exactly `compacted` is retained, because a watcher may start there. That includes deletes,
-/// and a put that the same revision overwrote, which nested transactions can do. The next scan therefore
-/// starts with the events of `compacted` again.
+/// Every event of the revision `compacted` itself is retained, because a watcher may start there. That
+/// includes deletes. It also includes a put that was overwritten within that revision, which nested
+/// transactions can do. The next scan therefore starts with the events of `compacted` again.
 pub fn obsolete_events(
     at: EventRevision,
     event: &Event,
@@ -27,13 +29,14 @@ pub fn obsolete_events(
 ) -> impl Iterator<Item = EventRevision> {
     assert!(at.main <= compacted, "only what is compacted is reclaimed");
     let is_old_tombstone = event.kind == EventKind::Delete && at.main < compacted;
+    // The planted bug, which only test builds can enable, reclaims every scanned event.
     let obsolete_tombstone = if is_old_tombstone || planted::is(Bug::CompactsTooMuch) {
         Some(at)
     } else {
         None
     };
-    let replaced = event.prev.filter(|prev| prev.main < compacted);
-    replaced.into_iter().chain(obsolete_tombstone)
+    let obsolete_previous_version = event.prev.filter(|prev| prev.main < compacted);
+    obsolete_previous_version.into_iter().chain(obsolete_tombstone)
 }
 
 #[cfg(test)]
@@ -43,6 +46,7 @@ mod tests {
 
     #[test]
     fn all_events_of_the_compacted_revision_are_retained() {
+        // Revision 7 puts a key and then deletes it.
         let put = EventRevision { main: 7, sub: 0 };
         let deletion = Event {
             kind: EventKind::Delete,

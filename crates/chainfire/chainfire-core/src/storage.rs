@@ -1,4 +1,6 @@
 //! The traits through which the store reads and writes its event history, and an in-memory implementation.
+//!
+//! A compaction only makes old revisions unreadable. Their events are deleted (*reclaimed*) later.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -106,6 +108,7 @@ impl RevisionReader for MemoryStore {
         revision: i64,
         visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<bool, Self::Error> {
+        // Replay the history up to `revision`. A later event of a key replaces the earlier one.
         let mut versions = BTreeMap::new();
         for (at, event) in self.0.iter().take_while(|(at, _)| at.main <= revision) {
             if keys.contains(&event.kv.key) {
@@ -113,7 +116,10 @@ impl RevisionReader for MemoryStore {
             }
         }
         for (key, version) in versions {
-            if !version.is_deletion() && visit(key, version).is_break() {
+            if version.is_deletion() {
+                continue;
+            }
+            if visit(key, version).is_break() {
                 break;
             }
         }

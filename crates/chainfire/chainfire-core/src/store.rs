@@ -129,7 +129,10 @@ impl<S: RevisionStore> Store<S> {
         keys: impl Iterator<Item = Result<(Bytes, Version), S::Error>>,
     ) -> Result<Store<S>, S::Error> {
         let mut leases = Leases::default();
-        saved.leases.into_iter().for_each(|lease| leases.restore(lease));
+        for lease in saved.leases {
+            leases.restore(lease);
+        }
+        // A saved lease lacks its keys. Each key is attached to its lease while the index loads it.
         let keys = keys.inspect(|pair| {
             if let Ok((key, version)) = pair {
                 leases.attach(version.lease, key);
@@ -162,10 +165,12 @@ impl<S: RevisionStore> Store<S> {
 
     /// Advances to `revision` and marks all earlier history as compacted. Keys and leases are unchanged.
     ///
-    /// This is for a saved state that becomes the initial state of a new cluster. With `revision` far enough
-    /// ahead, a watcher that resumes at any revision of the old cluster gets a compaction error, even if this
-    /// state never reached that revision. The auth revision advances by the same amount, which invalidates
-    /// the old cluster's tokens, including those issued after this state was saved.
+    /// This is for a saved state that becomes the initial state of a new cluster. The old cluster may have
+    /// gone on after the state was saved, so `revision` should be beyond any that it reached. A watcher that
+    /// resumes at a revision of the old cluster then gets a compaction error.
+    ///
+    /// The auth revision advances by the same amount. That invalidates the old cluster's tokens, including
+    /// those issued after the state was saved.
     pub fn bump_revision(&mut self, revision: i64) {
         assert!(revision > self.revision, "revisions only grow");
         self.auth.revision += revision.abs_diff(self.revision);
@@ -224,18 +229,19 @@ impl<S: RevisionStore> Store<S> {
         self.range_at(range, self.revision)
     }
 
-    /// Like [`Self::range`], but for a transaction, whose writes put the index at `current_revision` before
-    /// the store's revision advances.
+    /// Like [`Self::range`], but for a read inside a transaction. The transaction's writes are already in the
+    /// index, while `self.revision` advances only at its end. The caller therefore passes the revision that
+    /// the index reflects as `current_revision`.
     pub(crate) fn range_at(
         &self,
         range: &Range,
         current_revision: i64,
     ) -> Result<RangeOutcome, StoreFailure<S::Error>> {
         let plan = self.plan_at(range, current_revision)?;
-        // Nothing can be compacted between plan and fetch: both borrow the store.
-        plan.fetch(&self.storage)
-            .map_err(StoreFailure::Storage)?
-            .ok_or(StoreFailure::Refused(OpError::Compacted))
+        let outcome = plan.fetch(&self.storage).map_err(StoreFailure::Storage)?;
+        // `None` means that the data is gone. Planning again would not help: the store stays borrowed, so no
+        // compaction can have run since the plan was made.
+        outcome.ok_or(StoreFailure::Refused(OpError::Compacted))
     }
 
     /// Plans a read of the first `limit` pairs of a range, in key order. A `revision` of 0 or less means the
@@ -271,13 +277,13 @@ impl<S: RevisionStore> Store<S> {
     ///
     /// An `Err` is a fatal storage failure. An invalid command yields `Ok` with [`Reply::Refused`].
     pub fn apply(&mut self, command: &Command) -> Result<ApplyOutcome, S::Error> {
-        let revision_before = self.revision;
-        // The reply is a placeholder, which is replaced below.
-        let mut applied = ApplyOutcome::new(Reply::Revoked);
         if let Some(error) = self.alarms.rejection_for(command) {
-            applied.reply = Reply::Refused(error);
-            return Ok(applied);
+            return Ok(ApplyOutcome::new(Reply::Refused(error)));
         }
+
+        let revision_before = self.revision;
+        // The handlers record their effects in `applied`. Its reply is a placeholder until they return.
+        let mut applied = ApplyOutcome::new(Reply::Revoked);
         let reply = match command {
             Command::Put(put) => self.write(&mut applied, |writer| {
                 writer.check_lease(put.lease)?;
@@ -300,13 +306,16 @@ impl<S: RevisionStore> Store<S> {
                 Err(error) => Err(StoreFailure::Storage(error)),
             },
             Command::LeaseCheckpoint { leases } => {
-                let checkpoints = leases
-                    .iter()
-                    .filter_map(|(lease, remaining_s)| self.leases.checkpoint(*lease, *remaining_s));
-                applied.checkpoints.extend(checkpoints);
+                for (lease, remaining_s) in leases {
+                    if let Some(saved) = self.leases.checkpoint(*lease, *remaining_s) {
+                        applied.checkpoints.push(saved);
+                    }
+                }
                 Ok(Reply::Checkpointed)
             }
-            Command::LeaseExpire { leases } => Ok(self.expire_leases(leases, &mut applied)?),
+            Command::LeaseExpire { leases } => self
+                .expire_leases(leases, &mut applied)
+                .map_err(StoreFailure::Storage),
             Command::Auth(command) => match self.auth.apply(command) {
                 Ok(changes) => {
                     applied.auth = changes;
@@ -315,6 +324,7 @@ impl<S: RevisionStore> Store<S> {
                 Err(error) => Err(error.into()),
             },
         };
+
         applied.reply = match reply {
             Ok(reply) => reply,
             Err(StoreFailure::Refused(error)) => {
@@ -329,7 +339,7 @@ impl<S: RevisionStore> Store<S> {
         Ok(applied)
     }
 
-    /// Runs `run` with a writer for the next revision. The revision advances only if something was written.
+    /// Calls `run` with a writer for the next revision. The revision advances only if something was written.
     fn write(
         &mut self,
         applied: &mut ApplyOutcome,
@@ -341,7 +351,8 @@ impl<S: RevisionStore> Store<S> {
         };
         let reply = run(&mut writer)?;
         let events = writer.events;
-        if !events.is_empty() || (planted::is(Bug::EmptyDeleteCounts) && matches!(reply, Reply::Delete(_))) {
+        let is_planted_bug = planted::is(Bug::EmptyDeleteCounts) && matches!(reply, Reply::Delete(_));
+        if !events.is_empty() || is_planted_bug {
             self.revision += 1;
             applied.changes.push((self.revision, events));
         }
@@ -364,21 +375,28 @@ impl<S: RevisionStore> Store<S> {
         self.compacted = revision;
         #[cfg(feature = "planted-bugs")]
         if self.planted == Some(crate::faulty::PlantedBug::CompactionEatsKey) {
-            let all_keys = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-            let mut old_versions = self
-                .index
-                .range(&all_keys)
-                .filter(|(_, version)| version.revision.main <= revision);
-            let victim = old_versions.next().map(|(_, version)| version.revision);
-            drop(old_versions);
-            if let Some(point) = victim {
-                self.storage.drop_event(point).map_err(StoreFailure::Storage)?;
-            }
+            self.drop_one_live_version(revision)
+                .map_err(StoreFailure::Storage)?;
         }
         applied.compacted = Some(revision);
         Ok(Reply::Compacted {
             revision: self.revision,
         })
+    }
+
+    /// Planted bug: drops the current version of the first key that has not changed since `revision`.
+    #[cfg(feature = "planted-bugs")]
+    fn drop_one_live_version(&mut self, revision: i64) -> Result<(), S::Error> {
+        let all_keys = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+        let victim = self
+            .index
+            .range(&all_keys)
+            .map(|(_, version)| version.revision)
+            .find(|at| at.main <= revision);
+        match victim {
+            Some(at) => self.storage.drop_event(at),
+            None => Ok(()),
+        }
     }
 
     /// Raises or clears an alarm. Returns the alarms to list in the reply: the alarm itself, unless the
@@ -502,25 +520,29 @@ impl<S: RevisionStore> Writer<'_, S> {
     }
 
     pub(crate) fn put(&mut self, put: &Put) -> Result<PutOutcome, StoreFailure<S::Error>> {
-        // This was checked before the proposal, but storage cannot hold such a key, so do not rely on the
-        // proposer.
+        // The proposer has checked the key's size already. It is checked again because storage cannot hold an
+        // oversized key.
         check::key_size(&put.key)?;
+
+        // `ignore_value` and `ignore_lease` keep the key's current value and lease, so the key must exist.
         let old = self.store.index.get(&put.key);
         if (put.ignore_value || put.ignore_lease) && old.is_none() {
             return Err(OpError::KeyNotFound.into());
         }
-        let prev = match old {
+        // `old` is only metadata. The old value is in storage, and is fetched only if it is needed.
+        let old_kv = match old {
             Some(version) if put.ignore_value || put.prev_kv => Some(self.fetch(version)?),
             _ => None,
         };
-        let value = match &prev {
-            Some(prev) if put.ignore_value => prev.value.clone(),
+        let value = match &old_kv {
+            Some(old_kv) if put.ignore_value => old_kv.value.clone(),
             _ => put.value.clone(),
         };
         let lease = match old {
             Some(old) if put.ignore_lease => old.lease,
             _ => put.lease,
         };
+
         let revision = self.store.revision + 1;
         let kv = KeyValue {
             key: put.key.clone(),
@@ -533,7 +555,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         self.record(EventKind::Put, kv, old)?;
         Ok(PutOutcome {
             revision,
-            prev_kv: if put.prev_kv { prev } else { None },
+            prev_kv: if put.prev_kv { old_kv } else { None },
         })
     }
 
@@ -579,6 +601,7 @@ impl<S: RevisionStore> Writer<'_, S> {
             kv,
             prev: old.map(|old| old.revision),
         };
+        // `sub` is the event's position within its revision.
         let sub = u32::try_from(self.events.len()).map_err(|_| StoreFailure::Refused(OpError::TooManyOps))?;
         let at = EventRevision {
             main: self.store.revision + 1,

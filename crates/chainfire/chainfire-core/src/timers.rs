@@ -123,21 +123,18 @@ impl LeaseTimers {
 
     /// Renews a lease, unless it is expiring or has a checkpoint.
     pub fn renew(&mut self, id: i64, now_ms: u64) -> Renewal {
-        match self.timers.get(&id) {
-            None
-            | Some(Timer {
-                is_expiring: true, ..
-            }) => Renewal::Unknown,
-            Some(Timer {
-                is_checkpointed: true,
-                ..
-            }) => Renewal::Checkpointed,
-            Some(Timer { ttl_ms, .. }) => {
-                let ttl_ms = *ttl_ms;
-                self.restart_timer(id, ttl_ms, now_ms);
-                Renewal::Renewed
-            }
+        let Some(timer) = self.timers.get(&id) else {
+            return Renewal::Unknown;
+        };
+        if timer.is_expiring {
+            return Renewal::Unknown;
         }
+        if timer.is_checkpointed {
+            return Renewal::Checkpointed;
+        }
+        let ttl_ms = timer.ttl_ms;
+        self.restart_timer(id, ttl_ms, now_ms);
+        Renewal::Renewed
     }
 
     /// Records that a lease's checkpoint was cleared through the log. The caller must not have proposed
@@ -159,11 +156,13 @@ impl LeaseTimers {
     }
 
     /// Returns the remaining time in whole seconds, rounded down as in etcd, or -1 if the deadline has
-    /// passed.
+    /// passed. Returns `None` if the lease has no timer.
     pub fn remaining_s(&self, id: i64, now_ms: u64) -> Option<i64> {
         let timer = self.timers.get(&id)?;
-        let left_ms = timer.deadline_ms.checked_sub(now_ms);
-        Some(left_ms.map_or(-1, |left| i64::try_from(left / 1000).unwrap_or(i64::MAX)))
+        let Some(left_ms) = timer.deadline_ms.checked_sub(now_ms) else {
+            return Some(-1);
+        };
+        Some(i64::try_from(left_ms / 1000).unwrap_or(i64::MAX))
     }
 
     /// Returns up to `max` leases that are due for a checkpoint, each with its remaining seconds rounded up.
@@ -180,6 +179,7 @@ impl LeaseTimers {
             };
             timer.checkpoint_ms = None;
             let left_ms = timer.deadline_ms.saturating_sub(now_ms);
+            // A lease that is about to be expired needs no checkpoint.
             if timer.is_expiring || left_ms == 0 {
                 continue;
             }
@@ -188,13 +188,16 @@ impl LeaseTimers {
             if let Some(at) = timer.checkpoint_ms {
                 self.by_checkpoint.insert((at, id));
             }
-            batch.push((id, i64::try_from(left_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
+            let remaining_s = i64::try_from(left_ms.div_ceil(1000)).unwrap_or(i64::MAX);
+            batch.push((id, remaining_s));
         }
         batch
     }
 
     /// Returns up to `max` expired leases whose total `cost` is within `budget`, but at least one if any has
-    /// expired. They can no longer be renewed, and the caller must propose their expiry.
+    /// expired. `cost` maps a lease ID to the work of ending that lease, such as its number of keys.
+    ///
+    /// The returned leases can no longer be renewed, and the caller must propose their expiry.
     pub fn expire(
         &mut self,
         now_ms: u64,
@@ -248,6 +251,10 @@ mod tests {
     use super::*;
     use crate::SavedLease;
 
+    /// A batch size that is large enough for all leases of a test.
+    const MAX_BATCH: usize = 10;
+
+    /// Expires up to `max` leases, without a cost limit.
     fn expire(timers: &mut LeaseTimers, now_ms: u64, max: usize) -> Vec<i64> {
         timers.expire(now_ms, max, usize::MAX, |_| 1)
     }
@@ -259,25 +266,30 @@ mod tests {
         timers.set(1, 5, 0);
         timers.set(2, 10, 0);
         assert_eq!(timers.remaining_s(1, 1000), Some(4));
-        assert!(expire(&mut timers, 4999, 10).is_empty());
+
+        // Renewing lease 1 just before its deadline moves the deadline to 9999 ms.
+        assert!(expire(&mut timers, 4999, MAX_BATCH).is_empty());
         assert_eq!(timers.renew(1, 4999), Renewal::Renewed);
-        assert!(expire(&mut timers, 9998, 10).is_empty());
-        assert_eq!(expire(&mut timers, 9999, 10), [1]);
+        assert!(expire(&mut timers, 9998, MAX_BATCH).is_empty());
+        assert_eq!(expire(&mut timers, 9999, MAX_BATCH), [1]);
         assert_eq!(
             timers.renew(1, 9999),
             Renewal::Unknown,
             "an expiring lease cannot be renewed"
         );
         assert!(
-            expire(&mut timers, 9999, 10).is_empty(),
+            expire(&mut timers, 9999, MAX_BATCH).is_empty(),
             "an expiry is proposed only once"
         );
+
+        // Lease 2 is also due at 10 s, but a batch of one holds only lease 1.
         timers.retry_expiry(&[1], 10_000);
         assert_eq!(
             expire(&mut timers, 10_000, 1),
             [1],
             "a failed proposal is repeated"
         );
+
         timers.remove(1);
         timers.remove(2);
         assert_eq!(timers.next_deadline_ms(), None);
@@ -288,17 +300,22 @@ mod tests {
     #[test]
     fn a_batch_is_bounded_in_leases_and_in_keys() {
         let mut timers = LeaseTimers::default();
-        (1..=10).for_each(|id| timers.set(id, 2, 0));
-        assert_eq!(expire(&mut timers, 2000, 4).len(), 4);
+        // Ten leases with a TTL of 2 s are all due at `now_ms`.
+        for id in 1..=10 {
+            timers.set(id, 2, 0);
+        }
+        let now_ms = 2000;
+        assert_eq!(expire(&mut timers, now_ms, 4).len(), 4);
+
+        // From here on, the number of keys limits a batch. Two ordinary leases fit.
+        let max_leases = 100;
+        let max_keys = 8;
         let key_count = |id| if id == 7 { 1000 } else { 3 };
-        assert_eq!(timers.expire(2000, 100, 8, key_count), [5, 6]);
-        assert_eq!(
-            timers.expire(2000, 100, 8, key_count),
-            [7],
-            "a lease over the budget gets its own batch"
-        );
-        assert_eq!(timers.expire(2000, 100, 8, key_count), [8, 9]);
-        assert_eq!(timers.expire(2000, 100, 8, key_count), [10]);
+        let mut next_batch = || timers.expire(now_ms, max_leases, max_keys, key_count);
+        assert_eq!(next_batch(), [5, 6]);
+        assert_eq!(next_batch(), [7], "a lease over the budget gets its own batch");
+        assert_eq!(next_batch(), [8, 9]);
+        assert_eq!(next_batch(), [10]);
     }
 
     #[test]
@@ -308,17 +325,23 @@ mod tests {
         timers.set(1, 60, 0);
         timers.set(2, 60, 0);
         timers.set(3, MIN_CHECKPOINT_TTL_S - 1, 0);
-        assert!(timers.checkpoint(29_999, 9).is_empty());
+        assert!(timers.checkpoint(29_999, MAX_BATCH).is_empty());
         assert_eq!(timers.renew(2, 29_999), Renewal::Renewed);
-        assert_eq!(timers.checkpoint(30_500, 9), [(1, 30)]);
-        assert!(timers.checkpoint(30_500, 9).is_empty());
-        assert_eq!(timers.checkpoint(45_001, 9), [(1, 15)], "rounded up");
+
+        // Lease 1 is checkpointed with half and with a quarter of its 60 s left.
+        assert_eq!(timers.checkpoint(30_500, MAX_BATCH), [(1, 30)]);
+        assert!(timers.checkpoint(30_500, MAX_BATCH).is_empty());
+        assert_eq!(timers.checkpoint(45_001, MAX_BATCH), [(1, 15)], "rounded up");
+        // Next is lease 2, half a TTL after its renewal.
         assert_eq!(timers.next_checkpoint_ms(), Some(59_999));
-        // The owner resumes renewing, which succeeds only after the checkpoint is cleared.
+
+        // The owner of lease 1 resumes renewing, which succeeds only after the checkpoint is cleared.
         assert_eq!(timers.renew(1, 50_000), Renewal::Checkpointed);
         timers.checkpoint_cleared(1);
         assert_eq!(timers.renew(1, 50_000), Renewal::Renewed);
         assert_eq!(timers.remaining_s(1, 50_000), Some(60));
+
+        // Both leases are due for a checkpoint. Lease 2 was due earlier, so it comes first.
         assert_eq!(timers.checkpoint(80_001, 1), [(2, 10)], "a batch is bounded");
         assert_eq!(timers.checkpoint(80_001, 1), [(1, 30)]);
     }
@@ -326,6 +349,7 @@ mod tests {
     #[test]
     fn a_new_leader_resumes_from_checkpoints() {
         let mut leases = Leases::default();
+        // Lease 1 has no checkpoint, and lease 2 was checkpointed with 20 s left.
         for (id, remaining_s) in [(1, 0), (2, 20)] {
             leases.restore(SavedLease {
                 id,
@@ -334,12 +358,13 @@ mod tests {
                 remaining_s,
             });
         }
+        // The new leader starts at 5 s, so the deadline of lease 2 is at 25 s.
         let mut timers = LeaseTimers::start(&leases, 5_000);
         assert_eq!(timers.remaining_s(1, 5_000), Some(60));
         assert_eq!(timers.remaining_s(2, 5_000), Some(20));
         assert_eq!(timers.renew(1, 5_000), Renewal::Renewed);
         assert_eq!(timers.renew(2, 5_000), Renewal::Checkpointed);
-        assert_eq!(timers.checkpoint(10_000, 9), [(2, 15)]);
-        assert_eq!(expire(&mut timers, 25_000, 9), [2]);
+        assert_eq!(timers.checkpoint(10_000, MAX_BATCH), [(2, 15)]);
+        assert_eq!(expire(&mut timers, 25_000, MAX_BATCH), [2]);
     }
 }

@@ -1,4 +1,8 @@
 //! The trait that a service implements to run in the simulator.
+//!
+//! A run injects faults, *heals* them, and then checks that the members converge. A *violation* is a broken
+//! invariant, which fails the run. Each member has a Raft *host*, which runs the member's groups. A *round*
+//! is one run of the host over the inputs in the member's inbox.
 
 use raft_host::{GroupConfig, GroupId, LeaderInfo, NodeId, Peer, Reply, StateMachine};
 
@@ -98,7 +102,7 @@ pub trait Service: Sized {
     /// Called after a member's process has stopped and its view has been dropped.
     fn on_node_stopped(_world: &mut World<'_, Self>, _node: u64) {}
 
-    /// Called when all faults have been healed, except for the permanent one in liveness mode.
+    /// Called when the faults have been healed. A run that checks liveness then has one permanent fault.
     fn on_healed(_world: &mut World<'_, Self>) {}
 
     /// Returns the number of operations that have succeeded. It must keep growing after healing.

@@ -1,8 +1,11 @@
 //! The simulation's event loop, with its members, network and virtual clock.
 //!
-//! Times are in microseconds, and the argument of `chance` is per mille. A member's *generation* changes whenever
-//! its process starts or stops, so that events for an earlier process are ignored. The *nemesis* injects faults.
-//! A *round* is one run of a member's Raft host over its queued inputs.
+//! Times are in microseconds, and the argument of `chance` is per mille. "Node" and "member" both mean a
+//! simulated machine. Its *generation* changes whenever its process starts or stops, so that events for an
+//! earlier process are ignored. A *round* is one run of a member's Raft host over its queued inputs.
+//!
+//! The *nemesis* injects faults, and the *administrator* changes the membership and transfers leadership. A
+//! *violation* is a broken invariant, which fails the run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -26,6 +29,8 @@ const TRIM_TICKS: u64 = 20;
 const ROUND_CPU_US: u64 = 30;
 /// The shortest time that a message spends on the network.
 const MIN_DELAY_US: u64 = 100;
+/// The probability that a node's clock runs too fast or too slow.
+const CLOCK_SKEW_PER_MILLE: u64 = 300;
 
 /// Microseconds in a millisecond.
 pub const MS: u64 = 1_000;
@@ -77,7 +82,8 @@ pub struct World<'a, S: Service> {
     pub service: S,
     pub(crate) rng: SimRng,
     queue: BinaryHeap<Reverse<QueuedEvent<S::Event>>>,
-    seq: u64,
+    /// The sequence number of the most recently queued event.
+    last_seq: u64,
     pub(crate) nodes: BTreeMap<u64, Node<S>>,
     dir: &'a Path,
     pub(crate) next_node: u64,
@@ -92,6 +98,7 @@ pub struct World<'a, S: Service> {
     pub faults: Faults,
     /// The leader that was observed for each group and term.
     leaders: BTreeMap<(GroupId, u64), u64>,
+    /// Checksum of what has happened in the run; see [`World::record_trace`].
     pub(crate) trace: u64,
     /// Whether the fault-injection phase has ended.
     pub healed: bool,
@@ -122,7 +129,7 @@ impl<'a, S: Service> World<'a, S> {
             service,
             rng,
             queue: BinaryHeap::new(),
-            seq: 0,
+            last_seq: 0,
             nodes: BTreeMap::new(),
             dir,
             next_node: 1,
@@ -136,6 +143,7 @@ impl<'a, S: Service> World<'a, S> {
             healed: false,
             next_request: 1,
         };
+
         let initial: Vec<Peer> = (1..=options.members)
             .map(|id| Peer {
                 id,
@@ -159,7 +167,7 @@ impl<'a, S: Service> World<'a, S> {
         self.next_node += 1;
         let dir = self.dir.join(format!("node-{id}"));
         let mut node = Node::new(id, dir, initial, self.options.planted_bug);
-        if self.rng.chance(300) {
+        if self.rng.chance(CLOCK_SKEW_PER_MILLE) {
             node.tick_us = self.rng.between(70_000, 150_000);
             self.faults.add(Fault::ClockSkewed, 1);
         }
@@ -169,10 +177,10 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     pub(crate) fn enqueue(&mut self, at: u64, event: Event<S::Event>) {
-        self.seq += 1;
+        self.last_seq += 1;
         self.queue.push(Reverse(QueuedEvent {
             at: at.max(self.now),
-            seq: self.seq,
+            seq: self.last_seq,
             event,
         }));
     }
@@ -222,18 +230,20 @@ impl<'a, S: Service> World<'a, S> {
             Event::Wake { node, generation } => self.run_round(node, generation),
             Event::Deliver(message) => self.deliver(message),
             Event::Restart { node, generation } => {
-                if self
+                let is_still_down = self
                     .nodes
                     .get(&node)
-                    .is_some_and(|member| member.generation == generation && member.state == State::Down)
-                {
+                    .is_some_and(|member| member.generation == generation && member.state == State::Down);
+                if is_still_down {
                     self.start(node);
                 }
             }
             Event::Service(event) => S::on_event(self, event),
             Event::Nemesis => self.inject_fault(),
             Event::Admin => self.run_admin_step(),
-            Event::EndPartition { number } => drop(self.partitions.remove(&number)),
+            Event::EndPartition { number } => {
+                self.partitions.remove(&number);
+            }
             Event::EndDiskFull { node } => self.with_node(node, |member| member.disk.set_full(false)),
             Event::EndSlowSync { node } => self.with_node(node, |member| {
                 member.disk.set_sync_delay(std::time::Duration::ZERO)
@@ -242,13 +252,12 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     fn tick_node(&mut self, node: u64, generation: u64) {
-        let Some(member) = self
-            .nodes
-            .get_mut(&node)
-            .filter(|member| member.generation == generation)
-        else {
+        let Some(member) = self.nodes.get_mut(&node) else {
             return;
         };
+        if member.generation != generation {
+            return;
+        }
         let tick_interval_us = member.tick_us;
         // A paused process gets no ticks, and the missed ones are not delivered later.
         if self.now >= member.paused_until {
@@ -274,7 +283,8 @@ impl<'a, S: Service> World<'a, S> {
             return;
         };
         let at = now.max(member.busy_until).max(member.paused_until);
-        if member.state != State::Up || member.wake_at.is_some_and(|w| w <= at) {
+        let is_already_scheduled = member.wake_at.is_some_and(|wake_at| wake_at <= at);
+        if member.state != State::Up || is_already_scheduled {
             return;
         }
         member.wake_at = Some(at);
@@ -282,7 +292,9 @@ impl<'a, S: Service> World<'a, S> {
         self.enqueue(at, Event::Wake { node, generation });
     }
 
+    /// Starts a member's process from what is on its disks.
     pub(crate) fn start(&mut self, id: u64) {
+        // A random number by which the Raft host tells this process from the member's earlier ones.
         let incarnation = self.rng.next();
         let seed = self.options.seed;
         let planted_bug = self.options.planted_bug;
@@ -311,13 +323,12 @@ impl<'a, S: Service> World<'a, S> {
     }
 
     fn run_round(&mut self, id: u64, generation: u64) {
-        let Some(node) = self
-            .nodes
-            .get_mut(&id)
-            .filter(|member| member.generation == generation)
-        else {
+        let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+        if node.generation != generation {
+            return;
+        }
         node.wake_at = None;
         if node.state != State::Up || node.inbox.is_empty() {
             return;
@@ -326,24 +337,29 @@ impl<'a, S: Service> World<'a, S> {
             self.wake(id);
             return;
         }
+
+        // The callback borrows the whole world, so the node must be looked up again after it.
         S::before_round(self, id);
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
         let mut early_messages = Vec::new();
         let now = self.now;
+        let outcome = node.round(now, &mut early_messages);
+
+        // The host reports how long it had spent in syncs when it sent a message or ended the round.
         let time_after = |elapsed: std::time::Duration| {
             now + ROUND_CPU_US + u64::try_from(elapsed.as_micros()).unwrap_or(0)
         };
-        let outcome = node.round(now, &mut early_messages);
         // Messages that left before the sync are delivered even if the sync then failed.
         for (message, elapsed) in early_messages {
             self.send(message, time_after(elapsed));
         }
         match outcome {
             Ok((output, elapsed)) => {
-                self.with_node(id, |node| node.busy_until = time_after(elapsed));
-                self.handle_output(id, output, time_after(elapsed));
+                let ends_at = time_after(elapsed);
+                self.with_node(id, |node| node.busy_until = ends_at);
+                self.handle_output(id, output, ends_at);
             }
             Err(reason) => self.on_host_failure(id, &reason),
         }
@@ -364,6 +380,7 @@ impl<'a, S: Service> World<'a, S> {
         if is_corrupt {
             self.faults.add(Fault::DamageDetected, 1);
         }
+        // A dead member must be replaced. The restart below applies only to a member that is down.
         self.kill(id, if is_corrupt { State::Dead } else { State::Down });
         // After a failed sync, any unsynced write may or may not have reached the disk. Model that as a power
         // cut.
@@ -394,6 +411,7 @@ impl<'a, S: Service> World<'a, S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+        // `disk` holds the Raft log, and `state_disk` the state machine's data.
         let damage = node.disk.power_cut(&mut self.rng);
         let unsynced = node.state_disk.unsynced() as u64;
         let surviving_count = self.rng.below(unsynced + 1);
@@ -413,7 +431,7 @@ impl<'a, S: Service> World<'a, S> {
             output.replies.len() as u64,
         ]);
         let leader_changes = output.leaders.iter().filter(|(group, _)| *group == GROUP);
-        let leader = leader_changes.map(|(_, info)| *info).next_back();
+        let last_leader_change = leader_changes.map(|(_, info)| *info).next_back();
         for (group, info) in &output.leaders {
             self.record_trace(&[info.term, info.leader.unwrap_or(0)]);
             if info.role == Role::Leader {
@@ -430,7 +448,7 @@ impl<'a, S: Service> World<'a, S> {
             S::on_unknown_group(self, id, group, from);
         }
         self.track_log_changes(id);
-        S::after_round(self, id, leader, at);
+        S::after_round(self, id, last_leader_change, at);
     }
 
     /// Records that node `id` leads `term`. It is a violation if another node has led the same term.
@@ -462,9 +480,11 @@ impl<'a, S: Service> World<'a, S> {
         };
         // `first_index` is 0 in the first round after a start, when there is nothing to compare with.
         if node.first_index > 0 && status.first_index > node.first_index {
-            // Compaction keeps the newest applied entries. If those are gone too, a snapshot replaced the log.
-            let installed = status.first_index == status.applied + 1 || status.first_index > node.applied + 1;
-            let kind = if installed {
+            // Compaction keeps the newest applied entries. If those are gone too, or if the log skips entries
+            // that the member had not applied by its previous round, a snapshot replaced the log.
+            let has_no_applied_entries = status.first_index == status.applied + 1;
+            let skips_unapplied_entries = status.first_index > node.applied + 1;
+            let kind = if has_no_applied_entries || skips_unapplied_entries {
                 Fault::SnapshotInstalled
             } else {
                 Fault::LogCompacted
@@ -479,19 +499,19 @@ impl<'a, S: Service> World<'a, S> {
     /// or late.
     fn send(&mut self, message: PeerMessage, at: u64) {
         let link = (message.from, message.to);
-        let faulty = !self.healed;
-        if faulty && self.rng.chance(self.options.loss_per_mille) {
+        let injects_faults = !self.healed;
+        if injects_faults && self.rng.chance(self.options.loss_per_mille) {
             self.faults.add(Fault::MessageLost, 1);
             return;
         }
-        let is_duplicated = faulty && self.rng.chance(self.options.duplicate_per_mille);
+        let is_duplicated = injects_faults && self.rng.chance(self.options.duplicate_per_mille);
         if is_duplicated {
             self.faults.add(Fault::MessageDoubled, 1);
         }
         let copies = if is_duplicated { 2 } else { 1 };
         for _ in 0..copies {
             let mut delay = MIN_DELAY_US + self.rng.below(self.options.delay_us);
-            if faulty && self.rng.chance(self.options.late_per_mille) {
+            if injects_faults && self.rng.chance(self.options.late_per_mille) {
                 delay += self.rng.between(300, 3_000) * MS;
                 self.faults.add(Fault::MessageLate, 1);
             }
@@ -619,16 +639,18 @@ impl<'a, S: Service> World<'a, S> {
     /// host has stopped.
     pub fn remove_group(&mut self, node: u64, group: GroupId) -> bool {
         let removed = self.with_host(node, |host| host.remove_group(group).map_err(|e| e.reason));
+        // The outer `None` is a stopped host, and the inner one a group that has a leader.
         let Some(Some(replies)) = removed else {
             return false;
         };
         let now = self.now;
-        replies
-            .into_iter()
-            .for_each(|reply| self.dispatch_reply(node, reply, now));
+        for reply in replies {
+            self.dispatch_reply(node, reply, now);
+        }
         true
     }
 
+    /// Calls `action` on a member's host. Returns `None` if the member is not running or the host fails.
     fn with_host<T>(
         &mut self,
         id: u64,
@@ -735,6 +757,7 @@ impl<'a, S: Service> World<'a, S> {
     /// Returns whether a node belongs to the group, according to the membership that the administrator last
     /// read.
     pub fn is_member(&self, node: u64) -> bool {
+        // A membership holds an empty address for a node whose address it was never given.
         self.members().get(node).is_some_and(|m| !m.address.is_empty())
     }
 

@@ -1,4 +1,7 @@
 //! Authorization checks. The same checks run before a read and while a write is applied.
+//!
+//! The *auth revision* counts the changes to users, roles and permissions. Credentials that were checked
+//! before the latest change are refused.
 
 use crate::{
     Command, KeyRange, Leases, Op, OpError, Put, Txn,
@@ -29,7 +32,7 @@ impl Principal {
 impl Auth {
     /// Returns the user whose permissions apply, or `None` if everything is allowed. Fails if the principal
     /// is anonymous, or was authenticated at an older auth revision.
-    fn subject<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, OpError> {
+    fn user_to_check<'a>(&self, principal: &'a Principal) -> Result<Option<&'a str>, OpError> {
         let Principal::User { name, revision } = principal else {
             return Ok(None);
         };
@@ -47,12 +50,12 @@ impl Auth {
 
     /// Checks only that the principal is authenticated, for requests that involve no keys.
     pub fn require_authenticated(&self, principal: &Principal) -> Result<(), OpError> {
-        self.subject(principal).map(|_| ())
+        self.user_to_check(principal).map(|_| ())
     }
 
     /// Checks that the principal may read every key in the range.
     pub fn may_read(&self, principal: &Principal, keys: &KeyRange) -> Result<(), OpError> {
-        let Some(name) = self.subject(principal)? else {
+        let Some(name) = self.user_to_check(principal)? else {
             return Ok(());
         };
         allow(self.user_can_read(name, keys))
@@ -60,23 +63,20 @@ impl Auth {
 
     /// Checks that the principal may write every key in the range.
     pub fn may_write(&self, principal: &Principal, keys: &KeyRange) -> Result<(), OpError> {
-        let Some(name) = self.subject(principal)? else {
+        let Some(name) = self.user_to_check(principal)? else {
             return Ok(());
         };
-        allow(
-            self.is_root(name)
-                || self
-                    .permitted_ranges(name)
-                    .is_some_and(|permitted| permitted.write.covers(keys)),
-        )
+        allow(self.user_can_write(name, keys))
     }
 
     /// Checks that the principal has the root role, for operations that affect the whole cluster.
     pub fn may_administer(&self, principal: &Principal) -> Result<(), OpError> {
-        let Some(name) = self.subject(principal)? else {
+        let Some(name) = self.user_to_check(principal)? else {
             return Ok(());
         };
-        self.user(name).ok_or(OpError::UserNotFound)?;
+        if self.user(name).is_none() {
+            return Err(OpError::UserNotFound);
+        }
         allow(self.is_root(name))
     }
 
@@ -109,6 +109,13 @@ impl Auth {
                 .is_some_and(|permitted| permitted.read.covers(keys))
     }
 
+    fn user_can_write(&self, name: &str, keys: &KeyRange) -> bool {
+        self.is_root(name)
+            || self
+                .permitted_ranges(name)
+                .is_some_and(|permitted| permitted.write.covers(keys))
+    }
+
     fn is_root(&self, name: &str) -> bool {
         self.user(name).is_some_and(|user: &User| user.has_role(ROOT))
     }
@@ -130,7 +137,7 @@ impl Auth {
 
     /// Checks that the principal may read every key attached to any lease.
     pub fn may_see_leases(&self, principal: &Principal, leases: &Leases) -> Result<(), OpError> {
-        let Some(name) = self.subject(principal)? else {
+        let Some(name) = self.user_to_check(principal)? else {
             return Ok(());
         };
         if self.is_root(name) {
@@ -190,8 +197,8 @@ impl Auth {
             Command::Put(put) => self.may_put(principal, leases, put),
             Command::Delete(delete) => self.may_delete(principal, &delete.keys, delete.prev_kv),
             Command::Txn(txn) => self.may_txn(principal, leases, txn),
-            // The proposing member requires root for a compaction. The check here cannot be tightened,
-            // because members of all releases must apply the log identically.
+            // A compaction needs the root role, but that is checked by the member that proposes it. The check
+            // here cannot be tightened, because members of all releases must apply the log identically.
             Command::Compact { .. } | Command::LeaseGrant { .. } => self.require_authenticated(principal),
             Command::LeaseRevoke { id } => {
                 self.require_authenticated(principal)?;

@@ -1,5 +1,8 @@
 //! Applies the commands that manage users and roles, and that enable or disable auth. The checks and their
 //! order are etcd's.
+//!
+//! The *auth revision* counts the changes to users and roles. The *proposer* is the member that received the
+//! request and put the command into the log. Passwords are hashes here.
 
 use bytes::Bytes;
 
@@ -86,7 +89,7 @@ impl Auth {
     pub(crate) fn apply(&mut self, command: &AuthCommand) -> AuthResult {
         use AuthCommand as C;
         let revision_before = self.revision;
-        let mut changes = match command {
+        let result = match command {
             C::Enable => self.enable(),
             C::Disable => Ok(self.disable()),
             C::Authenticate {
@@ -107,7 +110,8 @@ impl Auth {
             C::RoleDelete { name } => self.role_delete(name),
             C::RoleGrantPermission { role, permission } => self.grant_permission(role, permission.as_ref()),
             C::RoleRevokePermission { role, key, range_end } => self.revoke_permission(role, key, range_end),
-        }?;
+        };
+        let mut changes = result?;
         if self.revision != revision_before {
             changes.push(AuthChange::Settings);
         }
@@ -139,8 +143,10 @@ impl Auth {
         if !self.enabled {
             return Err(OpError::AuthNotEnabled);
         }
-        let user = self.user(name).filter(|user| !user.no_password);
-        let user = user.ok_or(OpError::AuthFailed)?;
+        let user = self.user(name).ok_or(OpError::AuthFailed)?;
+        if user.no_password {
+            return Err(OpError::AuthFailed);
+        }
         // The password may have changed since it was verified, so the proposer has to verify it again.
         if revision != self.revision {
             return Err(OpError::AuthOldRevision);
@@ -174,16 +180,18 @@ impl Auth {
         if self.user(name).is_some() {
             return Err(OpError::UserAlreadyExists);
         }
+        let password = if no_password {
+            Bytes::new()
+        } else {
+            Bytes::copy_from_slice(password)
+        };
+        let revision_after_commit = self.revision + 1;
         Ok(self.commit_user(User {
             name: name.to_owned(),
-            password: if no_password {
-                Bytes::new()
-            } else {
-                Bytes::copy_from_slice(password)
-            },
+            password,
             no_password,
             roles: Vec::new(),
-            credential_revision: self.revision + 1,
+            credential_revision: revision_after_commit,
         }))
     }
 
@@ -191,7 +199,9 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(OpError::InvalidAuthMgmt);
         }
-        self.user(name).ok_or(OpError::UserNotFound)?;
+        if self.user(name).is_none() {
+            return Err(OpError::UserNotFound);
+        }
         self.remove_user(name);
         self.revision += 1;
         Ok(vec![AuthChange::UserDeleted(name.to_owned())])
@@ -202,12 +212,14 @@ impl Auth {
         if !user.no_password {
             user.password = Bytes::copy_from_slice(password);
         }
+        // This is the revision after the commit, so the user's earlier tokens become invalid.
         user.credential_revision = self.revision + 1;
         Ok(self.commit_user(user))
     }
 
     fn grant_role(&mut self, name: &str, role: &str) -> AuthResult {
         let mut user = self.user(name).ok_or(OpError::UserNotFound)?.clone();
+        // The root role is built in, so it can be granted without having been added.
         if role != ROOT && self.role(role).is_none() {
             return Err(OpError::RoleNotFound);
         }
@@ -248,10 +260,14 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(OpError::InvalidAuthMgmt);
         }
-        self.role(name).ok_or(OpError::RoleNotFound)?;
+        if self.role(name).is_none() {
+            return Err(OpError::RoleNotFound);
+        }
         self.roles.remove(name);
         self.revision += 1;
         let mut changes = vec![AuthChange::RoleDeleted(name.to_owned())];
+
+        // Revoke the role from every user that has it.
         let holders: Vec<User> = self.users().filter(|user| user.has_role(name)).cloned().collect();
         for mut user in holders {
             user.roles.retain(|granted| granted != name);
@@ -268,8 +284,9 @@ impl Auth {
         let has_same_range = |existing: &&mut Permission| {
             existing.key == permission.key && existing.range_end == permission.range_end
         };
-        // Search all permissions. etcd checks only the first one with this key, so if the key has several, it
-        // adds the new permission beside the old one, and granting a narrower access has no effect.
+        // A grant for an existing range replaces its access. This differs from etcd, which looks only at the
+        // first permission with the same key. If several share that key, etcd can add a second permission
+        // for the range, and the wider access stays in force.
         match role.permissions.iter_mut().find(has_same_range) {
             Some(existing) => existing.access = permission.access,
             None => {

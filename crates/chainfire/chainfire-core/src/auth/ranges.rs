@@ -22,7 +22,7 @@ struct Span {
 }
 
 impl Span {
-    /// Whether the span ends at or after `key`.
+    /// Whether `key` is at or before the span's exclusive end.
     fn reaches(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key <= end.as_ref())
     }
@@ -31,7 +31,7 @@ impl Span {
 impl RangeSet {
     /// Builds the union of `ranges`. Empty ranges are ignored.
     pub fn union<'a>(ranges: impl IntoIterator<Item = &'a KeyRange>) -> RangeSet {
-        let mut spans: Vec<Span> = ranges.into_iter().filter_map(span).collect();
+        let mut spans: Vec<Span> = ranges.into_iter().filter_map(to_span).collect();
         spans.sort_by(|a, b| a.start.cmp(&b.start));
         let mut merged: Vec<Span> = Vec::with_capacity(spans.len());
         for span in spans {
@@ -51,24 +51,25 @@ impl RangeSet {
     /// Whether every key of `keys` is in the set. An empty range is covered if its start key is.
     pub fn covers(&self, keys: &KeyRange) -> bool {
         let start = keys.start().as_ref();
-        // Spans have gaps between them, so only the last one that starts by `start` can cover the range.
-        let after = self.spans.partition_point(|span| span.start.as_ref() <= start);
-        let Some(span) = after.checked_sub(1).and_then(|index| self.spans.get(index)) else {
+        // Spans have gaps between them, so a single span must cover the whole range. The only candidate is
+        // the last span that starts at or before `start`.
+        let started_count = self.spans.partition_point(|span| span.start.as_ref() <= start);
+        let Some(span) = self.spans[..started_count].last() else {
             return false;
         };
         let contains_start = span.end.as_ref().is_none_or(|end| start < end.as_ref());
-        contains_start
-            && match keys.bounds() {
-                // An empty range or a single key.
-                None | Some((_, Bound::Included(_))) => true,
-                Some((_, Bound::Excluded(end))) => span.reaches(end),
-                Some((_, Bound::Unbounded)) => span.end.is_none(),
-            }
+        let contains_end = match keys.bounds() {
+            // An empty range or a single key, for which `contains_start` decides.
+            None | Some((_, Bound::Included(_))) => true,
+            Some((_, Bound::Excluded(end))) => span.reaches(end),
+            Some((_, Bound::Unbounded)) => span.end.is_none(),
+        };
+        contains_start && contains_end
     }
 }
 
 /// Converts a range to a span, or returns `None` if the range is empty.
-fn span(keys: &KeyRange) -> Option<Span> {
+fn to_span(keys: &KeyRange) -> Option<Span> {
     let (_, end) = keys.bounds()?;
     let end = match end {
         // The next key in byte order is the same one with a zero byte appended.

@@ -1,5 +1,7 @@
 //! Simulated clients. Each runs one operation at a time against a random member, and the results are recorded
 //! as a history.
+//!
+//! Every operation has a unique number. Times are in simulated microseconds.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +27,12 @@ const ACTIVE_KEYS: u64 = 3;
 const KEY_EPOCH_US: u64 = 4_000 * MS;
 /// The extra time that a client waits after an operation that did not succeed.
 const FAILURE_PAUSE_US: u64 = 50 * MS;
+/// The time that a client waits before it tries again when no node is running.
+const NO_MEMBER_PAUSE_US: u64 = 100 * MS;
+/// The time that a read takes when it does not consult the leader.
+const STALE_READ_US: u64 = 50;
 
+/// What a client has asked for. Together with its result, it becomes an [`Op`] of the history.
 #[derive(Clone, Copy, Debug)]
 enum OpRequest {
     Put(u64),
@@ -35,7 +42,7 @@ enum OpRequest {
 
 #[derive(Clone, Copy, Debug)]
 struct InFlightOp {
-    op: u64,
+    number: u64,
     key: u64,
     request: OpRequest,
     called_at: u64,
@@ -45,7 +52,7 @@ struct InFlightOp {
 pub(crate) struct Clients {
     rng: SimRng,
     /// The operation in flight of each client.
-    running: Vec<Option<InFlightOp>>,
+    in_flight: Vec<Option<InFlightOp>>,
     next_op: u64,
     /// The last value that any client tried to write to each active key. It is used as the expected value, so
     /// that compare-and-sets often succeed.
@@ -61,7 +68,7 @@ impl Clients {
     pub(crate) fn new(options: &Options, rng: SimRng) -> Clients {
         Clients {
             rng,
-            running: vec![None; options.clients as usize],
+            in_flight: vec![None; options.clients as usize],
             next_op: 1,
             last_written: vec![0; ACTIVE_KEYS as usize],
             records: Vec::new(),
@@ -72,8 +79,46 @@ impl Clients {
     }
 
     /// Removes the client's operation number `op`. Returns `None` if it has already completed or timed out.
-    fn take(&mut self, client: u32, op: u64) -> Option<InFlightOp> {
-        self.running.get_mut(client as usize)?.take_if(|r| r.op == op)
+    fn take_in_flight(&mut self, client: u32, op: u64) -> Option<InFlightOp> {
+        let slot = self.in_flight.get_mut(client as usize)?;
+        let is_same_op = slot.is_some_and(|in_flight| in_flight.number == op);
+        if is_same_op { slot.take() } else { None }
+    }
+
+    fn is_idle(&self, client: u32) -> bool {
+        self.in_flight.get(client as usize).is_some_and(Option::is_none)
+    }
+
+    /// Chooses a random register and a random request. A write stores the operation's unique number.
+    fn choose_operation(&mut self, now: u64) -> InFlightOp {
+        // Each epoch uses the next `ACTIVE_KEYS` keys.
+        let epoch = now / KEY_EPOCH_US;
+        let key_offset = self.rng.below(ACTIVE_KEYS);
+        let key = epoch * ACTIVE_KEYS + key_offset;
+
+        let number = self.next_op;
+        self.next_op += 1;
+
+        // 40 % are puts, 40 % reads and 20 % compare-and-sets.
+        let request = match self.rng.below(10) {
+            0..=3 => OpRequest::Put(number),
+            4..=7 => OpRequest::Get,
+            _ => OpRequest::Cas {
+                old: self.last_written.get(key_offset as usize).copied().unwrap_or(0),
+                new: number,
+            },
+        };
+        let is_write = !matches!(request, OpRequest::Get);
+        if is_write && let Some(last_written) = self.last_written.get_mut(key_offset as usize) {
+            *last_written = number;
+        }
+
+        InFlightOp {
+            number,
+            key,
+            request,
+            called_at: now,
+        }
     }
 
     /// Stops the clients from starting new operations.
@@ -83,31 +128,31 @@ impl Clients {
 
     /// Returns whether any operation is in flight.
     pub(crate) fn is_busy(&self) -> bool {
-        self.running.iter().any(Option::is_some)
+        self.in_flight.iter().any(Option::is_some)
     }
 
     /// Records the operations that are still in flight at the end of the run as having an unknown outcome.
     pub(crate) fn finish(&mut self) {
-        for client in 0..self.running.len() {
-            if let Some(running) = self.running.get_mut(client).and_then(Option::take) {
-                self.record_unknown_outcome(u32::try_from(client).unwrap_or(0), running);
+        for client in 0..self.in_flight.len() {
+            if let Some(in_flight) = self.in_flight.get_mut(client).and_then(Option::take) {
+                self.record_unknown_outcome(u32::try_from(client).unwrap_or(0), in_flight);
             }
         }
     }
 
     /// Records an operation that may or may not have taken effect, and returns whether it was recorded. A
     /// read without a reply is left out, because it constrains nothing.
-    fn record_unknown_outcome(&mut self, client: u32, running: InFlightOp) -> bool {
-        let op = match running.request {
+    fn record_unknown_outcome(&mut self, client: u32, in_flight: InFlightOp) -> bool {
+        let op = match in_flight.request {
             OpRequest::Put(value) => Op::Put(value),
             OpRequest::Cas { old, new } => Op::Cas(old, new, None),
             OpRequest::Get => return false,
         };
         self.records.push(Record {
             client,
-            key: running.key,
+            key: in_flight.key,
             op,
-            called_at: running.called_at,
+            called_at: in_flight.called_at,
             returned_at: None,
         });
         true
@@ -116,73 +161,48 @@ impl Clients {
 
 impl World<'_, Registers> {
     pub(crate) fn start_operation(&mut self, client: u32) {
-        let is_idle = self
-            .service
-            .clients
-            .running
-            .get(client as usize)
-            .is_some_and(Option::is_none);
-        if !is_idle || self.service.clients.is_quiescing {
+        if !self.service.clients.is_idle(client) || self.service.clients.is_quiescing {
             return;
         }
 
         let leader = self.leader();
         let Some(node) = self.choose_member(leader) else {
-            self.schedule(self.now + 100 * MS, Event::StartOperation { client });
+            self.schedule(self.now + NO_MEMBER_PAUSE_US, Event::StartOperation { client });
             return;
         };
 
-        // Choose a register and an operation. A write stores the operation's unique number.
-        let clients = &mut self.service.clients;
-        let slot = clients.rng.below(ACTIVE_KEYS);
-        let key = self.now / KEY_EPOCH_US * ACTIVE_KEYS + slot;
-        let op = clients.next_op;
-        clients.next_op += 1;
-        let last_written = clients.last_written.get_mut(slot as usize);
-        let request = match clients.rng.below(10) {
-            0..=3 => OpRequest::Put(op),
-            4..=7 => OpRequest::Get,
-            _ => OpRequest::Cas {
-                old: last_written.as_ref().map_or(0, |r| **r),
-                new: op,
-            },
-        };
-        if let (Some(last_written), OpRequest::Put(_) | OpRequest::Cas { .. }) = (last_written, request) {
-            *last_written = op;
-        }
-        if let Some(running) = clients.running.get_mut(client as usize) {
-            *running = Some(InFlightOp {
-                op,
-                key,
-                request,
-                called_at: self.now,
-            });
+        let operation = self.service.clients.choose_operation(self.now);
+        let InFlightOp {
+            number: op,
+            key,
+            request,
+            ..
+        } = operation;
+        if let Some(slot) = self.service.clients.in_flight.get_mut(client as usize) {
+            *slot = Some(operation);
         }
         self.schedule(self.now + REQUEST_TIMEOUT_US, Event::Timeout { client, op });
 
         // With this deliberate bug, which the checker must detect, a read does not consult the leader.
-        if matches!(request, OpRequest::Get) && self.service.stale_reads {
-            self.finish_read(client, op, node, self.now + 50);
+        if matches!(request, OpRequest::Get) && self.service.has_stale_read_bug {
+            self.finish_read(client, op, node, self.now + STALE_READ_US);
             return;
         }
 
-        let waiter = PendingRequest {
+        let request_context = PendingRequest {
             client,
             op,
             to_follower: leader != Some(node),
         };
-        let command = match request {
-            OpRequest::Get => None,
-            OpRequest::Put(value) => Some(Command::Put { op, key, value }),
-            OpRequest::Cas { old, new } => Some(Command::Cas { op, key, old, new }),
+        let propose = |id, command: Command| Input::Propose {
+            group: GROUP,
+            id,
+            data: command.encode(),
         };
-        self.send_request(node, waiter, |id| match command {
-            None => Input::ReadIndex { group: GROUP, id },
-            Some(command) => Input::Propose {
-                group: GROUP,
-                id,
-                data: command.encode(),
-            },
+        self.send_request(node, request_context, |id| match request {
+            OpRequest::Get => Input::ReadIndex { group: GROUP, id },
+            OpRequest::Put(value) => propose(id, Command::Put { op, key, value }),
+            OpRequest::Cas { old, new } => propose(id, Command::Cas { op, key, old, new }),
         });
     }
 
@@ -200,23 +220,25 @@ impl World<'_, Registers> {
 
     /// Completes a read with the register's current value on `node`.
     fn finish_read(&mut self, client: u32, op: u64, node: u64, at: u64) {
-        let Some(running) = self.service.clients.take(client, op) else {
+        let Some(in_flight) = self.service.clients.take_in_flight(client, op) else {
             return;
         };
-        if let Some(Ok(value)) = self.view(node).map(|v| v.get(running.key)) {
-            self.record_success(client, running, Op::Get(value), at);
+        if let Some(view) = self.view(node)
+            && let Ok(value) = view.get(in_flight.key)
+        {
+            self.record_success(client, in_flight, Op::Get(value), at);
         }
         self.schedule_next_operation(client, at);
     }
 
-    fn record_success(&mut self, client: u32, running: InFlightOp, op: Op, at: u64) {
+    fn record_success(&mut self, client: u32, in_flight: InFlightOp, op: Op, at: u64) {
         self.service.clients.successes += 1;
-        self.record_trace(&[u64::from(client), running.op, at]);
+        self.record_trace(&[u64::from(client), in_flight.number, at]);
         self.service.clients.records.push(Record {
             client,
-            key: running.key,
+            key: in_flight.key,
             op,
-            called_at: running.called_at,
+            called_at: in_flight.called_at,
             returned_at: Some(at),
         });
     }
@@ -229,19 +251,20 @@ impl World<'_, Registers> {
 
     pub(crate) fn on_client_reply(&mut self, client: u32, op: u64, node: u64, reply: Reply, at: u64) {
         match reply {
+            // The read index has been confirmed, so the member's local state may be read.
             Reply::Read(_, Ok(_)) => self.finish_read(client, op, node, at),
             Reply::Proposed(_, Ok(applied)) => {
-                let Some(running) = self.service.clients.take(client, op) else {
+                let Some(in_flight) = self.service.clients.take_in_flight(client, op) else {
                     return;
                 };
                 // The response is one byte, which is 1 if the command took effect.
                 let exchanged = applied.response.first().map(|byte| *byte == 1);
-                let observed = match running.request {
+                let observed = match in_flight.request {
                     OpRequest::Put(value) => Op::Put(value),
                     OpRequest::Cas { old, new } => Op::Cas(old, new, exchanged),
                     OpRequest::Get => return,
                 };
-                self.record_success(client, running, observed, at);
+                self.record_success(client, in_flight, observed, at);
                 self.schedule_next_operation(client, at);
             }
             Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => {
@@ -250,12 +273,12 @@ impl World<'_, Registers> {
             // Every other error promises that the proposal is never applied.
             Reply::Proposed(_, Err(_)) => {
                 self.service.clients.rejected.insert(op);
-                self.service.clients.take(client, op);
+                self.service.clients.take_in_flight(client, op);
                 self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
             }
             // A failed read has no effect, so it is not recorded.
             _ => {
-                self.service.clients.take(client, op);
+                self.service.clients.take_in_flight(client, op);
                 self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
             }
         }
@@ -263,10 +286,10 @@ impl World<'_, Registers> {
 
     /// Handles an operation whose outcome is unknown, because the member stopped or could not determine it.
     pub(crate) fn on_unknown_outcome(&mut self, client: u32, op: u64) {
-        let Some(running) = self.service.clients.take(client, op) else {
+        let Some(in_flight) = self.service.clients.take_in_flight(client, op) else {
             return;
         };
-        let is_recorded = self.service.clients.record_unknown_outcome(client, running);
+        let is_recorded = self.service.clients.record_unknown_outcome(client, in_flight);
         if is_recorded {
             self.faults.add(Fault::OutcomeUnknown, 1);
         }
@@ -280,13 +303,8 @@ impl World<'_, Registers> {
     /// Checks that no member applied an operation that was definitively rejected.
     pub(crate) fn check_rejected_not_applied(&self) {
         let mut journal = self.journal.lock();
-        if let Some(op) = self
-            .service
-            .clients
-            .rejected
-            .iter()
-            .find(|op| journal.is_applied(**op))
-        {
+        let rejected = &self.service.clients.rejected;
+        if let Some(op) = rejected.iter().find(|op| journal.is_applied(**op)) {
             let message =
                 format!("operation {op} was applied although its client was told that it never would be");
             journal.fail(message);

@@ -47,6 +47,7 @@ impl Model for Register {
         None
     }
 
+    /// Returns whether the result that `op` observed is possible in `state`, and the state after `op`.
     fn step(state: &Option<u64>, op: &Op) -> (bool, Option<u64>) {
         match op {
             Op::Put(value) => (true, Some(*value)),
@@ -131,12 +132,17 @@ mod tests {
             record(2, Op::Get(Some(2)), 20, Some(21)),
         ];
         assert_eq!(check(&late), Ok(()));
-        assert_eq!(check(&late[..3]), Ok(()));
+        let never_applied = &late[..3];
+        assert_eq!(check(never_applied), Ok(()));
+
+        // The value 2 is read before its write is called.
         let early = [
             record(2, Op::Get(Some(2)), 0, Some(1)),
             record(1, Op::Put(2), 2, None),
         ];
         assert!(check(&early).is_err());
+
+        // Once the write of 2 has been read, the register cannot return to 1.
         let reverted = [
             record(1, Op::Put(1), 0, Some(1)),
             record(1, Op::Put(2), 2, None),

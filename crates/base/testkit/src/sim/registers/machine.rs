@@ -1,4 +1,7 @@
 //! The replicated state machine for the registers, built on the real kv-engine.
+//!
+//! It reports everything that it applies to the *journal*, a record that all simulated members share and that
+//! fails the run if two members disagree.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -24,14 +27,16 @@ pub enum Command {
 }
 
 impl Command {
-    /// Encodes the command as a log entry payload.
+    /// Encodes the command as a log entry payload of five numbers. A put pads the last with zero.
     pub fn encode(self) -> Bytes {
         let mut bytes = BytesMut::new();
         let numbers = match self {
             Command::Put { op, key, value } => [KIND_PUT, op, key, value, 0],
             Command::Cas { op, key, old, new } => [KIND_CAS, op, key, old, new],
         };
-        numbers.into_iter().for_each(|n| bytes.put_u64(n));
+        for number in numbers {
+            bytes.put_u64(number);
+        }
         bytes.freeze()
     }
 
@@ -118,13 +123,11 @@ impl RegisterMachine {
         Ok((machine, view))
     }
 
+    /// Reads the applied index and the checksum from the engine. Both are 0 in an empty engine.
     fn load(&mut self) -> Result<(), EngineError> {
         let read_u64 = |key| -> Result<u64, EngineError> {
-            Ok(self
-                .engine
-                .get(&self.meta, key)?
-                .and_then(|mut v| v.try_get_u64().ok())
-                .unwrap_or(0))
+            let stored = self.engine.get(&self.meta, key)?;
+            Ok(stored.and_then(|mut bytes| bytes.try_get_u64().ok()).unwrap_or(0))
         };
         let applied = read_u64(APPLIED_KEY)?;
         let checksum = read_u64(CHECKSUM_KEY)?;
@@ -163,31 +166,38 @@ impl StateMachine for RegisterMachine {
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
-        let shared = self.journal.clone();
-        let mut journal = shared.lock();
+        let shared_journal = self.journal.clone();
+        let mut journal = shared_journal.lock();
         let mut pending = BTreeMap::new();
         let mut responses = Vec::new();
         for entry in entries {
             // Entries without a command get an arbitrary fixed checksum.
-            let content = match entry.payload {
+            let payload_checksum = match entry.payload {
                 Payload::Command(bytes) => crc32fast::hash(bytes),
                 Payload::Noop => 1,
                 Payload::Membership(_) => 2,
             };
-            journal.record_entry(self.node, entry.index, entry.term, content);
+            journal.record_entry(self.node, entry.index, entry.term, payload_checksum);
+
             let mut response = Bytes::new();
             if let Payload::Command(bytes) = entry.payload {
                 let command = Command::decode(bytes)?;
                 journal.record_op(self.node, command.op(), entry.index);
-                let lost = self.lose_every.is_some_and(|n| entry.index.is_multiple_of(n));
-                let succeeded = if lost {
+                let is_lost = self.lose_every.is_some_and(|n| entry.index.is_multiple_of(n));
+                // With the planted bug, the command is reported as successful without being executed.
+                let succeeded = if is_lost {
                     true
                 } else {
                     self.execute(command, &mut pending)?
                 };
                 self.checksum = mix(
                     self.checksum,
-                    &[entry.index, command.op(), u64::from(succeeded), u64::from(lost)],
+                    &[
+                        entry.index,
+                        command.op(),
+                        u64::from(succeeded),
+                        u64::from(is_lost),
+                    ],
                 );
                 response = Bytes::copy_from_slice(&[u8::from(succeeded)]);
             }
@@ -235,8 +245,9 @@ impl StateMachine for RegisterMachine {
             .map_err(|_| "the sink is not of this machine")?;
         sink.import.finish()?;
         self.load()?;
-        // No state machine applies a group's first entry, so an empty one corresponds to a snapshot at index
-        // 1.
+
+        // A new group's log starts after index 1, while its empty state machine reports index 0. A snapshot
+        // at index 1 therefore holds an applied index of 0.
         let is_initial_snapshot = self.applied == 0 && index == 1;
         if self.applied != index && !is_initial_snapshot {
             return Err(format!("the snapshot is of entry {}, not {index}", self.applied).into());
@@ -269,7 +280,7 @@ impl SnapshotSource for Source {
     }
 }
 
-/// Folds `numbers` into a rolling checksum.
+/// Folds `numbers` into a rolling checksum. The multiplier is the 64-bit FNV prime.
 fn mix(state: u64, numbers: &[u64]) -> u64 {
     numbers.iter().fold(state, |s, n| {
         (s ^ n).wrapping_mul(0x0100_0000_01B3).rotate_left(23) ^ 0x9E37

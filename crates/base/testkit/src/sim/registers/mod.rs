@@ -120,12 +120,12 @@ pub trait RegisterReader: std::fmt::Debug {
 /// The simulator's built-in backend.
 #[derive(Debug)]
 struct BuiltinBackend {
-    lost_applies: bool,
+    has_lost_apply_bug: bool,
 }
 
 impl Backend for BuiltinBackend {
     fn open(&self, boot: &BootContext<'_>) -> Result<OpenedMachine, String> {
-        let lose_every = if self.lost_applies && boot.node == LOSSY_NODE {
+        let lose_every = if self.has_lost_apply_bug && boot.node == LOSSY_NODE {
             Some(LOST_APPLY_INTERVAL)
         } else {
             None
@@ -141,7 +141,7 @@ impl Backend for BuiltinBackend {
 pub struct Registers {
     clients: Clients,
     backend: Box<dyn Backend>,
-    stale_reads: bool,
+    has_stale_read_bug: bool,
 }
 
 /// A scheduled client event.
@@ -158,6 +158,7 @@ pub enum Event {
 pub struct PendingRequest {
     client: u32,
     op: u64,
+    /// Whether the request went to a member that was not the leader and must forward a proposal.
     to_follower: bool,
 }
 
@@ -243,8 +244,13 @@ impl Service for Registers {
 
 /// Runs one seed.
 pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report> {
-    let lost_applies = bug == Some(Bug::LostApply);
-    run_on(seed, members, bug, Box::new(BuiltinBackend { lost_applies }))
+    let has_lost_apply_bug = bug == Some(Bug::LostApply);
+    run_on(
+        seed,
+        members,
+        bug,
+        Box::new(BuiltinBackend { has_lost_apply_bug }),
+    )
 }
 
 /// Runs one seed on the given backend. [`Bug::LostApply`] is implemented only by the built-in backend.
@@ -261,24 +267,24 @@ pub fn run_on(
     super::run(&options, |options, rng| Registers {
         clients: Clients::new(options, rng),
         backend,
-        stale_reads: bug == Some(Bug::StaleRead),
+        has_stale_read_bug: bug == Some(Bug::StaleRead),
     })
 }
 
-/// Runs `seeds` consecutive seeds starting at `first`; see [`super::run_many`].
+/// Runs `seeds` consecutive seeds starting at `first_seed`; see [`super::run_many`].
 pub fn run_many(
-    first: u64,
+    first_seed: u64,
     seeds: u64,
     members: u64,
     jobs: usize,
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
-    let run = |seed| run(seed, members, None);
+    let run_seed = |seed| run(seed, members, None);
     let repro_command = |seed| format!("cargo xtask sim --seed {seed} --members {members}");
-    super::run_many(first, seeds, jobs, &run, &repro_command, progress)
+    super::run_many(first_seed, seeds, jobs, &run_seed, &repro_command, progress)
 }
 
 /// Plants `bug` and returns the first report with a violation among at most `seeds` seeds.
-pub fn find_bug(bug: Bug, first: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
-    super::find_violation(first, seeds, |seed| run(seed, members, Some(bug)))
+pub fn find_bug(bug: Bug, first_seed: u64, seeds: u64, members: u64) -> std::io::Result<Option<Report>> {
+    super::find_violation(first_seed, seeds, |seed| run(seed, members, Some(bug)))
 }
