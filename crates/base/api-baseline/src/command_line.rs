@@ -1,8 +1,9 @@
 //! Describes a command-line interface: its commands, aliases, flags, environment variables and positional
 //! arguments, including hidden ones.
 //!
-//! `generate.sh` compiles this file and `facts.rs` into the released programs, so both may use only clap and
-//! std.
+//! The description is a set of [`Facts`]: one-line statements, which are compared with those of earlier
+//! releases. To record a release's facts, `generate.sh` compiles this file and `facts.rs` into that release's
+//! programs. Both files may therefore use only clap and std.
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command};
@@ -18,6 +19,7 @@ pub fn describe(mut program: Command) -> Facts {
     facts
 }
 
+/// Describes `command` and its subcommands. `path` is what a user types to reach it, such as `hearth vm`.
 fn describe_command(command: &Command, path: &str, facts: &mut Facts) {
     facts.add_item(path);
     if command.is_subcommand_required_set() {
@@ -28,12 +30,12 @@ fn describe_command(command: &Command, path: &str, facts: &mut Facts) {
     }
     for alternatives in missing_flags(command) {
         // Any spelling of any of the alternatives meets the requirement.
-        let spellings: Vec<String> = command
-            .get_arguments()
-            .map(names)
-            .filter(|names| names.iter().any(|name| alternatives.contains(name)))
-            .flatten()
-            .collect();
+        let mut spellings = Vec::new();
+        for arg_names in command.get_arguments().map(names) {
+            if arg_names.iter().any(|name| alternatives.contains(name)) {
+                spellings.extend(arg_names);
+            }
+        }
         facts.require(path, &spellings);
     }
     for child in command
@@ -49,14 +51,11 @@ fn describe_command(command: &Command, path: &str, facts: &mut Facts) {
 fn describe_argument(arg: &Arg, path: &str, facts: &mut Facts) {
     let takes_value = arg.get_action().takes_values();
     for name in names(arg) {
-        facts.add(
-            path,
-            if takes_value {
-                format!("{name} VALUE")
-            } else {
-                name.clone()
-            },
-        );
+        if takes_value {
+            facts.add(path, format!("{name} VALUE"));
+        } else {
+            facts.add(path, name.clone());
+        }
         if matches!(arg.get_action(), ArgAction::Append | ArgAction::Count) {
             facts.add(path, format!("{name} repeats"));
         }
@@ -64,8 +63,8 @@ fn describe_argument(arg: &Arg, path: &str, facts: &mut Facts) {
             facts.add(path, format!("{name} from ${}", variable.to_string_lossy()));
         }
         for value in arg.get_possible_values() {
-            for value in value.get_name_and_aliases() {
-                facts.add(path, format!("{name} = {value}"));
+            for spelling in value.get_name_and_aliases() {
+                facts.add(path, format!("{name} = {spelling}"));
             }
         }
     }
@@ -100,15 +99,18 @@ fn missing_flags(command: &Command) -> Vec<Vec<String>> {
     let Some(ContextValue::Strings(missing)) = error.get(ContextKind::InvalidArg) else {
         return vec![];
     };
-    let flags = |usage: &String| {
-        let words = usage
-            .split([' ', '<', '>', '|'])
-            .filter(|word| word.starts_with('-'));
-        words.map(str::to_owned).collect::<Vec<_>>()
-    };
     missing
         .iter()
-        .map(flags)
+        .map(|usage| flags_in_usage(usage))
         .filter(|flags| !flags.is_empty())
+        .collect()
+}
+
+/// Extracts the flags from a usage text, such as `--id` and `--all` from `<--id <ID>|--all>`.
+fn flags_in_usage(usage: &str) -> Vec<String> {
+    usage
+        .split([' ', '<', '>', '|'])
+        .filter(|word| word.starts_with('-'))
+        .map(str::to_owned)
         .collect()
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+/// Marks a fact as a requirement. In `required a|b`, callers must supply `a` or `b`.
 const REQUIRED_PREFIX: &str = "required ";
 
 /// Items (a command, a message, a type) with their facts (a flag, a field, a method).
@@ -51,13 +52,16 @@ impl Facts {
                 breaks.push(format!("`{item}` is gone"));
                 continue;
             };
+            // Dropping a requirement breaks no caller.
             let removed = old
                 .difference(new)
                 .filter(|fact| !fact.starts_with(REQUIRED_PREFIX));
             breaks.extend(removed.map(|fact| format!("{item}: `{fact}` is gone")));
             for names in requirements(new) {
-                // A requirement is not new if every way to meet some old requirement also meets it.
-                if !requirements(old).any(|old| old.is_subset(&names)) {
+                // Callers already supply one name of each old requirement. If the new requirement accepts
+                // all the names of an old one, those callers meet it too.
+                let is_already_met = requirements(old).any(|old_names| old_names.is_subset(&names));
+                if !is_already_met {
                     let names = Vec::from_iter(names).join("|");
                     breaks.push(format!("{item}: `{names}` is now required"));
                 }
@@ -72,8 +76,9 @@ impl Facts {
     pub fn breaks_ignoring_names(&self, current: &Self) -> Vec<String> {
         let mut breaks = vec![];
         for (item, old) in &self.0 {
-            let differences = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
-            let missing = differences
+            let missing_per_candidate = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
+            // If `current` has no items at all, every fact is missing.
+            let missing = missing_per_candidate
                 .min_by_key(Vec::len)
                 .unwrap_or_else(|| Vec::from_iter(old));
             breaks.extend(missing.iter().map(|fact| format!("{item}: `{fact}` is gone")));
@@ -85,13 +90,13 @@ impl Facts {
     /// item. A new item with the same facts as a removed one counts as a rename and is left out.
     #[must_use]
     pub fn additions(&self, current: &Self) -> BTreeSet<String> {
-        let removed = self.0.iter().filter(|(item, _)| !current.0.contains_key(*item));
-        let removed = Vec::from_iter(removed.map(|(_, facts)| facts));
+        let removed_items = self.0.iter().filter(|(item, _)| !current.0.contains_key(*item));
+        let facts_of_removed_items = Vec::from_iter(removed_items.map(|(_, facts)| facts));
         let mut added = BTreeSet::new();
         for (item, facts) in &current.0 {
             if let Some(old) = self.0.get(item) {
                 added.extend(facts.difference(old).map(|fact| format!("{item}.{fact}")));
-            } else if !removed.contains(&facts) {
+            } else if !facts_of_removed_items.contains(&facts) {
                 added.insert(item.clone());
             }
         }
@@ -99,10 +104,12 @@ impl Facts {
     }
 }
 
+/// Returns each requirement among `facts` as the set of names that meet it.
 fn requirements(facts: &BTreeSet<String>) -> impl Iterator<Item = BTreeSet<&str>> {
     facts
         .iter()
-        .filter_map(|fact| Some(fact.strip_prefix(REQUIRED_PREFIX)?.split('|').collect()))
+        .filter_map(|fact| fact.strip_prefix(REQUIRED_PREFIX))
+        .map(|names| names.split('|').collect())
 }
 
 impl fmt::Display for Facts {

@@ -1,5 +1,8 @@
 //! Finds breaking changes to routes, parameters, JSON fields and enum values by comparing two OpenAPI
 //! documents.
+//!
+//! `old` is always a part of the released document, and `new` its counterpart in the current one. Indexing a
+//! `Value` with a missing key yields `Value::Null`, so in this file `Null` means "absent".
 
 use std::path::Path;
 
@@ -17,10 +20,8 @@ pub fn services(directory: &Path) -> Result<Vec<String>> {
         "{} has no OpenAPI document",
         directory.display()
     );
-    Ok(files
-        .iter()
-        .filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()))
-        .collect())
+    let names = files.iter().filter_map(|file| file.file_stem()?.to_str());
+    Ok(names.map(str::to_owned).collect())
 }
 
 /// Reads a service's document from `directory`, and strips its descriptions and summaries.
@@ -70,6 +71,7 @@ pub fn breaks(old: &Value, new: &Value) -> Vec<String> {
     breaks
 }
 
+/// Whether a schema describes what the client sends or what it receives.
 #[derive(Clone, Copy, PartialEq)]
 enum Direction {
     Request,
@@ -88,11 +90,9 @@ impl Documents<'_> {
         // An operation id may change if several operations shared it, because that made the old document
         // invalid.
         let operations = entries(&self.old["paths"]).flat_map(|(_, methods)| entries(methods));
-        let is_unique = operations
-            .filter(|(_, other)| other["operationId"] == old["operationId"])
-            .count()
-            == 1;
-        if is_unique && old["operationId"] != new["operationId"] {
+        let operations_with_id = operations.filter(|(_, other)| other["operationId"] == old["operationId"]);
+        let id_was_unique = operations_with_id.count() == 1;
+        if id_was_unique && old["operationId"] != new["operationId"] {
             breaks.push(format!("{location}: operation id {} is gone", old["operationId"]));
         }
 
@@ -108,19 +108,19 @@ impl Documents<'_> {
             let location = format!("{location} parameter {}", parameter["name"]);
             match find_parameter(new, parameter) {
                 Some(current) => {
-                    breaks.extend(self.compare_schema(
+                    breaks.extend(self.compare_root_schema(
                         &location,
                         &without_null(&parameter["schema"]),
                         &current["schema"],
                         Direction::Request,
-                        &[],
                     ));
                 }
                 None => breaks.push(format!("{location} is gone")),
             }
         }
         for parameter in items(&new["parameters"]).filter(|parameter| parameter["required"] == true) {
-            if find_parameter(old, parameter).is_none_or(|old| old["required"] != true) {
+            let was_required = find_parameter(old, parameter).is_some_and(|old| old["required"] == true);
+            if !was_required {
                 breaks.push(format!(
                     "{location} parameter {} is now required",
                     parameter["name"]
@@ -158,8 +158,10 @@ impl Documents<'_> {
 
     fn compare_body(&self, location: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
         let mut breaks = vec![];
-        for (header, _) in entries(&old["headers"]).filter(|(header, _)| new["headers"][header].is_null()) {
-            breaks.push(format!("{location} header {header} is gone"));
+        for (header, _) in entries(&old["headers"]) {
+            if new["headers"][header].is_null() {
+                breaks.push(format!("{location} header {header} is gone"));
+            }
         }
         for (media_type, content) in entries(&old["content"]) {
             match &new["content"][media_type] {
@@ -167,15 +169,32 @@ impl Documents<'_> {
                 // Raw bytes are the same on the wire, whatever schema describes them.
                 _ if media_type == "application/octet-stream" => {}
                 current => {
-                    let old = match direction {
+                    let old_schema = match direction {
                         Direction::Request => without_null(&content["schema"]),
                         Direction::Response => content["schema"].clone(),
                     };
-                    breaks.extend(self.compare_schema(location, &old, &current["schema"], direction, &[]));
+                    breaks.extend(self.compare_root_schema(
+                        location,
+                        &old_schema,
+                        &current["schema"],
+                        direction,
+                    ));
                 }
             }
         }
         breaks
+    }
+
+    /// Compares the outermost schemas of a parameter or a body.
+    fn compare_root_schema(
+        &self,
+        location: &str,
+        old: &Value,
+        new: &Value,
+        direction: Direction,
+    ) -> Vec<String> {
+        let ancestors = [];
+        self.compare_schema(location, old, new, direction, &ancestors)
     }
 
     /// Returns the breaking changes between two schemas. `ancestors` lists the references that are already
@@ -191,16 +210,15 @@ impl Documents<'_> {
         if old.is_null() || ancestors.contains(&old) {
             return vec![];
         }
+
+        // Follow the references on both sides.
         if old["$ref"].is_string() {
-            return self.compare_schema(
-                location,
-                resolve(self.old, old),
-                new,
-                direction,
-                &[ancestors, &[old]].concat(),
-            );
+            let ancestors = [ancestors, &[old]].concat();
+            return self.compare_schema(location, resolve(self.old, old), new, direction, &ancestors);
         }
         let new = resolve(self.new, new);
+
+        // Split up alternatives, until one plain schema is left on each side.
         if old["oneOf"].is_array() {
             // Every old variant must still match the new schema.
             let variants = items(&old["oneOf"]);
@@ -209,7 +227,8 @@ impl Documents<'_> {
                 .collect();
         }
         if new["oneOf"].is_array() && old["type"].is_array() {
-            // Each of the old types must match one of the new variants.
+            // The old schema lists several types, such as `["string", "null"]`. Each of them must match one
+            // of the new variants.
             let compare_single_type = |kind: &Value| {
                 // The `null` type has none of the old fields or enum values, so it starts from an empty schema.
                 let mut schema = if kind == "null" { Value::Null } else { old.clone() };
@@ -224,6 +243,7 @@ impl Documents<'_> {
                 .map(|variant| self.compare_schema(location, old, variant, direction, ancestors));
             return per_variant.min_by_key(Vec::len).unwrap_or_default();
         }
+
         let mut breaks = compare_constraints(location, old, new, direction);
         breaks.extend(self.compare_children(location, old, new, direction, ancestors));
         breaks
@@ -267,28 +287,34 @@ impl Documents<'_> {
 /// Compares the types, enum values and required fields of two schemas.
 fn compare_constraints(location: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
     let mut breaks = vec![];
-    // The reader must accept every type that the writer may send, and get every field that it relies on.
+    // The client was built against `old`, and the server implements `new`. The side that reads a message must
+    // accept every type that the other side may write, and must get every field that it requires.
     let (writer, reader, problem) = match direction {
         Direction::Request => (old, new, "is now required"),
         Direction::Response => (new, old, "may now be missing"),
     };
+
     let accepted = types(reader);
-    // The variants of an old `oneOf` are compared one by one. Its `null` variant only needs `new` to be nullable.
-    let is_null_variant = types(old) == ["null"] && types(new).contains(&"null");
     // A schema without a `type` accepts any value.
     let accepts_all = accepted.is_empty() || types(writer).iter().all(|kind| accepted.contains(kind));
-    if !accepts_all && !is_null_variant {
+    // The variants of an old `oneOf` are compared one by one, so `old` may be just its `null` variant. That
+    // variant is preserved as long as `new` is nullable.
+    let is_preserved_null_variant = types(old) == ["null"] && types(new).contains(&"null");
+    if !accepts_all && !is_preserved_null_variant {
         breaks.push(format!(
             "{location} changed its type from {} to {}",
             old["type"], new["type"]
         ));
     }
+
     for name in missing(&reader["required"], &writer["required"]).filter_map(Value::as_str) {
-        // The caller reports a removed field, so it is not reported here too.
-        if !new["properties"][name].is_null() {
+        // A field that was removed altogether is reported by `compare_children`.
+        let field_exists = !new["properties"][name].is_null();
+        if field_exists {
             breaks.push(format!("{location} .{name} {problem}"));
         }
     }
+
     if new["enum"].is_array() {
         breaks.extend(
             missing(&old["enum"], &new["enum"]).map(|value| format!("{location} value {value} is gone")),
@@ -319,17 +345,18 @@ fn resolve<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
     let pointer = schema["$ref"]
         .as_str()
         .and_then(|target| target.strip_prefix('#'));
-    pointer.map_or(schema, |pointer| {
-        document.pointer(pointer).unwrap_or(&Value::Null)
-    })
+    match pointer {
+        Some(pointer) => document.pointer(pointer).unwrap_or(&Value::Null),
+        None => schema,
+    }
 }
 
 /// Returns the schema's `type`, which may be one string or an array of them.
 fn types(schema: &Value) -> Vec<&str> {
-    items(&schema["type"])
-        .chain([&schema["type"]])
-        .filter_map(Value::as_str)
-        .collect()
+    match &schema["type"] {
+        Value::String(kind) => vec![kind.as_str()],
+        kinds => items(kinds).filter_map(Value::as_str).collect(),
+    }
 }
 
 /// Returns the items of the array `all` that are not in the array `present`.

@@ -27,11 +27,12 @@ pub const CLIENTS: [&str; 8] = [
     "crates/plasmavmc/plasmavmc-dns",
 ];
 
-/// Describes each of `crates` that exists below `root`.
+/// Describes each of `crates` that exists below `root`. An old release may lack some of them.
 ///
 /// # Errors
 /// Fails if a source file cannot be read or parsed.
 pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
+    // The facts are collected as text, because former names are restored by replacing words in the text.
     let mut description = String::new();
     for path in crates.iter().filter(|path| root.join(path).exists()) {
         let name = match path.rsplit('/').next().unwrap_or(path) {
@@ -47,9 +48,10 @@ pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
             definitions: Facts::default(),
         };
         let crate_root = parse(&directory.join("lib.rs"))?;
-        let public = true;
-        scanner.scan_module(&crate_root.items, &directory, name, public)?;
-        // Exports keep their real names, because an alias must be exported wherever its name used to be.
+        let is_reachable = true;
+        scanner.scan_module(&crate_root.items, &directory, name, is_reachable)?;
+        // Only the definitions get their former names. The exports stay as they are written, so that an
+        // alias which is not exported under the old path is reported as missing.
         description += &scanner.exports.to_string();
         description += &scanner
             .aliases
@@ -58,6 +60,7 @@ pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
     Ok(Facts::parse(&description))
 }
 
+/// What a field belongs to. Unlike the fields of a struct, those of an enum variant are always public.
 #[derive(Clone, Copy, PartialEq)]
 enum FieldOwner {
     Struct,
@@ -75,27 +78,27 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    /// Records the items of the module at `path`. `public` says whether callers can name this module.
+    /// Records the items of the module at `path`, whose submodules are in `directory`. `is_reachable` says
+    /// whether callers can name this module, which needs it and all its parents to be public.
     ///
     /// A name is recorded under each module that exports it, and its definition under the crate, so moving an
     /// item behind a re-export is not a breaking change.
-    fn scan_module(&mut self, items: &[Item], directory: &Path, path: &str, public: bool) -> Result<()> {
+    fn scan_module(
+        &mut self,
+        items: &[Item],
+        directory: &Path,
+        path: &str,
+        is_reachable: bool,
+    ) -> Result<()> {
         for item in items {
-            let names = match item {
+            let public_names = match item {
                 Item::Mod(module) if !is_test(&module.attrs) => {
                     let name = module.ident.to_string();
                     let child_dir = directory.join(&name);
-                    let items = match &module.content {
-                        Some((_, items)) => items.clone(),
-                        None if child_dir.join("mod.rs").exists() => parse(&child_dir.join("mod.rs"))?.items,
-                        None => parse(&child_dir.with_extension("rs"))?.items,
-                    };
-                    self.scan_module(
-                        &items,
-                        &child_dir,
-                        &format!("{path}::{name}"),
-                        public && is_public(&module.vis),
-                    )?;
+                    let child_items = module_items(module, &child_dir)?;
+                    let child_path = format!("{path}::{name}");
+                    let is_child_reachable = is_reachable && is_public(&module.vis);
+                    self.scan_module(&child_items, &child_dir, &child_path, is_child_reachable)?;
                     if is_public(&module.vis) {
                         vec![name]
                     } else {
@@ -103,10 +106,13 @@ impl Scanner<'_> {
                     }
                 }
                 Item::Use(export) if is_public(&export.vis) => exported_names(&export.tree),
-                other => self.record_definition(other).into_iter().collect(),
+                other => match self.record_definition(other) {
+                    Some(name) => vec![name],
+                    None => vec![],
+                },
             };
-            if public {
-                for name in names {
+            if is_reachable {
+                for name in public_names {
                     self.exports.add(&format!("mod {path}"), name);
                 }
             }
@@ -114,7 +120,8 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    /// Records a public item and returns its name.
+    /// Records a public item and returns its name. Returns `None` for any other item, and for an `impl`
+    /// block, whose public members are recorded but which has no name to export.
     fn record_definition(&mut self, item: &Item) -> Option<String> {
         let (name, fact) = match item {
             Item::Fn(function) if is_public(&function.vis) => (&function.sig.ident, signature(&function.sig)),
@@ -149,9 +156,11 @@ impl Scanner<'_> {
     }
 
     fn record_struct(&mut self, structure: &syn::ItemStruct) {
-        let item = self.record_derives(&structure.ident, &structure.attrs);
+        let item = self.item_name(&structure.ident);
+        self.record_derives(&item, &structure.attrs);
         self.record_fields(&item, &structure.fields, &structure.attrs, FieldOwner::Struct);
-        // Callers may use such a struct's name as a constructor, which a type alias does not provide.
+        // If a tuple or unit struct has only public fields, callers may use its name as a constructor. That
+        // does not work through a type alias, so a rename of the struct needs a re-export.
         let is_tuple_or_unit = !matches!(structure.fields, Fields::Named(_));
         if is_tuple_or_unit && structure.fields.iter().all(|field| is_public(&field.vis)) {
             self.aliases.require_reexport(&structure.ident);
@@ -159,8 +168,10 @@ impl Scanner<'_> {
     }
 
     fn record_enum(&mut self, enumeration: &syn::ItemEnum) {
-        let item = self.record_derives(&enumeration.ident, &enumeration.attrs);
-        // Callers may import the variants, which does not work through a type alias.
+        let item = self.item_name(&enumeration.ident);
+        self.record_derives(&item, &enumeration.attrs);
+        // Callers may import the variants. That does not work through a type alias, so a rename of the enum
+        // needs a re-export.
         self.aliases.require_reexport(&enumeration.ident);
         for variant in &enumeration.variants {
             self.record_fields(
@@ -173,7 +184,7 @@ impl Scanner<'_> {
     }
 
     fn record_trait(&mut self, definition: &syn::ItemTrait) {
-        let item = format!("{} {}", self.crate_name, definition.ident);
+        let item = self.item_name(&definition.ident);
         for member in &definition.items {
             let TraitItem::Fn(method) = member else { continue };
             self.definitions.add(&item, signature(&method.sig));
@@ -184,18 +195,18 @@ impl Scanner<'_> {
         }
     }
 
-    /// Records the derived traits that callers rely on, and returns the item name under which the type's
-    /// facts are stored.
-    fn record_derives(&mut self, name: &syn::Ident, attributes: &[Attribute]) -> String {
-        let item = format!("{} {name}", self.crate_name);
-        let derived = attribute_arguments(attributes, "derive");
-        for name in derived
-            .iter()
-            .filter(|name| matches!(name.as_str(), "Clone" | "Copy" | "Eq" | "Ord" | "Hash"))
-        {
-            self.definitions.add(&item, format!("derive {name}"));
+    /// Returns the name under which the facts about a type or trait are stored.
+    fn item_name(&self, name: &syn::Ident) -> String {
+        format!("{} {name}", self.crate_name)
+    }
+
+    /// Records the derived traits that callers rely on.
+    fn record_derives(&mut self, item: &str, attributes: &[Attribute]) {
+        for name in attribute_arguments(attributes, "derive") {
+            if matches!(name.as_str(), "Clone" | "Copy" | "Eq" | "Ord" | "Hash") {
+                self.definitions.add(item, format!("derive {name}"));
+            }
         }
-        item
     }
 
     /// Records the visible fields of a struct or variant. If callers can build it with a literal, every field
@@ -211,10 +222,10 @@ impl Scanner<'_> {
             self.definitions.add(item, "struct literal");
         }
         for (index, field) in fields.iter().enumerate().filter(|(_, field)| is_visible(field)) {
-            let name = field
-                .ident
-                .as_ref()
-                .map_or_else(|| index.to_string(), ToString::to_string);
+            let name = match &field.ident {
+                Some(ident) => ident.to_string(),
+                None => index.to_string(),
+            };
             self.definitions
                 .add(item, format!("{name}: {}", tokens_to_string(&field.ty)));
             if allows_literal {
@@ -246,6 +257,19 @@ impl Scanner<'_> {
     }
 }
 
+/// Returns the items of a module, which are inline, in `DIRECTORY/mod.rs` or in `DIRECTORY.rs`.
+fn module_items(module: &syn::ItemMod, directory: &Path) -> Result<Vec<Item>> {
+    if let Some((_, inline_items)) = &module.content {
+        return Ok(inline_items.clone());
+    }
+    let file = if directory.join("mod.rs").exists() {
+        directory.join("mod.rs")
+    } else {
+        directory.with_extension("rs")
+    };
+    Ok(parse(&file)?.items)
+}
+
 /// Formats a signature without the names of its parameters.
 fn signature(function: &Signature) -> String {
     let parameters = function.inputs.iter().map(|input| match input {
@@ -266,6 +290,7 @@ fn signature(function: &Signature) -> String {
     parts.join(" ").trim().to_owned()
 }
 
+/// Returns the names that a `pub use` exports. A glob is not expanded, and is named like `module::*`.
 fn exported_names(tree: &UseTree) -> Vec<String> {
     match tree {
         UseTree::Path(path) if matches!(*path.tree, UseTree::Glob(_)) => vec![format!("{}::*", path.ident)],

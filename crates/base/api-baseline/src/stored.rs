@@ -1,8 +1,10 @@
 //! Describes the types that services store or send between their processes, by parsing the sources.
 //!
-//! A type counts as stored if it derives both `Serialize` and `Deserialize` without being in an OpenAPI
-//! document, or if it derives a protobuf `Message`. The types of its fields count as stored too. A renamed
-//! type that has a deprecated alias is described under its former name.
+//! A type counts as stored if it derives a protobuf `Message`, or if it derives both `Serialize` and
+//! `Deserialize` but not `ToSchema`, which marks the types of the REST API. These are the root types. The
+//! types of their fields count as stored too.
+//!
+//! A renamed type that has a deprecated alias is described under its former name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,21 +28,22 @@ pub fn describe(root: &Path) -> Result<Facts> {
     manifests.push(root.join("bin/hearthd/Cargo.toml"));
     for manifest in manifests {
         let sources = manifest.with_file_name("src");
-        // A crate has the name of its manifest's directory.
+        // A crate has the name of its manifest's directory, which is the last path component but one.
         let name = manifest.iter().nth_back(1).unwrap_or_default().to_string_lossy();
         let is_crate = manifest.ends_with("Cargo.toml") && sources.is_dir();
         let is_test_crate = test_env::is_support_crate(&name) || name.ends_with("-sim");
         if !is_crate || is_test_crate {
             continue;
         }
-        scanner.package = name.into_owned();
+        scanner.crate_name = name.into_owned();
         scanner.aliases = Aliases::read(&sources)?;
         for file in crate::files(&sources, "rs")? {
-            if file.strip_prefix(&sources)?.to_string_lossy().contains("tests") {
+            let is_test_file = file.strip_prefix(&sources)?.to_string_lossy().contains("tests");
+            if is_test_file {
                 continue;
             }
             let source = crate::read(&file)?;
-            // Parsing dominates the run time, so skip files that cannot contain such a type.
+            // Parsing dominates the run time, so skip files that mention none of the relevant derives.
             // `erialize` matches both `Serialize` and `Deserialize`.
             let may_have_types = ["erialize", "Message", "Oneof"]
                 .iter()
@@ -56,7 +59,7 @@ pub fn describe(root: &Path) -> Result<Facts> {
 /// A struct or enum that derives a serde or protobuf trait.
 #[derive(Default)]
 struct SerializedType {
-    package: String,
+    crate_name: String,
     name: String,
     /// The name in the baseline. It equals `name` unless the type was renamed.
     former_name: String,
@@ -69,19 +72,21 @@ struct SerializedType {
 }
 
 impl SerializedType {
+    /// Adds the fields of a struct or variant. `prefix` is empty for a struct, and `VARIANT.` for a variant.
     fn add_fields(&mut self, prefix: &str, fields: &Fields) {
         for (index, field) in fields.iter().enumerate() {
-            if attribute_arguments(&field.attrs, "serde")
+            let is_skipped = attribute_arguments(&field.attrs, "serde")
                 .iter()
-                .any(|option| option == "skip")
-            {
+                .any(|option| option == "skip");
+            if is_skipped {
                 continue;
             }
-            let name = field
-                .ident
-                .as_ref()
-                .map_or_else(|| index.to_string(), Ident::to_string);
-            // A `oneof` field has no tag of its own. Its tags are listed with its enum.
+            let name = match &field.ident {
+                Some(ident) => ident.to_string(),
+                None => index.to_string(),
+            };
+            // A protobuf `oneof` field has no tag of its own. Its tags are recorded with the variants of the
+            // enum that is its type.
             let is_oneof = attribute_arguments(&field.attrs, "prost")
                 .iter()
                 .any(|option| option.starts_with("oneof"));
@@ -103,8 +108,13 @@ fn stored_name(name: String, attributes: &[Attribute]) -> String {
     if let Some(tag) = prost.iter().find_map(|option| option.strip_prefix("tag = ")) {
         return format!("tag_{}", tag.trim_matches('"'));
     }
+    let serialized_name = serde_option(attributes, "rename").unwrap_or(name);
+    to_snake_case(&serialized_name)
+}
+
+fn to_snake_case(name: &str) -> String {
     let mut snake_case = String::new();
-    for character in serde_option(attributes, "rename").unwrap_or(name).chars() {
+    for character in name.chars() {
         if character.is_uppercase() && !snake_case.is_empty() {
             snake_case.push('_');
         }
@@ -117,9 +127,11 @@ fn stored_name(name: String, attributes: &[Attribute]) -> String {
     snake_case
 }
 
+/// Collects the serialized types of all crates. `crate_name` and `aliases` are those of the crate that is
+/// being visited.
 #[derive(Default)]
 struct Scanner {
-    package: String,
+    crate_name: String,
     aliases: Aliases,
     types: Vec<SerializedType>,
 }
@@ -136,7 +148,7 @@ impl Scanner {
         let is_serde_record = derives("Serialize") && derives("Deserialize") && !derives("ToSchema");
         let name = name.to_string();
         self.types.push(SerializedType {
-            package: self.package.clone(),
+            crate_name: self.crate_name.clone(),
             former_name: self.aliases.former_name(&name).to_owned(),
             name,
             is_root: is_protobuf || is_serde_record,
@@ -160,15 +172,15 @@ impl Scanner {
             self.types.iter().filter(|candidate| candidate.is_root).collect();
         while let Some(stored) = pending.pop() {
             for member in &stored.members {
-                facts.add(&format!("{}::{}", stored.package, stored.former_name), member);
+                facts.add(&format!("{}::{}", stored.crate_name, stored.former_name), member);
             }
-            // Paths are not resolved, so every type with a referenced name is included.
-            // Removing the name ensures that each type is visited once. The roots were queued at the start.
-            let referenced = stored
-                .referenced_names
-                .iter()
-                .filter_map(|name| by_name.remove(name.as_str()));
-            pending.extend(referenced.flatten().filter(|candidate| !candidate.is_root));
+            // The scanner cannot resolve paths, so a name refers to every type that has this name.
+            for name in &stored.referenced_names {
+                // Taking the name out of the map ensures that it is followed only once.
+                let referenced = by_name.remove(name.as_str()).unwrap_or_default();
+                // The roots were queued at the start.
+                pending.extend(referenced.into_iter().filter(|candidate| !candidate.is_root));
+            }
         }
         facts
     }
@@ -186,9 +198,10 @@ impl Visit<'_> for Scanner {
             entry.add_fields("", &item.fields);
             // A private struct in a client crate only wraps a REST response and is not stored, unless it has
             // a format version.
-            let is_private = matches!(item.vis, Visibility::Inherited) && entry.package.ends_with("-client");
+            let is_private = matches!(item.vis, Visibility::Inherited);
+            let is_in_client = entry.crate_name.ends_with("-client");
             let has_version = entry.members.contains("v") || entry.members.contains("version");
-            if is_private && !has_version {
+            if is_private && is_in_client && !has_version {
                 entry.is_root = false;
             }
         }

@@ -28,27 +28,26 @@ pub(crate) fn tokens_to_string(tokens: &impl ToTokens) -> String {
         (",>", ">"),
         (",)", ")"),
     ];
-    let text = replacements
-        .iter()
-        .fold(spaced, |text, (from, to)| text.replace(from, to));
+    let mut text = spaced;
+    for (from, to) in replacements {
+        text = text.replace(from, to);
+    }
     text.trim_end_matches(',').to_owned()
 }
 
 /// Returns the arguments of all attributes called `name`, such as `Clone` and `Debug` for `#[derive(Clone,
-/// Debug)]`.
+/// Debug)]`. Module paths are stripped, so `serde::Serialize` becomes `Serialize`.
 pub(crate) fn attribute_arguments(attributes: &[Attribute], name: &str) -> Vec<String> {
-    let lists = attributes
-        .iter()
-        .filter(|attribute| attribute.path().is_ident(name));
-    let lists =
-        lists.filter_map(|attribute| Some(tokens_to_string(&attribute.meta.require_list().ok()?.tokens)));
-    lists
-        .flat_map(|list| {
-            list.split(',')
-                .map(|word| last_segment(word.trim()))
-                .collect::<Vec<_>>()
-        })
-        .collect()
+    let mut arguments = Vec::new();
+    for attribute in attributes {
+        if attribute.path().is_ident(name)
+            && let Ok(list) = attribute.meta.require_list()
+        {
+            let text = tokens_to_string(&list.tokens);
+            arguments.extend(text.split(',').map(|argument| last_segment(argument.trim())));
+        }
+    }
+    arguments
 }
 
 pub(crate) fn is_test(attributes: &[Attribute]) -> bool {

@@ -1,7 +1,8 @@
 //! Describes interfaces that have no schema, by parsing the sources: the CLI's own JSON output, routes and
 //! JSON outside OpenAPI, and hypervisor settings.
 //!
-//! The Rust names of these types are private and may change, so compare the results with
+//! The results are [`Facts`]: for each type, `json!` call or route, the names that users rely on. The Rust
+//! names of the types are private and may change, so compare the results with
 //! [`Facts::breaks_ignoring_names`].
 
 use std::path::Path;
@@ -75,7 +76,7 @@ pub fn describe(root: &Path, sources: &[&str]) -> Result<Facts> {
 struct Scanner {
     facts: Facts,
     file: String,
-    /// Number of `json!` calls seen so far in the current file.
+    /// Number of `json!` calls seen so far in the current file. A call has no name, so its number names it.
     json_count: usize,
 }
 
@@ -87,37 +88,35 @@ fn is_serde(attributes: &[Attribute]) -> bool {
 
 /// Returns the value of `#[serde(KEY = "VALUE")]`.
 pub(crate) fn serde_option(attributes: &[Attribute], key: &str) -> Option<String> {
-    let value = |option: &String| {
-        Some(
-            option
-                .strip_prefix(key)?
-                .strip_prefix(" = ")?
-                .trim_matches('"')
-                .to_owned(),
-        )
-    };
-    attribute_arguments(attributes, "serde").iter().find_map(value)
+    let prefix = format!("{key} = ");
+    let options = attribute_arguments(attributes, "serde");
+    let quoted_value = options.iter().find_map(|option| option.strip_prefix(&prefix))?;
+    Some(quoted_value.trim_matches('"').to_owned())
 }
 
 impl Scanner {
-    /// Records a field or variant of `owner` under its serialized name. `container` holds the attributes of the
-    /// type, and `attributes` those of the member.
+    /// Records a field or variant of the type `owner` under its serialized name.
     fn record_member(
         &mut self,
         owner: &syn::Ident,
-        container: &[Attribute],
-        name: String,
-        attributes: &[Attribute],
+        owner_attributes: &[Attribute],
+        rust_name: String,
+        member_attributes: &[Attribute],
     ) {
-        if attribute_arguments(attributes, "serde")
+        let is_skipped = attribute_arguments(member_attributes, "serde")
             .iter()
-            .any(|option| option == "skip" || option == "skip_serializing")
-        {
+            .any(|option| option == "skip" || option == "skip_serializing");
+        if is_skipped {
             return;
         }
-        // `rename_all` is recorded rather than applied, which is enough to notice a change.
-        let styled_name = serde_option(container, "rename_all").map(|style| format!("{name} in {style}"));
-        let name = serde_option(attributes, "rename").or(styled_name).unwrap_or(name);
+        let name = if let Some(renamed) = serde_option(member_attributes, "rename") {
+            renamed
+        } else if let Some(style) = serde_option(owner_attributes, "rename_all") {
+            // The style is recorded rather than applied, which is enough to notice a change.
+            format!("{rust_name} in {style}")
+        } else {
+            rust_name
+        };
         self.facts.add(&format!("{} {owner}", self.file), name);
     }
 }
@@ -160,16 +159,17 @@ impl Visit<'_> for Scanner {
         }
         self.json_count += 1;
         let item = format!("{} json! {}", self.file, self.json_count);
-        // Take every quoted string that is directly followed by a colon as an object key.
+        // An object key is a quoted string that is followed by a colon. Splitting the text at each `":`
+        // therefore leaves a key at the end of every piece but the last, after the key's opening quote.
         let body = call.tokens.to_string().replace("\" :", "\":");
         let mut pieces = body.split("\":").collect::<Vec<_>>();
-        // Every piece but the last ends with a key.
         pieces.pop();
-        for key in pieces.iter().filter_map(|before| before.rsplit('"').next()) {
+        for key in pieces.iter().filter_map(|piece| piece.rsplit('"').next()) {
             self.facts.add(&item, key);
         }
     }
 
+    /// Records calls of the form `router.route("/path", get(a).post(b))`.
     fn visit_expr_method_call(&mut self, call: &ExprMethodCall) {
         if call.method == "route"
             && let Some(Expr::Lit(path)) = call.args.get(0)
@@ -181,7 +181,8 @@ impl Visit<'_> for Scanner {
                     method.to_uppercase(),
                     tokens_to_string(path).trim_matches('"')
                 );
-                // The comparison ignores item names, so the route must also be a fact.
+                // The comparison looks only at facts and ignores the names of items. The route is therefore
+                // both the item and its only fact.
                 self.facts.add(&route, route.clone());
             }
         }

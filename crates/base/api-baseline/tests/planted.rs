@@ -1,5 +1,6 @@
 //! Tests that each compatibility check detects breaking changes. Every test modifies a small interface, one
-//! change at a time, and expects the check to name the break.
+//! change at a time, and expects the check to name the break. A check describes an interface as [`Facts`],
+//! which are one-line statements such as `--size VALUE`, and reports those that are gone.
 
 use std::fs;
 use std::path::Path;
@@ -11,21 +12,19 @@ use serde_json::{Value, json};
 /// The expectation for a compatible change.
 const NO_BREAKS: &str = "";
 
-/// Asserts that one of `breaks` contains `expected`, or that there is none if that is [`NO_BREAKS`].
+/// Asserts that one of `breaks` contains `expected`. If `expected` is [`NO_BREAKS`], `breaks` must be empty.
 #[track_caller]
 fn assert_breaks(breaks: &[String], expected: &str) {
-    assert_eq!(
-        breaks.is_empty(),
-        expected.is_empty(),
-        "expected `{expected}`, got {breaks:?}"
-    );
-    assert!(
-        expected.is_empty() || breaks.iter().any(|message| message.contains(expected)),
-        "expected `{expected}`, got {breaks:?}"
-    );
+    let is_as_expected = if expected == NO_BREAKS {
+        breaks.is_empty()
+    } else {
+        breaks.iter().any(|message| message.contains(expected))
+    };
+    assert!(is_as_expected, "expected `{expected}`, got {breaks:?}");
 }
 
-/// Applies each edit `(from, to, expected)` to `source` in turn, and checks the breaks that are reported.
+/// Writes `source` to `file` in a temporary directory, and takes its description as the baseline. Then, for
+/// each edit `(from, to, expected)`, replaces `from` with `to` in the original source and checks the breaks.
 fn check_edits(
     file: &str,
     source: &str,
@@ -37,6 +36,7 @@ fn check_edits(
     let path = dir.path().join(file);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, source).unwrap();
+    // A real baseline is stored as text, so this one takes the same round trip.
     let old = Facts::parse(&describe(dir.path()).to_string());
     for (from, to, expected) in edits {
         assert!(source.contains(from), "{from}");
@@ -47,6 +47,8 @@ fn check_edits(
 
 #[test]
 fn command_line_breaks_are_found() {
+    // The baseline is `p create NAME [--size VALUE] [--kind a|b]...`. Each case is a changed `create`
+    // command.
     let create = || {
         Command::new("create")
             .alias("new")
@@ -117,11 +119,17 @@ enum Edit {
 
 #[test]
 fn rest_breaks_are_found() {
-    let old = openapi::load(&api_baseline::directory("9542c81").join("openapi"), "plasmavmc").unwrap();
+    let first_release = api_baseline::RELEASES[0];
+    let old = openapi::load(
+        &api_baseline::directory(first_release).join("openapi"),
+        "plasmavmc",
+    )
+    .unwrap();
     // In a JSON pointer, `~1` stands for `/`.
     let vms = "/paths/~1v1~1projects~1{project}~1vms";
     let schemas = "/components/schemas";
     let parameter = |required: bool| json!({"name": "zone", "in": "query", "required": required});
+    // Columns: a pointer to an object in the document, one of its keys, the edit of that key, and the break.
     for (pointer, key, edit, expected) in [
         (
             format!("{vms}/get"),
@@ -195,7 +203,9 @@ fn rest_breaks_are_found() {
         match edit {
             Edit::Remove => assert!(object.remove(key).is_some()),
             Edit::Append(item) => object[key].as_array_mut().unwrap().push(item),
-            Edit::Set(value) => drop(object.insert(key.to_owned(), value)),
+            Edit::Set(value) => {
+                object.insert(key.to_owned(), value);
+            }
         }
         assert_breaks(&openapi::breaks(&old, &new), expected);
     }
@@ -259,12 +269,15 @@ fn client_crate_breaks_are_found() {
     check_edits("c/src/lib.rs", source, describe, Facts::breaks, &edits);
 }
 
+/// The source of a client crate `c` in a release.
 const RELEASED_CLIENT: &str = "
     pub struct Hello { pub a: u8 }
     pub enum Fate { Running }
     pub struct Name(pub u8);
     pub fn send(hello: &Hello) -> Fate {}";
 
+/// The same crate after its three types were renamed, each with a correct alias. `Lookalike` is an unrelated
+/// type with the same fields as `Request`.
 const RENAMED_CLIENT: &str = "
     pub struct Request { pub a: u8 }
     pub struct Lookalike { pub a: u8 }
@@ -287,6 +300,7 @@ fn a_renamed_type_needs_an_equivalent_alias_at_its_old_path() {
     let released = describe(RELEASED_CLIENT);
     assert_breaks(&released.breaks(&describe(RENAMED_CLIENT)), NO_BREAKS);
 
+    // Each case replaces one text in `RENAMED_CLIENT`, and thereby spoils an alias.
     for (from, to, expected) in [
         // The alias is removed, or is not exported.
         (
@@ -342,6 +356,7 @@ fn breaks_in_json_and_routes_without_a_schema_are_found() {
 fn configuration_breaks_are_found() {
     use serde::Deserialize;
 
+    /// Describes the configuration type `T`, using a sample file that sets `mode` to `A`.
     fn describe<T: serde::de::DeserializeOwned>() -> anyhow::Result<Facts> {
         let parser = |text: &str| Ok(toml::from_str::<T>(text).err().map(|error| error.to_string()));
         let mut facts = Facts::default();
@@ -373,11 +388,19 @@ fn configuration_breaks_are_found() {
         mode: Option<TwoVariants>,
         added: T,
     }
+
+    // In the baseline, `mode` is optional and has two variants.
     let old = describe::<File<Option<TwoVariants>>>().unwrap();
-    let breaks =
-        |new: anyhow::Result<Facts>| new.map_or_else(|error| vec![error.to_string()], |new| old.breaks(&new));
+    // A new type that rejects the sample file cannot be described. Its error then counts as the break.
+    let breaks = |new: anyhow::Result<Facts>| match new {
+        Ok(new) => old.breaks(&new),
+        Err(error) => vec![error.to_string()],
+    };
+
+    // A new key must be optional.
     assert_breaks(&breaks(describe::<Extended<Option<u8>>>()), NO_BREAKS);
     assert_breaks(&breaks(describe::<Extended<u8>>()), "missing field `added`");
+    // An existing key must keep its name, stay optional, and keep its variants.
     assert_breaks(&breaks(describe::<Renamed>()), "unknown field `mode`");
     assert_breaks(
         &breaks(describe::<File<TwoVariants>>()),

@@ -1,5 +1,6 @@
 //! Checks that the feature tables match the stored types in the sources, and that the upgrade notes match the
-//! tables.
+//! tables. A feature table has one row for each change since the previous release, and a row lists the stored
+//! types and fields that the change adds.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,6 +31,7 @@ fn every_new_stored_field_has_a_row() {
 fn the_upgrade_notes_are_current() {
     let path = repo_root().join("docs/guides/upgrade-notes.md");
     let page = fs::read_to_string(&path).unwrap();
+    // The page is a hand-written introduction, followed by a generated table.
     let (introduction, _) = page.split_once("| service |").unwrap();
     let expected = format!("{introduction}{}", feature_tables::upgrade_notes());
     if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -39,6 +41,8 @@ fn the_upgrade_notes_are_current() {
     }
 }
 
+/// The source of a crate `a`. `Record` and `Entry` are stored, and so are `Settings` and `Bus`, because
+/// `Record` contains them. `Response` is only a type of the REST API.
 const RECORDS: &str = "
     #[derive(Serialize, Deserialize)] struct Record { name: String, settings: Option<Settings> }
     #[derive(Serialize, Deserialize, ToSchema)] struct Settings { bus: Bus }

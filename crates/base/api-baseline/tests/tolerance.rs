@@ -1,6 +1,8 @@
-//! The REST clients read every response with one tolerant decoder (`hearth_service::rest::tolerance`). These
-//! tests scan the clients' sources for the two ways to bypass it: a type that hides serde's errors from the
-//! decoder, and a call that parses its response directly.
+//! The REST clients read every response with one tolerant decoder (`hearth_service::rest::tolerance`), which
+//! copes with the fields and enum variants of a newer server by reacting to serde's errors about them.
+//!
+//! These tests scan the clients' sources for the two ways to bypass the decoder: an "opaque" type, which
+//! hides those errors, and a call that parses its response directly.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,7 +23,7 @@ const SOURCES: [&str; 7] = [
 ];
 
 /// Types for which the decoder cannot tolerate unknown fields or variants, each with the reason why that is
-/// harmless.
+/// harmless. For example, a client never has to decode a request.
 const OPAQUE_TYPES: [(&str, &str); 10] = [
     ("Action", "the installer is strict"),
     ("Instruction", "the installer is strict"),
@@ -72,6 +74,7 @@ fn non_test_items(source: &str) -> Vec<Item> {
     items
 }
 
+/// Returns the tokens as text without any spaces, so that a search does not depend on formatting.
 fn compact_text(tokens: &impl ToTokens) -> String {
     tokens.to_token_stream().to_string().replace(' ', "")
 }
@@ -79,17 +82,8 @@ fn compact_text(tokens: &impl ToTokens) -> String {
 /// Returns the name of the type if the decoder cannot handle it: either it hides serde's "unknown field" and
 /// "unknown variant" errors, or it is an enum with data, for which the decoder has no placeholder value.
 fn opaque_type(item: &Item) -> Option<String> {
-    // A type that is parsed from a string has no fields, so that form of `try_from` is allowed.
-    let code = compact_text(item).replace("try_from=\"String\"", "");
-    let attributes = code
-        .split("#[serde(")
-        .skip(1)
-        .filter_map(|rest| rest.split(")]").next());
-    let mut options = attributes
-        .flat_map(|list| list.split(','))
-        .filter_map(|option| option.split('=').next());
-    let hides_errors =
-        options.any(|name| ["untagged", "tag", "try_from", "with", "deserialize_with"].contains(&name));
+    let code = compact_text(item);
+    let hides_errors = has_error_hiding_option(&code);
     match item {
         Item::Struct(structure) if code.contains("Deserialize") => {
             hides_errors.then(|| structure.ident.to_string())
@@ -102,11 +96,27 @@ fn opaque_type(item: &Item) -> Option<String> {
             (hides_errors || has_data).then(|| enumeration.ident.to_string())
         }
         // A manual `Deserialize` implementation may report errors in any form.
-        Item::Impl(block) if compact_text(&block.trait_.as_ref()?.1).contains("Deserialize<") => {
-            Some(compact_text(&block.self_ty))
+        Item::Impl(block) => {
+            let (_, trait_path, _) = block.trait_.as_ref()?;
+            let is_deserialize = compact_text(trait_path).contains("Deserialize<");
+            is_deserialize.then(|| compact_text(&block.self_ty))
         }
         _ => None,
     }
+}
+
+/// Whether `code`, the compact text of a type, has a `#[serde(...)]` option that hides errors.
+fn has_error_hiding_option(code: &str) -> bool {
+    // A type that is parsed from a string has no fields, so that form of `try_from` is allowed.
+    let code = code.replace("try_from=\"String\"", "");
+    let option_lists = code
+        .split("#[serde(")
+        .skip(1)
+        .filter_map(|rest| rest.split(")]").next());
+    let mut option_names = option_lists
+        .flat_map(|list| list.split(','))
+        .filter_map(|option| option.split('=').next());
+    option_names.any(|name| ["untagged", "tag", "try_from", "with", "deserialize_with"].contains(&name))
 }
 
 #[test]
@@ -134,11 +144,13 @@ fn no_call_bypasses_the_tolerant_decoder() {
             .iter()
             .map(compact_text)
             .collect();
+        // reqwest's own `Response::json` is never allowed.
         assert!(
             !code.contains(".json().await") && !code.contains(".json::<"),
             "{}",
             file.display()
         );
+        // `serde_json` is allowed only in the listed files.
         if code.contains("serde_json::from_") {
             let path = file.strip_prefix(repo_root().join("crates")).unwrap();
             // `DIRECT_PARSERS` omits the first component, the service's directory.

@@ -1,4 +1,7 @@
 //! Chunks, and the index that maps positions in a file to them.
+//!
+//! A chunk is a piece of a file that is compressed, encrypted and stored as one object. Its id is a keyed
+//! hash of its contents, so equal chunks of a namespace are stored once. An index is itself stored in chunks.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -30,12 +33,23 @@ pub(crate) struct ChunkRef {
 /// A file's chunks, keyed by their number. An absent chunk and the remainder of a short chunk read as zeroes.
 pub(crate) type Index = BTreeMap<u32, ChunkRef>;
 
+/// Whether a download counts against the repository's bandwidth limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DownloadLimit {
+    Apply,
+    /// For indexes and small files, because API requests wait for those.
+    Bypass,
+}
+
+/// Returns a chunk's name in the store. The first byte of the id selects one of 256 subdirectories.
 pub(crate) fn object_name(namespace: &str, id: &ChunkId) -> String {
     format!("chunks/{namespace}/{:02x}/{}", id[0], hex::encode(id))
 }
 
+/// Returns the chunk id at the end of an object's name, or `None` if the object is not a chunk.
 pub(crate) fn parse_chunk_id(object: &str) -> Option<ChunkId> {
-    hex::FromHex::from_hex(object.rsplit('/').next()?).ok()
+    let file_name = object.rsplit('/').next()?;
+    hex::FromHex::from_hex(file_name).ok()
 }
 
 pub(crate) fn encode_index(index: &Index) -> Vec<u8> {
@@ -61,36 +75,44 @@ fn decode_entry(entry: &[u8]) -> Option<(u32, ChunkRef)> {
 /// Returns the length of `data` without its trailing blocks of zeroes.
 pub(crate) fn used_length(data: &[u8]) -> usize {
     static ZEROES: [u8; 4096] = [0; 4096];
-    let last = data
+    let last_used_block = data
         .chunks(ZEROES.len())
         .rposition(|block| block != &ZEROES[..block.len()]);
-    last.map_or(0, |block| data.len().min((block + 1) * ZEROES.len()))
+    match last_used_block {
+        Some(number) => data.len().min((number + 1) * ZEROES.len()),
+        None => 0,
+    }
 }
 
 impl Repository {
+    /// Like [`Self::fetch_chunk`], within the bandwidth limit.
     #[hearth_service::boxed]
     pub(crate) async fn read_chunk(&self, namespace: &str, id: ChunkId) -> Result<Vec<u8>> {
-        self.fetch_chunk(namespace, id, true).await
+        self.fetch_chunk(namespace, id, DownloadLimit::Apply).await
     }
 
-    /// Downloads, decrypts and verifies a chunk. `throttled` applies the download rate limit; it is off for
-    /// indexes and small files, because API requests wait for those.
+    /// Downloads, decrypts and verifies a chunk.
     #[hearth_service::boxed]
-    pub(crate) async fn fetch_chunk(&self, namespace: &str, id: ChunkId, throttled: bool) -> Result<Vec<u8>> {
+    pub(crate) async fn fetch_chunk(
+        &self,
+        namespace: &str,
+        id: ChunkId,
+        limit: DownloadLimit,
+    ) -> Result<Vec<u8>> {
         let object = object_name(namespace, &id);
         let sealed = self.store().get(&object).await?;
         let sealed = sealed.ok_or_else(|| BackupError::damaged(&object, "is missing"))?;
-        if throttled {
+        if limit == DownloadLimit::Apply {
             self.store().downloads.admit(sealed.len()).await;
         }
         let key = self.key().clone();
         let namespace = namespace.to_owned();
         run_blocking(move || {
             let compressed = key.open(&object, sealed)?;
-            zstd::bulk::decompress(&compressed, CHUNK_BYTES)
-                .ok()
-                .filter(|contents| key.hash(&namespace, contents) == id)
-                .ok_or_else(|| BackupError::damaged(&object, "does not match its checksum"))
+            match zstd::bulk::decompress(&compressed, CHUNK_BYTES) {
+                Ok(contents) if key.hash(&namespace, &contents) == id => Ok(contents),
+                _ => Err(BackupError::damaged(&object, "does not match its checksum")),
+            }
         })
         .await
     }
@@ -99,7 +121,10 @@ impl Repository {
     pub(crate) async fn read_index(&self, namespace: &str, file: &BackupFile) -> Result<Index> {
         let mut bytes = Vec::new();
         for chunk in &file.index {
-            bytes.extend_from_slice(&self.fetch_chunk(namespace, chunk.id, false).await?);
+            let part = self
+                .fetch_chunk(namespace, chunk.id, DownloadLimit::Bypass)
+                .await?;
+            bytes.extend_from_slice(&part);
         }
         let index: Option<Index> = bytes.chunks(ENTRY_BYTES).map(decode_entry).collect();
         index.ok_or_else(|| BackupError::damaged(&file.name, "has an unreadable index"))
@@ -108,9 +133,12 @@ impl Repository {
     /// Returns the stored size of every chunk in a namespace.
     pub(crate) async fn list_chunks(&self, namespace: &str) -> Result<HashMap<ChunkId, u64>> {
         let objects = self.store().list(&format!("chunks/{namespace}/")).await?;
-        Ok(objects
-            .iter()
-            .filter_map(|object| Some((parse_chunk_id(&object.name)?, object.size_bytes)))
-            .collect())
+        let mut sizes = HashMap::new();
+        for object in objects {
+            if let Some(id) = parse_chunk_id(&object.name) {
+                sizes.insert(id, object.size_bytes);
+            }
+        }
+        Ok(sizes)
     }
 }

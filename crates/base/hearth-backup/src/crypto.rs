@@ -1,4 +1,5 @@
-//! Keyed hashes and authenticated encryption of objects.
+//! Keyed hashes and authenticated encryption of objects. To seal is to encrypt and authenticate; to open is
+//! the reverse.
 
 use hearth_seal::{Keyring, NONCE_LEN, hmac_sha256};
 
@@ -35,23 +36,24 @@ impl MasterKey {
         hmac_sha256(&self.derive("hash", namespace), contents)
     }
 
-    /// Returns the sealer for one object. Every object has its own key, which binds the ciphertext to the
-    /// object's name and makes a collision of random nonces negligible.
-    fn sealer(&self, object: &str) -> hearth_seal::Sealer {
+    /// Returns the cipher for one object. Every object has its own key, which binds the ciphertext to the
+    /// object's name and makes a collision of random nonces negligible. No associated data is needed.
+    fn cipher(&self, object: &str) -> hearth_seal::Sealer {
         hearth_seal::Sealer::new(self.derive("seal", object))
     }
 
     /// Encrypts `contents`, and returns the ciphertext followed by the tag and the nonce.
     pub(crate) fn seal(&self, object: &str, contents: Vec<u8>) -> Result<Vec<u8>> {
-        let sealed = self.sealer(object).seal_detached(&[], contents);
-        let (nonce, mut sealed) = sealed.ok_or_else(|| BackupError::internal("encryption failed"))?;
+        let encrypted = self.cipher(object).seal_detached(&[], contents);
+        let (nonce, mut sealed) = encrypted.ok_or_else(|| BackupError::internal("encryption failed"))?;
         sealed.extend_from_slice(&nonce);
         Ok(sealed)
     }
 
+    /// Decrypts the output of [`Self::seal`].
     pub(crate) fn open(&self, object: &str, mut sealed: Vec<u8>) -> Result<Vec<u8>> {
         let nonce = sealed.split_off(sealed.len().saturating_sub(NONCE_LEN));
-        let contents = self.sealer(object).open_detached(&[], &nonce, sealed);
+        let contents = self.cipher(object).open_detached(&[], &nonce, sealed);
         contents.ok_or_else(|| BackupError::damaged(object, "is truncated or modified"))
     }
 }
@@ -67,13 +69,13 @@ impl Sealer {
         Self(keyring)
     }
 
-    fn derive(key: &[u8]) -> MasterKey {
+    fn derive_master_key(key: &[u8]) -> MasterKey {
         MasterKey(hmac_sha256(key, b"hearth backup secrets"))
     }
 
     /// Encrypts `contents` and returns it hex-encoded. It can be opened only with the same `name`.
     pub fn seal(&self, name: &str, contents: &[u8]) -> Result<String> {
-        Self::derive(self.0.current())
+        Self::derive_master_key(self.0.current())
             .seal(name, contents.to_vec())
             .map(hex::encode)
     }
@@ -83,9 +85,10 @@ impl Sealer {
     #[must_use]
     pub fn open(&self, name: &str, sealed: &str) -> Option<Vec<u8>> {
         let sealed = hex::decode(sealed).ok()?;
+        // The secret may have been sealed before a key rotation, so try every key.
         self.0
             .keys()
-            .find_map(|key| Self::derive(key).open(name, sealed.clone()).ok())
+            .find_map(|key| Self::derive_master_key(key).open(name, sealed.clone()).ok())
     }
 }
 

@@ -32,7 +32,8 @@ async fn back_up(repository: &Repository, id: &str, data: &[u8]) -> Manifest {
     backup.commit(Value::Null).await.unwrap()
 }
 
-/// Returns the id of the chunk that holds `data`, padded to a whole block.
+/// Returns the id of the chunk that holds `data`. The writer trims a chunk's trailing zeroes in blocks of
+/// 4 KiB, so the stored chunk is `data` padded to that size.
 fn chunk_id(repository: &Repository, data: &[u8]) -> ChunkId {
     let mut block = data.to_vec();
     block.resize(4096, 0);
@@ -53,10 +54,12 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
     check_corrupt_chunk_is_quarantined(&directory, &repository, &first, &second).await;
     check_newer_manifest_stops_collection(&repository, &second).await;
     check_damaged_index_stops_collection(&directory, &repository, &second).await;
+    // The checks restore what they did to `second`, and no garbage collection has taken its chunks.
     assert_eq!(repository.verify(&second).await.unwrap().damaged_chunks, 0);
 }
 
-/// Corrupts the data chunk of `first`, which `second` does not share.
+/// Corrupts the data chunk of `first`, which `second` does not share. Verification must then quarantine the
+/// chunk, which means moving it to `damaged/`.
 async fn check_corrupt_chunk_is_quarantined(
     directory: &tempfile::TempDir,
     repository: &Repository,
@@ -73,7 +76,7 @@ async fn check_corrupt_chunk_is_quarantined(
             .starts_with(b"one")
     );
 
-    // Simulate a chunk that was corrupted in memory before it was encrypted.
+    // Simulate a chunk that was corrupted in memory before it was encrypted: `one` became `ono`.
     put_sealed(repository, &chunk, zstd::bulk::compress(b"ono", 1).unwrap()).await;
     let error = repository.read_chunk(PROJECT, id).await.unwrap_err();
     assert!(
@@ -81,7 +84,8 @@ async fn check_corrupt_chunk_is_quarantined(
         "{error}"
     );
 
-    // Verifying a replacement skips a chunk only if every replaced backup contains that chunk.
+    // `verify_replacement` verifies `first` as the successor of the `replaced` backups. It skips a chunk that
+    // all of those contain, so it misses the damage only if `first` is the only replaced backup.
     let count_damaged = async |replaced: &[&Manifest]| {
         repository
             .verify_replacement(first, replaced)
@@ -93,6 +97,8 @@ async fn check_corrupt_chunk_is_quarantined(
     assert_eq!(count_damaged(&[first, second]).await, 1);
     assert_eq!(count_damaged(&[second, first]).await, 1);
     assert_eq!(count_damaged(&[]).await, 1);
+
+    // `first` still references the chunk, so garbage collection keeps the quarantined copy.
     assert_eq!(
         repository.collect_garbage(PROJECT).await.unwrap().objects,
         0,
@@ -108,6 +114,7 @@ async fn check_corrupt_chunk_is_quarantined(
     );
 }
 
+/// Gives the manifest of `second` a newer format version, and restores the manifest afterwards.
 async fn check_newer_manifest_stops_collection(repository: &Repository, second: &Manifest) {
     let mut newer = second.clone();
     newer.version += 1;
@@ -129,6 +136,7 @@ async fn check_newer_manifest_stops_collection(repository: &Repository, second: 
     put_sealed(repository, &second.object_name(), intact).await;
 }
 
+/// Overwrites the chunk that holds the index of `second`'s file, and restores the chunk afterwards.
 async fn check_damaged_index_stops_collection(
     directory: &tempfile::TempDir,
     repository: &Repository,
@@ -167,6 +175,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
     let (_directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
     let object = format!("locks/{PROJECT}/other");
+    // Each case plants the lock of another holder, in mode `held` and last refreshed `age_minutes` ago.
     for (held, age_minutes, requested, is_granted) in [
         (LockMode::Shared, 0, LockMode::Shared, true),
         (LockMode::Shared, 0, LockMode::Exclusive, false),
@@ -207,7 +216,8 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
     let (directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
     let location = Location::Directory(directory.path().to_owned());
-    let read_only = Repository::open_read_only(&location, PASSPHRASE, "a drill".to_owned())
+    let refusal_message = "a drill".to_owned();
+    let read_only = Repository::open_read_only(&location, PASSPHRASE, refusal_message)
         .await
         .unwrap();
     assert!(matches!(
@@ -219,7 +229,7 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
         Err(BackupError::Refused(_))
     ));
 
-    // Another repository has replaced this one.
+    // The key file now has another id, as if another repository had replaced this one.
     let key_file = directory.path().join("repository.json");
     let original_key_file = fs::read_to_string(&key_file).unwrap();
     fs::write(&key_file, original_key_file.replace(repository.id(), "another")).unwrap();
@@ -237,7 +247,7 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
         );
     }
 
-    // The repository is unmounted during a backup.
+    // The key file disappears during a backup, as if the file system had been unmounted.
     fs::write(&key_file, &original_key_file).unwrap();
     let backup = repository.begin(PROJECT, "second").await.unwrap();
     fs::remove_file(&key_file).unwrap();
@@ -253,6 +263,8 @@ async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
 async fn backup_with_an_invalid_or_failed_write_is_never_committed() {
     let (directory, repository) = new_repository().await;
     let base = back_up(&repository, "base", b"four").await;
+
+    // The arguments of `file` are a name, a size, and the file to start from. The base file has 4 bytes.
     let mut backup = repository.begin(PROJECT, "wrong").await.unwrap();
     assert!(
         backup.file("disk", 3, base.file("disk")).await.is_err(),

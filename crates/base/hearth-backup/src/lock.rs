@@ -29,6 +29,7 @@ const EXPIRY_MS: u64 = 15 * 60_000;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct LockRecord {
     exclusive: bool,
+    /// The name of the server that holds the lock. It stays the same when the server restarts.
     holder: String,
     /// A random id of the holder's process. It lets a restarted holder recognize the locks of its previous
     /// process as stale.
@@ -37,11 +38,12 @@ struct LockRecord {
 }
 
 impl LockRecord {
-    /// Returns whether this lock has expired or was left by an earlier process of the observer's holder. The
-    /// observer's refresh time serves as the current time.
-    fn is_stale(&self, observer: &Self) -> bool {
-        let from_previous_process = self.holder == observer.holder && self.process != observer.process;
-        from_previous_process || observer.refreshed_at_ms.saturating_sub(self.refreshed_at_ms) > EXPIRY_MS
+    /// Returns whether this lock has expired, or was left behind by the server of `own` before a restart.
+    /// `own` is the lock that is being acquired, so its refresh time serves as the current time.
+    fn is_stale(&self, own: &Self) -> bool {
+        let from_previous_process = self.holder == own.holder && self.process != own.process;
+        let age_ms = own.refreshed_at_ms.saturating_sub(self.refreshed_at_ms);
+        from_previous_process || age_ms > EXPIRY_MS
     }
 }
 
@@ -57,6 +59,7 @@ pub(crate) enum LockMode {
 #[derive(Debug)]
 pub(crate) struct Lock {
     refreshed_at_ms: Arc<AtomicU64>,
+    /// Never sends. Dropping it tells the refresher to delete the lock object and exit.
     stop: oneshot::Sender<()>,
     refresher: JoinHandle<()>,
 }
@@ -77,7 +80,7 @@ impl Lock {
 
         let refreshed_at_ms = Arc::new(AtomicU64::new(record.refreshed_at_ms));
         let (stop, stopped) = oneshot::channel();
-        let refresh = refresh(
+        let refresh_task = refresh(
             repository.clone(),
             object.clone(),
             record.clone(),
@@ -88,7 +91,7 @@ impl Lock {
             clippy::disallowed_methods,
             reason = "it ends with the lock, and must outlive a cancelled holder to release it"
         )]
-        let refresher = tokio::spawn(refresh);
+        let refresher = tokio::spawn(refresh_task);
         let lock = Self {
             refreshed_at_ms,
             stop,
@@ -139,11 +142,13 @@ async fn refresh(
     refreshed_at_ms: Arc<AtomicU64>,
     mut stopped: oneshot::Receiver<()>,
 ) {
+    // A timeout means that a period has passed and the `Lock` still exists.
     while tokio::time::timeout(REFRESH_PERIOD, &mut stopped).await.is_err() {
         record.refreshed_at_ms = now_ms();
+        let is_written = write(&repository, &object, &record).await.is_ok();
         // Once the lock has gone unrefreshed for too long, another holder may have treated it as expired. The
         // timestamp is then never advanced again, so `Lock::check` keeps failing.
-        if write(&repository, &object, &record).await.is_ok() && is_within_validity(&refreshed_at_ms) {
+        if is_written && is_within_validity(&refreshed_at_ms) {
             refreshed_at_ms.store(record.refreshed_at_ms, Ordering::Relaxed);
         }
     }
@@ -203,9 +208,12 @@ mod tests {
 
     #[test]
     fn a_lock_is_stale_when_expired_or_left_by_a_previous_process() {
-        let own = record("a", "new", EXPIRY_MS + 1);
+        let now_ms = EXPIRY_MS + 1;
+        let own = record("a", "new", now_ms);
+        // Stale: a lock that has just expired, and a fresh lock of this server's previous process.
         assert!(record("b", "other", 0).is_stale(&own));
         assert!(record("a", "old", EXPIRY_MS).is_stale(&own));
+        // Live: locks that are just about to expire, and a lock from a clock that is ahead.
         assert!(!record("b", "other", 1).is_stale(&own));
         assert!(!record("a", "new", 1).is_stale(&own));
         assert!(!record("b", "other", 2 * EXPIRY_MS).is_stale(&own));

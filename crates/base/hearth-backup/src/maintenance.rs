@@ -1,4 +1,7 @@
 //! Verification and garbage collection.
+//!
+//! Each file of a backup is stored as data chunks, plus index chunks that list them. The backups of one
+//! namespace share chunks that have the same contents.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -47,33 +50,44 @@ impl Repository {
 
     /// Verifies `backup` before the backups in `replaced` are deleted in its favor.
     ///
-    /// Data chunks that are part of every replaced backup are skipped, because damage to them affects all of
-    /// those backups too. So if no damage is reported and any replaced backup is intact, `backup` is intact.
+    /// Data chunks that are part of every replaced backup are not read. If such a chunk is damaged, all the
+    /// replaced backups are damaged too, so deleting them loses no intact backup.
     #[hearth_service::boxed]
     pub async fn verify_replacement(
         &self,
         backup: &Manifest,
         replaced: &[&Manifest],
     ) -> Result<Verification> {
-        // The intersection of the replaced backups' data chunks; `None` until the first one has been read.
+        let common_chunks = self.common_data_chunks(replaced).await?;
+        self.verify_except(backup, &common_chunks).await
+    }
+
+    /// Returns the data chunks that are known to be part of all of `backups`, or none if there are no
+    /// backups.
+    async fn common_data_chunks(&self, backups: &[&Manifest]) -> Result<BTreeSet<ChunkId>> {
+        // The intersection so far. It is `None` until the first backup has been read.
         let mut common: Option<BTreeSet<ChunkId>> = None;
-        for other in replaced {
+        for backup in backups {
             let mut chunks = BTreeSet::new();
-            for file in &other.files {
-                match self.read_index(&other.namespace, file).await {
+            for file in &backup.files {
+                match self.read_index(&backup.namespace, file).await {
                     Ok(index) => chunks.extend(index.values().map(|chunk| chunk.id)),
-                    // The file's chunks are unknown. Leaving them out only means that fewer chunks are skipped.
+                    // The file's chunks are unknown. Leaving them out is safe, because more gets verified.
                     Err(BackupError::Damaged { .. }) => {}
                     Err(error) => return Err(error),
                 }
             }
-            chunks.retain(|id| common.as_ref().is_none_or(|common| common.contains(id)));
+            if let Some(common) = &common {
+                chunks.retain(|id| common.contains(id));
+            }
             common = Some(chunks);
         }
-        self.verify_except(backup, &common.unwrap_or_default()).await
+        Ok(common.unwrap_or_default())
     }
 
+    /// Verifies all index chunks of `backup`, and its data chunks other than `skipped`.
     async fn verify_except(&self, backup: &Manifest, skipped: &BTreeSet<ChunkId>) -> Result<Verification> {
+        // In an unmounted repository, every chunk would look missing.
         self.check().await?;
         let mut report = Verification::default();
         for file in &backup.files {
@@ -82,7 +96,8 @@ impl Repository {
             self.verify_chunks(&backup.namespace, file, index_chunks, &mut report)
                 .await?;
             // The data chunks can only be listed if the file's index is intact.
-            if report.damaged_chunks == damaged_before {
+            let is_index_intact = report.damaged_chunks == damaged_before;
+            if is_index_intact {
                 let index = self.read_index(&backup.namespace, file).await?;
                 let data_chunks = index
                     .values()
@@ -109,13 +124,14 @@ impl Repository {
         while let Some(result) = results.next().await {
             report.chunks += 1;
             match result {
+                Ok(()) => {}
                 Err(error @ BackupError::Damaged { .. }) => {
                     report.damaged_chunks += 1;
                     if report.problems.len() < MAX_PROBLEMS {
                         report.problems.push(format!("{}: {error}", file.name));
                     }
                 }
-                other => other?,
+                Err(error) => return Err(error),
             }
         }
         Ok(())
@@ -179,42 +195,46 @@ impl Repository {
         let mut referenced = HashSet::new();
         for backup in &listing.backups {
             for file in &backup.files {
-                let index = self
-                    .read_index(namespace, file)
-                    .await
-                    .map_err(|error| match error {
-                        BackupError::Damaged { .. } => BackupError::damaged(
+                let index = match self.read_index(namespace, file).await {
+                    Ok(index) => index,
+                    Err(BackupError::Damaged { .. }) => {
+                        return Err(BackupError::damaged(
                             &backup.object_name(),
                             "has a damaged index; delete that backup to free space again",
-                        ),
-                        other => other,
-                    })?;
-                referenced.extend(file.index.iter().chain(index.values()).map(|chunk| chunk.id));
+                        ));
+                    }
+                    Err(error) => return Err(error),
+                };
+                let index_chunks = file.index.iter();
+                let data_chunks = index.values();
+                referenced.extend(index_chunks.chain(data_chunks).map(|chunk| chunk.id));
             }
         }
         Ok(referenced)
     }
 
-    /// Deletes unreferenced chunks and temporary files. `lock` must be exclusive, because no manifest
-    /// references the chunks of a backup in progress. The lock is checked again before each deletion.
+    /// Deletes unreferenced chunks and temporary files.
+    ///
+    /// `lock` must be exclusive. A backup in progress has no manifest yet, so its chunks would look like
+    /// garbage. The lock is checked again before each deletion.
     pub(crate) async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<GcStats> {
         let referenced = self.referenced_chunks(namespace).await?;
         let mut garbage = Vec::new();
         for kind in ["chunks", "damaged"] {
-            let objects = self.store().list(&format!("{kind}/{namespace}/")).await?;
-            garbage.extend(objects.into_iter().filter(|object| {
-                object.is_temporary()
-                    || chunk::parse_chunk_id(&object.name).is_some_and(|id| !referenced.contains(&id))
-            }));
+            for object in self.store().list(&format!("{kind}/{namespace}/")).await? {
+                let chunk_id = chunk::parse_chunk_id(&object.name);
+                let is_unreferenced_chunk = chunk_id.is_some_and(|id| !referenced.contains(&id));
+                if object.is_temporary() || is_unreferenced_chunk {
+                    garbage.push(object);
+                }
+            }
         }
         // Among manifests and locks, only temporary files are garbage.
-        for prefix in [
-            manifest::object_name(namespace, ""),
-            format!("locks/{namespace}/"),
-        ] {
+        for prefix in [manifest::prefix(namespace), format!("locks/{namespace}/")] {
             let objects = self.store().list(&prefix).await?;
             garbage.extend(objects.into_iter().filter(|object| object.is_temporary()));
         }
+
         let stats = GcStats {
             objects: garbage.len() as u64,
             bytes: garbage.iter().map(|object| object.size_bytes).sum(),

@@ -47,8 +47,13 @@ pub struct Listing {
     pub unreadable: Vec<(String, BackupError)>,
 }
 
+/// Returns the common prefix of the object names of a namespace's manifests.
+pub(crate) fn prefix(namespace: &str) -> String {
+    format!("backups/{namespace}/")
+}
+
 pub(crate) fn object_name(namespace: &str, id: &str) -> String {
-    format!("backups/{namespace}/{id}")
+    format!("{}{id}", prefix(namespace))
 }
 
 /// Validates a namespace or backup id. Both become parts of paths and URLs.
@@ -79,7 +84,10 @@ impl Manifest {
 
     pub(crate) fn open(key: &MasterKey, object: &str, sealed: Vec<u8>) -> Result<Self> {
         let unreadable = |_| BackupError::damaged(object, "is not a manifest");
-        let fields: Value = serde_json::from_slice(&key.open(object, sealed)?).map_err(unreadable)?;
+        let json = key.open(object, sealed)?;
+        // Check the version before the other fields, so that a newer format is not reported as damage. A
+        // manifest without a version passes this check, and is rejected by the last step.
+        let fields: Value = serde_json::from_slice(&json).map_err(unreadable)?;
         FORMAT.check(object, fields["version"].as_u64().unwrap_or(1))?;
         serde_json::from_value(fields).map_err(unreadable)
     }

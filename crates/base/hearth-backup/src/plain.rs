@@ -21,16 +21,17 @@ fn local_io_error(action: &str, name: &str, error: &io::Error) -> BackupError {
 /// Creates a temporary file in `directory`. The file is unlinked at once, so a crash leaves nothing behind.
 pub fn scratch_file(directory: &Path) -> Result<File> {
     let path = directory.join(format!(".scratch-{}", hex::encode(random::<8>()?)));
-    let mut options = File::options();
-    let created = options
+    let to_error =
+        |error: io::Error| local_io_error("create a temporary file in", &directory.to_string_lossy(), &error);
+    let file = File::options()
         .read(true)
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&path);
-    created
-        .and_then(|file| fs::remove_file(&path).map(|()| file))
-        .map_err(|error| local_io_error("create a temporary file in", &directory.to_string_lossy(), &error))
+        .open(&path)
+        .map_err(to_error)?;
+    fs::remove_file(&path).map_err(to_error)?;
+    Ok(file)
 }
 
 impl BackupWriter {
@@ -48,18 +49,28 @@ impl BackupWriter {
             let name = name.to_owned();
             let chunk = run_blocking(move || {
                 let mut chunk = vec![0; chunk_length(size - offset)];
-                let read = source.read_exact_at(&mut chunk, offset);
-                read.map(|()| chunk)
-                    .map_err(|error| local_io_error("read", &name, &error))
-            });
-            file.write(offset, &chunk.await?).await?;
+                source
+                    .read_exact_at(&mut chunk, offset)
+                    .map_err(|error| local_io_error("read", &name, &error))?;
+                Ok(chunk)
+            })
+            .await?;
+            file.write(offset, &chunk).await?;
         }
         file.finish().await
     }
 }
 
+/// Returns the length of the next chunk when `remaining` bytes are left.
 fn chunk_length(remaining: u64) -> usize {
     usize::try_from(remaining).map_or(CHUNK_BYTES, |remaining| remaining.min(CHUNK_BYTES))
+}
+
+/// Yields as many zeroes as `gap` is long, in pieces of at most one chunk.
+fn zeroes_for(gap: Range<u64>) -> impl Iterator<Item = Bytes> + Send {
+    let end = gap.end;
+    gap.step_by(CHUNK_BYTES)
+        .map(move |offset| Bytes::from(vec![0; chunk_length(end - offset)]))
 }
 
 impl Repository {
@@ -77,10 +88,12 @@ impl Repository {
         name: &str,
         range: Range<u64>,
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
-        // An empty chunk at the end of the range, so that a trailing hole is filled with zeroes like any
-        // other gap.
+        // `read_chunks` yields only the stored data, as `(offset, data)`. The closure below inserts zeroes
+        // for the gap before each piece. An empty piece is appended at the end of the range, so that a gap at
+        // the end is filled too.
         let file_size = backup.file(name).map_or(0, |file| file.size_bytes);
         let end_marker = (file_size.min(range.end), Bytes::new());
+        // The offset up to which the stream has produced bytes.
         let mut position = range.start;
         let chunks = self.read_chunks(backup, name, range).await?;
         let filled = chunks
@@ -90,10 +103,8 @@ impl Repository {
                     Ok(chunk) => chunk,
                     Err(error) => return stream::iter([Err(error)]).boxed(),
                 };
-                let gap = (position..offset).step_by(CHUNK_BYTES);
+                let zeroes = zeroes_for(position..offset);
                 position = offset + data.len() as u64;
-                let zeroes =
-                    gap.map(move |gap_offset| Bytes::from(vec![0; chunk_length(offset - gap_offset)]));
                 stream::iter(zeroes.chain([data]).map(Ok)).boxed()
             });
         Ok(filled.boxed())

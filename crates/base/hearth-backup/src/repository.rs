@@ -1,4 +1,8 @@
 //! Opening a repository, and reading from it.
+//!
+//! A repository groups its backups into namespaces, which share no data. A backup is a manifest that lists
+//! files, and each file has an index that lists its chunks. All of them are encrypted with the master key.
+//! The key file holds that key, encrypted with the passphrase.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,7 +13,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::chunk::{CHUNK_BYTES, PARALLEL_CHUNKS};
+use crate::chunk::{CHUNK_BYTES, ChunkId, DownloadLimit, PARALLEL_CHUNKS};
 use crate::crypto::{MasterKey, random};
 use crate::error::{BackupError, Result, run_blocking};
 use crate::key_file::{KEY_FILE, KeyFile};
@@ -50,9 +54,10 @@ impl Repository {
     #[hearth_service::boxed]
     pub async fn open_read_only(location: &Location, passphrase: &str, reason: String) -> Result<Self> {
         let mut store = Store::new(location)?;
-        store.read_only = Some(reason);
+        store.read_only_reason = Some(reason);
         // A read-only repository cannot write locks, so it needs no holder name.
-        Self::unlock(store, passphrase, "").await
+        let holder = "";
+        Self::unlock(store, passphrase, holder).await
     }
 
     /// Sets the upload and download limits, in bytes per second, that all clones share. 0 means unlimited.
@@ -75,7 +80,8 @@ impl Repository {
         let passphrase = passphrase.to_owned();
         let (key, id) = run_blocking(move || {
             let file = KeyFile::decode(&bytes, &location)?;
-            Ok((file.unlock(&passphrase, &location)?, file.id))
+            let key = file.unlock(&passphrase, &location)?;
+            Ok((key, file.id))
         })
         .await?;
         Ok(Self(Arc::new(Inner {
@@ -99,7 +105,8 @@ impl Repository {
         let key_file = encode_key_file(&id, &key, passphrase).await?;
         let store = Store::new(location)?;
         store.create(key_file.clone()).await?;
-        if store.get(KEY_FILE).await? != Some(key_file) {
+        let stored_key_file = store.get(KEY_FILE).await?;
+        if stored_key_file != Some(key_file) {
             // Another process created the repository concurrently, so use its key.
             return Self::open(location, passphrase, holder).await;
         }
@@ -133,10 +140,13 @@ impl Repository {
     #[hearth_service::boxed]
     pub async fn check(&self) -> Result<()> {
         let location = self.store().to_string();
-        match self.store().get(KEY_FILE).await? {
-            Some(bytes) if KeyFile::decode(&bytes, &location)?.id == self.id() => Ok(()),
-            _ => Err(BackupError::NoRepository(location)),
+        if let Some(bytes) = self.store().get(KEY_FILE).await? {
+            let key_file = KeyFile::decode(&bytes, &location)?;
+            if key_file.id == self.id() {
+                return Ok(());
+            }
         }
+        Err(BackupError::NoRepository(location))
     }
 
     /// Re-encrypts the master key with a new passphrase. The data is not re-encrypted.
@@ -164,11 +174,12 @@ impl Repository {
     pub async fn ids(&self, namespace: &str) -> Result<Vec<String>> {
         check_name("namespace", namespace)?;
         self.check().await?;
-        let prefix = manifest::object_name(namespace, "");
+        let prefix = manifest::prefix(namespace);
         let objects = self.store().list(&prefix).await?;
         let mut ids: Vec<String> = objects
             .iter()
             .filter_map(|object| object.name.strip_prefix(&prefix))
+            // This leaves out temporary files, whose names contain a dot.
             .filter(|id| check_name("backup id", id).is_ok())
             .map(str::to_owned)
             .collect();
@@ -219,11 +230,10 @@ impl Repository {
     pub async fn set_metadata(&self, namespace: &str, id: &str, metadata: Value) -> Result<Manifest> {
         check_name("namespace", namespace)?;
         let lock = Lock::acquire(self, namespace, LockMode::Shared).await?;
+        // The steps are in a block so that the lock is released even if one of them fails.
         let update = async {
-            let manifest = Manifest {
-                metadata,
-                ..self.manifest(namespace, id).await?
-            };
+            let mut manifest = self.manifest(namespace, id).await?;
+            manifest.metadata = metadata;
             self.write_manifest(&manifest, &lock).await?;
             Ok(manifest)
         };
@@ -277,7 +287,13 @@ impl Repository {
 
         let start = range.start;
         let end = range.end.min(file.size_bytes);
-        let throttled = file.size_bytes > SMALL_FILE_BYTES;
+        let limit = if file.size_bytes > SMALL_FILE_BYTES {
+            DownloadLimit::Apply
+        } else {
+            DownloadLimit::Bypass
+        };
+
+        // Keep only the chunks that overlap the range.
         let offset_of = |number: u32| u64::from(number) * CHUNK_BYTES as u64;
         let mut index = self.read_index(&backup.namespace, file).await?;
         index.retain(|number, _| {
@@ -289,20 +305,10 @@ impl Repository {
         let repository = self.clone();
         let namespace = backup.namespace.clone();
         let chunks = stream::iter(index).map(move |(number, chunk)| {
-            let repository = repository.clone();
-            let namespace = namespace.clone();
             let offset = offset_of(number);
-            // Fetch in a separate task, so that reading ahead continues while the caller is busy. An unpolled
-            // future could also hold the throttle's lock and block other transfers.
-            // The `JoinSet` aborts the task if the stream is dropped.
-            let mut task = JoinSet::new();
-            task.spawn(async move { repository.fetch_chunk(&namespace, chunk.id, throttled).await });
+            let fetch = spawn_fetch(repository.clone(), namespace.clone(), chunk.id, limit);
             async move {
-                let joined = task
-                    .join_next()
-                    .await
-                    .ok_or_else(|| BackupError::internal("a read was lost"))?;
-                let data = Bytes::from(joined.map_err(BackupError::internal)??);
+                let data = Bytes::from(fetch.await?);
                 Ok(trim_chunk(offset, &data, start..end))
             }
         });
@@ -310,8 +316,32 @@ impl Repository {
     }
 }
 
+/// Starts fetching a chunk in a task of its own, and returns a future for the chunk's contents. Dropping the
+/// future aborts the task.
+///
+/// A plain future would stop whenever the stream's reader is busy. That would end the read-ahead, and the
+/// stopped future could hold the lock of the bandwidth limit and thereby block other transfers.
+fn spawn_fetch(
+    repository: Repository,
+    namespace: String,
+    id: ChunkId,
+    limit: DownloadLimit,
+) -> impl Future<Output = Result<Vec<u8>>> + Send {
+    // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped.
+    let mut task = JoinSet::new();
+    task.spawn(async move { repository.fetch_chunk(&namespace, id, limit).await });
+    async move {
+        match task.join_next().await {
+            Some(Ok(fetched)) => fetched,
+            Some(Err(join_error)) => Err(BackupError::internal(join_error)),
+            None => Err(BackupError::internal("a read was lost")),
+        }
+    }
+}
+
 /// Returns the file offset and the bytes of the part of a chunk that lies within `range` of the file.
 fn trim_chunk(chunk_offset: u64, data: &Bytes, range: Range<u64>) -> (u64, Bytes) {
+    // Converts an offset in the file to one in `data`, clamped to the bounds of `data`.
     let index_in_chunk = |file_offset: u64| {
         usize::try_from(file_offset.saturating_sub(chunk_offset))
             .unwrap_or(usize::MAX)

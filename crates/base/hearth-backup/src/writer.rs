@@ -1,5 +1,8 @@
 //! Writes a backup: splits its files into chunks, uploads those that the repository lacks, and commits the
 //! manifest. An incremental backup starts each file from its base, the same file in an earlier backup.
+//!
+//! A file's index maps chunk numbers to stored chunks, and is itself stored in chunks. A range without a
+//! chunk is a hole, and reads as zeroes.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,11 +26,43 @@ const MAX_FILE_BYTES: u64 = CHUNK_BYTES_U64 * u32::MAX as u64;
 struct ChunkInventory {
     /// The stored size of each chunk, from the initial listing and from this writer's uploads.
     sizes: HashMap<ChunkId, u64>,
-    /// Chunks whose stored size has been confirmed against a base index or by compressing their contents.
-    intact: HashSet<ChunkId>,
+    /// Chunks whose entry in `sizes` is known to be right, so that they can be reused without compressing
+    /// them again. The size was confirmed by a base's index, or by compressing the chunk earlier in this
+    /// backup.
+    size_confirmed: HashSet<ChunkId>,
     added_bytes: u64,
 }
 
+impl ChunkInventory {
+    fn confirmed_size(&self, id: &ChunkId) -> Option<u64> {
+        if !self.size_confirmed.contains(id) {
+            return None;
+        }
+        self.sizes.get(id).copied()
+    }
+}
+
+struct PreparedChunk {
+    chunk: ChunkRef,
+    /// `None` if the repository already has the chunk.
+    bytes_to_upload: Option<Vec<u8>>,
+}
+
+impl PreparedChunk {
+    fn already_stored(id: ChunkId, size: u64) -> Result<Self> {
+        Ok(Self {
+            chunk: chunk_ref(id, size)?,
+            bytes_to_upload: None,
+        })
+    }
+}
+
+fn chunk_ref(id: ChunkId, size: u64) -> Result<ChunkRef> {
+    let stored_bytes = u32::try_from(size).map_err(BackupError::internal)?;
+    Ok(ChunkRef { id, stored_bytes })
+}
+
+/// The state that the concurrent uploads of one backup share.
 #[derive(Debug)]
 struct Uploader {
     repository: Repository,
@@ -40,22 +75,13 @@ impl Uploader {
         self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hashes, compresses and encrypts a chunk. Returns its reference, and the bytes to upload unless the
-    /// repository already has them.
-    fn prepare(&self, contents: &[u8]) -> Result<(ChunkRef, Option<Vec<u8>>)> {
+    /// Hashes, compresses and encrypts a chunk, skipping the steps that deduplication makes unnecessary.
+    fn prepare(&self, contents: &[u8]) -> Result<PreparedChunk> {
         let key = self.repository.key();
         let id = key.hash(&self.namespace, contents);
-        let chunk_ref = |size: u64| {
-            let stored_bytes = u32::try_from(size).map_err(BackupError::internal)?;
-            Ok::<_, BackupError>(ChunkRef { id, stored_bytes })
-        };
-        {
-            let inventory = self.inventory();
-            if inventory.intact.contains(&id)
-                && let Some(&size) = inventory.sizes.get(&id)
-            {
-                return Ok((chunk_ref(size)?, None));
-            }
+        let confirmed_size = self.inventory().confirmed_size(&id);
+        if let Some(size) = confirmed_size {
+            return PreparedChunk::already_stored(id, size);
         }
 
         let compressed = zstd::bulk::compress(contents, ZSTD_LEVEL).map_err(BackupError::internal)?;
@@ -63,23 +89,31 @@ impl Uploader {
         let mut inventory = self.inventory();
         // The chunk counts as stored from here on. That is safe because a failed upload fails the whole
         // backup.
-        let stored_size = inventory.sizes.insert(id, size);
-        inventory.intact.insert(id);
+        let existing_size = inventory.sizes.insert(id, size);
+        inventory.size_confirmed.insert(id);
         // An existing object is reused only if it has the expected size. Otherwise it is overwritten, which
         // repairs a truncated chunk.
-        if stored_size == Some(size) {
-            return Ok((chunk_ref(size)?, None));
+        if existing_size == Some(size) {
+            return PreparedChunk::already_stored(id, size);
         }
         inventory.added_bytes += size;
         drop(inventory);
+
         let sealed = key.seal(&chunk::object_name(&self.namespace, &id), compressed)?;
-        Ok((chunk_ref(size)?, Some(sealed)))
+        Ok(PreparedChunk {
+            chunk: chunk_ref(id, size)?,
+            bytes_to_upload: Some(sealed),
+        })
     }
 
+    /// Stores a chunk, unless the repository already has it.
     async fn upload(self: Arc<Self>, contents: Vec<u8>) -> Result<ChunkRef> {
         let uploader = self.clone();
-        let (chunk, sealed) = run_blocking(move || uploader.prepare(&contents)).await?;
-        if let Some(sealed) = sealed {
+        let PreparedChunk {
+            chunk,
+            bytes_to_upload,
+        } = run_blocking(move || uploader.prepare(&contents)).await?;
+        if let Some(sealed) = bytes_to_upload {
             let object = chunk::object_name(&self.namespace, &chunk.id);
             self.repository.store().uploads.admit(sealed.len()).await;
             self.repository.store().put(&object, sealed).await?;
@@ -98,11 +132,12 @@ pub struct BackupWriter {
     files: Vec<BackupFile>,
     /// Set while a file has been started but not finished. Chunks that the inventory counts as stored may
     /// then be missing, so the backup must not be committed.
-    incomplete: bool,
+    has_unfinished_file: bool,
 }
 
 impl Repository {
-    /// Begins a backup. After a failure or a crash, begin it again with the same id; chunks that were uploaded are reused.
+    /// Begins a backup. After a failure or a crash, begin it again with the same id. The chunks that were
+    /// already uploaded are then reused.
     #[hearth_service::boxed]
     pub async fn begin(&self, namespace: &str, id: &str) -> Result<BackupWriter> {
         let object = checked_object_name(namespace, id)?;
@@ -126,7 +161,7 @@ impl Repository {
             lock,
             id: id.to_owned(),
             files: Vec::new(),
-            incomplete: false,
+            has_unfinished_file: false,
         })
     }
 }
@@ -148,7 +183,7 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Reads the index of a base file, checks the stored size of each of its chunks, and marks them as intact.
+    /// Reads the index of a base file, and confirms that each of its chunks is stored with the recorded size.
     #[hearth_service::boxed]
     async fn reuse_base(&self, base: &BackupFile) -> Result<Index> {
         let Uploader {
@@ -159,11 +194,12 @@ impl BackupWriter {
         let index = repository.read_index(namespace, base).await?;
         let mut inventory = self.uploader.inventory();
         for chunk in index.values() {
-            if inventory.sizes.get(&chunk.id) != Some(&chunk.stored_bytes.into()) {
+            let recorded_size = u64::from(chunk.stored_bytes);
+            if inventory.sizes.get(&chunk.id) != Some(&recorded_size) {
                 let object = chunk::object_name(namespace, &chunk.id);
                 return Err(BackupError::damaged(&object, "is missing or truncated"));
             }
-            inventory.intact.insert(chunk.id);
+            inventory.size_confirmed.insert(chunk.id);
         }
         Ok(index)
     }
@@ -189,7 +225,7 @@ impl BackupWriter {
             Some(base) => self.reuse_base(base).await?,
             None => Index::new(),
         };
-        self.incomplete = true;
+        self.has_unfinished_file = true;
         Ok(FileWriter {
             backup: self,
             name: name.to_owned(),
@@ -203,7 +239,7 @@ impl BackupWriter {
     }
 
     fn ensure_complete(&self) -> Result<()> {
-        if self.incomplete {
+        if self.has_unfinished_file {
             return Err(incomplete_file());
         }
         Ok(())
@@ -278,7 +314,7 @@ impl FileWriter<'_> {
     /// Writes `data`, or zeroes if it is `None`, to the given range.
     async fn fill(&mut self, offset: u64, length: u64, mut data: Option<&[u8]>) -> Result<()> {
         self.ensure_not_failed()?;
-        // Cleared on success, so it stays set if this future fails or is dropped.
+        // Assume failure until the end. The flag then stays set if this future returns early or is dropped.
         self.failed = true;
         let end = offset.saturating_add(length);
         if offset < self.position || end > self.size_bytes {
@@ -292,41 +328,45 @@ impl FileWriter<'_> {
         self.position = offset;
         while self.position < end {
             let number = u32::try_from(self.position / CHUNK_BYTES_U64).map_err(BackupError::internal)?;
-            let start = (self.position % CHUNK_BYTES_U64) as usize;
-            let count = (end - self.position).min(CHUNK_BYTES_U64 - start as u64) as usize;
-            self.position += count as u64;
+            let start_in_chunk = (self.position % CHUNK_BYTES_U64) as usize;
+            let room_in_chunk = (CHUNK_BYTES - start_in_chunk) as u64;
+            let part_length = (end - self.position).min(room_in_chunk) as usize;
+            self.position += part_length as u64;
 
-            if self
+            // Writes ascend, so a chunk is complete once they have moved on to another.
+            let has_left_current_chunk = self
                 .current_chunk
                 .as_ref()
-                .is_some_and(|current| current.number != number)
-            {
+                .is_some_and(|current| current.number != number);
+            if has_left_current_chunk {
                 self.flush().await?;
             }
-            // The whole chunk is overwritten, so its contents in the base need not be read.
-            if count == CHUNK_BYTES {
+            // If the whole chunk is overwritten, forget the base's chunk so that it is not downloaded.
+            if part_length == CHUNK_BYTES {
                 self.index.remove(&number);
             }
-            // Zeroing a chunk that is already a hole changes nothing.
-            if data.is_none() && self.current_chunk.is_none() && !self.index.contains_key(&number) {
+            let is_zeroing = data.is_none();
+            let is_hole = self.current_chunk.is_none() && !self.index.contains_key(&number);
+            if is_zeroing && is_hole {
                 continue;
             }
 
-            let range = &mut self.open_chunk(number).await?[start..start + count];
+            let buffer = self.open_chunk(number).await?;
+            let part = &mut buffer[start_in_chunk..start_in_chunk + part_length];
             match &mut data {
-                Some(rest) => {
-                    range.copy_from_slice(&rest[..count]);
-                    *rest = &rest[count..];
+                Some(remaining) => {
+                    part.copy_from_slice(&remaining[..part_length]);
+                    *remaining = &remaining[part_length..];
                 }
-                None => range.fill(0),
+                None => part.fill(0),
             }
         }
         self.failed = false;
         Ok(())
     }
 
-    /// Returns the buffer of the current chunk. A new buffer starts with the base's contents for chunk
-    /// `number`, or with zeroes.
+    /// Returns the buffer of chunk `number`. Any other chunk must have been flushed. A new buffer starts with
+    /// the base's contents of that chunk, or with zeroes.
     async fn open_chunk(&mut self, number: u32) -> Result<&mut Vec<u8>> {
         let current = match self.current_chunk.take() {
             Some(current) => current,
@@ -361,10 +401,13 @@ impl FileWriter<'_> {
             return Ok(());
         }
         self.backup.lock.check()?;
+        // Make room for one more upload.
         self.wait_for_uploads(PARALLEL_CHUNKS - 1).await?;
         let uploader = self.backup.uploader.clone();
-        self.uploads
-            .spawn(async move { Ok((number, uploader.upload(contents).await?)) });
+        self.uploads.spawn(async move {
+            let chunk = uploader.upload(contents).await?;
+            Ok((number, chunk))
+        });
         Ok(())
     }
 
@@ -391,9 +434,12 @@ impl FileWriter<'_> {
         self.ensure_not_failed()?;
         self.flush().await?;
         self.wait_for_uploads(0).await?;
-        let mut index = Vec::new();
+
+        // Now that the index is complete, store it in chunks of its own.
+        let mut index_chunks = Vec::new();
         for part in chunk::encode_index(&self.index).chunks(CHUNK_BYTES) {
-            index.push(self.backup.uploader.clone().upload(part.to_vec()).await?);
+            let uploader = self.backup.uploader.clone();
+            index_chunks.push(uploader.upload(part.to_vec()).await?);
         }
         self.backup.files.push(BackupFile {
             name: self.name,
@@ -403,9 +449,9 @@ impl FileWriter<'_> {
                 .values()
                 .map(|chunk| u64::from(chunk.stored_bytes))
                 .sum(),
-            index,
+            index: index_chunks,
         });
-        self.backup.incomplete = false;
+        self.backup.has_unfinished_file = false;
         Ok(())
     }
 }

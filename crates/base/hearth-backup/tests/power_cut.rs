@@ -1,4 +1,8 @@
 //! Tests that a repository in a directory survives a power cut.
+//!
+//! `power_cut::begin` runs the test again under `strace`, and returns a scenario only in that second run. The
+//! test fails if anything is not yet durable at an `acknowledge`, or if a file is renamed into place before
+//! the earlier writes are durable.
 
 use hearth_backup::{Location, Repository};
 use serde_json::json;
@@ -11,6 +15,7 @@ async fn chunks_are_durable_before_the_manifest_and_deletion_is_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };
+    // A lock may be lost safely.
     scenario.ignore("locks/*");
     // Chunks are written in parallel.
     scenario.allow_any_order("chunks/*");

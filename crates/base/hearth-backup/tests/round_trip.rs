@@ -11,6 +11,7 @@ use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, noise, restore, t
 async fn write_random_ranges(rng: &mut StdRng, file: &mut FileWriter<'_>, disk: &mut [u8]) {
     let mut offset = 0;
     loop {
+        // The gaps and lengths produce adjacent, unaligned and chunk-aligned writes.
         let to_next_chunk = CHUNK_BYTES - offset % CHUNK_BYTES;
         let gaps = [0, 1, 70_000, to_next_chunk];
         offset += gaps[rng.random_range(0..gaps.len())];
@@ -33,6 +34,7 @@ async fn write_random_ranges(rng: &mut StdRng, file: &mut FileWriter<'_>, disk: 
     }
 }
 
+/// Checks that reading parts of `backup` yields the same bytes as its in-memory copy `disk`.
 async fn check_range_reads(repository: &Repository, backup: &Manifest, disk: &[u8], context: &str) {
     for (case, start, length) in [
         ("empty", 0, 0),
@@ -58,11 +60,14 @@ async fn check_range_reads(repository: &Repository, backup: &Manifest, disk: &[u
 pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rounds: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut disk = vec![0; 2 * CHUNK_BYTES + 512];
+    // The id and the expected contents of each backup that has not been deleted.
     let mut retained: Vec<(String, Vec<u8>)> = Vec::new();
+    // The latest backup, which the next one starts from.
     let mut base: Option<Manifest> = None;
     for round in 0..rounds {
         // The disk grows in about half of the rounds.
-        disk.extend_from_slice(&vec![0; rng.random_range(0..2) * (MIB + 512)]);
+        let growth_bytes = rng.random_range(0..2_usize) * (MIB + 512);
+        disk.extend_from_slice(&vec![0; growth_bytes]);
         let mut backup = repository.begin(PROJECT, &format!("b{round}")).await.unwrap();
         let base_file = base.as_ref().and_then(|base| base.file("disk"));
         let mut file = backup.file("disk", disk.len() as u64, base_file).await.unwrap();
@@ -108,8 +113,11 @@ pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rou
 #[tokio::test]
 async fn incremental_backups_restore_after_other_backups_are_deleted() {
     let (directory, repository) = temp_repository().await;
+    // One seed normally, and 30 in the full test run.
     for seed in 0..test_env::size(1, 30) {
-        check_random_history(&repository, seed, 6).await;
+        let rounds = 6;
+        check_random_history(&repository, seed, rounds).await;
+        // The history ends by deleting everything, which leaves only the key file.
         assert_eq!(
             files(directory.path()),
             [directory.path().join("repository.json")]
@@ -120,6 +128,7 @@ async fn incremental_backups_restore_after_other_backups_are_deleted() {
 #[tokio::test]
 async fn data_is_deduplicated_compressed_and_encrypted() {
     let (directory, repository) = temp_repository().await;
+    // `noise` repeats one random block of 64 KiB, so a chunk of it compresses to just over that size.
     let mut disk = [
         noise(1, CHUNK_BYTES),
         vec![0; 2 * CHUNK_BYTES],
@@ -127,14 +136,16 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
     ]
     .concat();
     let first = back_up(&repository, "first", &disk).await;
-    // Zeroes are not stored, and the two equal chunks are stored once, compressed to just over 64 KiB.
+    // Zeroes are not stored, and the two equal chunks are stored once.
     assert!((64 << 10..128 << 10).contains(&first.added_bytes), "{first:?}");
     assert_eq!(back_up(&repository, "same", &disk).await.added_bytes, 0);
+    // Changing a few bytes of the zeroes adds only one tiny chunk and a new index.
     disk[CHUNK_BYTES..][..11].copy_from_slice(b"secret-data");
     let changed = back_up(&repository, "changed", &disk).await;
     assert!((1..1024).contains(&changed.added_bytes));
 
-    // No stored file contains plaintext.
+    // No stored file contains plaintext: neither `secret-data`, nor the `secret-name` that `back_up` puts
+    // into the metadata.
     for path in files(directory.path()) {
         let text = String::from_utf8_lossy(&std::fs::read(&path).unwrap()).into_owned();
         assert!(
@@ -143,6 +154,7 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
         );
     }
 
+    // Other namespaces stay empty, and duplicate or malformed names are refused.
     assert!(repository.list("other").await.unwrap().backups.is_empty());
     let duplicate = repository.begin(PROJECT, "first").await;
     assert!(matches!(duplicate, Err(BackupError::AlreadyExists(_))));
@@ -190,11 +202,13 @@ async fn garbage_collection_is_blocked_by_writers_and_removes_uncommitted_chunks
         repository.collect_garbage(PROJECT).await,
         Err(BackupError::Locked(_))
     ));
+
+    // A write beyond the end of a second file makes the whole backup fail.
     let mut file = backup.file("second", 100, None).await.unwrap();
     assert!(file.write(99, b"too long").await.is_err());
     assert!(file.finish().await.is_err());
     assert!(backup.commit(json!(null)).await.is_err());
-    // The lock is released in the background.
+    // The failed commit has dropped the writer, which releases its lock in the background.
     while !files(&directory.path().join("locks")).is_empty() {
         tokio::task::yield_now().await;
     }

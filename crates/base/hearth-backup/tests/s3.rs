@@ -24,9 +24,12 @@ async fn a_real_s3_server_holds_a_repository() {
         Repository::open_or_create(&Location::S3(location), PASSPHRASE, "test").await
     };
     let repository = open(location.clone()).await.unwrap();
-    check_random_history(&repository, 1, 4).await;
+    let seed = 1;
+    let rounds = 4;
+    check_random_history(&repository, seed, rounds).await;
 
-    // At the full test size, there are more objects than fit on one page of a listing.
+    // Upload distinct chunks and abort the backup, so that they are garbage. The full test run uploads 1100,
+    // which is more than fit on one page of a listing.
     let count = test_env::size(3, 1100_u64);
     let mut backup = repository.begin(PROJECT, "many").await.unwrap();
     let mut file = backup
@@ -40,11 +43,13 @@ async fn a_real_s3_server_holds_a_repository() {
     }
     file.finish().await.unwrap();
     backup.abort().await;
+    // The extra object is the file's index.
     assert_eq!(
         repository.collect_garbage(PROJECT).await.unwrap().objects,
         count + 1
     );
 
+    // Wrong credentials and malformed endpoints are reported, without revealing the secret.
     let wrong_key = S3Location {
         secret_key: "wrong-secret".to_owned(),
         ..location.clone()
@@ -69,6 +74,7 @@ async fn a_real_s3_server_holds_a_repository() {
         );
     }
 
+    // A stopped server is a transient failure, whose message must not contain the signed URL.
     drop(server);
     let unreachable = repository.check().await.unwrap_err();
     assert!(

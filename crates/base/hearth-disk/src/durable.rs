@@ -1,7 +1,8 @@
 //! File operations that survive a power cut. All of them block.
 //!
-//! A file's contents are durable once the file is synced. Its name is durable once its directory is synced, and so on up to
-//! the root. Each function here returns only when its whole change is durable, so consecutive calls take effect in order.
+//! A file's contents are durable once the file is synced. Its name is durable once its directory is synced,
+//! and so on up to the root. Each function here returns only when its whole change is durable, so consecutive
+//! calls take effect in order.
 //!
 //! | to | call |
 //! |---|---|
@@ -45,7 +46,10 @@ pub fn write_via<T>(
     // the write.
     ignore_not_found(fs::remove_file(temporary))?;
     let mut file = create_new(temporary, mode)?;
-    let result = fill(&mut file).and_then(|value| commit(&file, temporary, path).map(|()| value));
+    let result = fill(&mut file).and_then(|value| {
+        commit(&file, temporary, path)?;
+        Ok(value)
+    });
     if result.is_err() {
         // The temporary file may hold secrets, or occupy the last free blocks of the disk.
         let _ = fs::remove_file(temporary);
@@ -83,7 +87,10 @@ pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
     use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
     match renameat2(AT_FDCWD, first, AT_FDCWD, second, RenameFlags::RENAME_EXCHANGE) {
-        Ok(()) => sync_parents(first, second).map(|()| true),
+        Ok(()) => {
+            sync_parents(first, second)?;
+            Ok(true)
+        }
         Err(Errno::EINVAL | Errno::ENOSYS) => Ok(false),
         Err(errno) => Err(errno.into()),
     }
@@ -101,20 +108,25 @@ pub fn create_dir_all(path: &Path, mode: u32) -> io::Result<()> {
     if path.as_os_str().is_empty() || path.is_dir() {
         return Ok(());
     }
-    if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
+    if let Some(parent) = path.parent()
+        && !parent.exists()
+    {
         create_dir_all(parent, mode)?;
     }
-    match create_dir(path, mode) {
-        Err(error) if !path.is_dir() => Err(error),
-        // Also sync if a concurrent caller created the directory, because that caller may not have synced it
-        // yet.
-        _ => sync_parent(path),
+    // The creation also fails if a concurrent caller was faster. That is no error, but that caller may not
+    // have synced the directory yet, so it is synced here too.
+    if let Err(error) = create_dir(path, mode)
+        && !path.is_dir()
+    {
+        return Err(error);
     }
+    sync_parent(path)
 }
 
 /// Removes a file, if it exists.
 pub fn remove_file(path: &Path) -> io::Result<()> {
-    if ignore_not_found(fs::remove_file(path))? {
+    let was_removed = ignore_not_found(fs::remove_file(path))?;
+    if was_removed {
         sync_parent(path)?;
     }
     Ok(())
@@ -123,7 +135,8 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 /// Removes a directory with its contents, if it exists. A power cut during the call may leave any part of the
 /// contents.
 pub fn remove_dir_all(path: &Path) -> io::Result<()> {
-    if ignore_not_found(fs::remove_dir_all(path))? {
+    let was_removed = ignore_not_found(fs::remove_dir_all(path))?;
+    if was_removed {
         sync_parent(path)?;
     }
     Ok(())
@@ -199,6 +212,7 @@ fn sync_parents(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the directory that holds `path`. For a bare file name, that is the working directory.
 fn parent_of(path: &Path) -> &Path {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))

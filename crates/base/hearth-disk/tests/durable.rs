@@ -1,4 +1,7 @@
 //! Tests of the durable file operations under a simulated power cut, and of the free-space reserve.
+//!
+//! `power_cut::begin` runs a test again under `strace`, and returns a scenario only in that second run. Each
+//! `acknowledge` then asserts that the preceding step changed something, and that the change is durable.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fs::{self, File};
@@ -41,6 +44,7 @@ fn files_survive_a_power_cut() {
     scenario.acknowledge("link");
     durable::remove_file(&path("d")).unwrap();
     scenario.acknowledge("remove");
+    // Removing a missing file succeeds.
     durable::remove_file(&path("d")).unwrap();
 }
 
@@ -63,6 +67,7 @@ fn directories_survive_a_power_cut() {
     }
     durable::remove_dir_all(&path("a")).unwrap();
     scenario.acknowledge("remove");
+    // Removing a missing directory succeeds.
     durable::remove_dir_all(&path("a")).unwrap();
 }
 
@@ -83,6 +88,7 @@ fn create_dir_all_fails_on_an_existing_file() {
 fn a_failed_write_leaves_no_temporary_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("key");
+    // A directory in place of the file makes the final rename fail.
     fs::create_dir(&path).unwrap();
     assert!(durable::write(&path, b"secret", 0o600).is_err());
     assert!(!path.with_added_extension("new").exists());
@@ -126,6 +132,7 @@ fn a_failed_removal_is_not_treated_as_a_missing_file() {
 
 #[test]
 fn a_write_has_room_only_above_the_reserve() {
+    // On a small disk, the reserve is a quarter of the size.
     for (total_bytes, reserve_bytes) in [(1 << 40, RESERVE_BYTES), (400, 100)] {
         let space = Space {
             free_bytes: reserve_bytes + 10,

@@ -26,31 +26,32 @@ pub fn boxed(arguments: TokenStream, item: TokenStream) -> TokenStream {
     }
 }
 
+/// Rewrites `async fn f(a: &A) -> T { BODY }` to:
+///
+/// ```text
+/// fn f<'boxed>(a: &'boxed A) -> Pin<Box<dyn Future<Output = T> + Send + 'boxed>> {
+///     Box::pin(async move { BODY })
+/// }
+/// ```
 fn box_future(mut function: ItemFn) -> syn::Result<ItemFn> {
     let signature = &mut function.sig;
-    if signature.asyncness.take().is_none() || !signature.generics.params.is_empty() {
+    let was_async = signature.asyncness.take().is_some();
+    if !was_async || !signature.generics.params.is_empty() {
         let message = "`boxed` needs an `async fn` without generic parameters; box an inner function instead";
         return Err(Error::new_spanned(&signature.ident, message));
     }
-    let mut captures = vec![];
+
+    // Give all borrowed arguments one named lifetime, and collect the arguments' names.
+    let mut argument_names = vec![];
     let mut lifetime_namer = LifetimeNamer {
         has_elided_lifetime: false,
     };
     for input in &mut signature.inputs {
         lifetime_namer.visit_fn_arg_mut(input);
-        captures.push(match input {
-            FnArg::Receiver(receiver) => receiver.self_token.to_token_stream(),
-            FnArg::Typed(argument) => match &*argument.pat {
-                Pat::Ident(pattern) => pattern.ident.to_token_stream(),
-                pattern => {
-                    return Err(Error::new_spanned(
-                        pattern,
-                        "`boxed` needs a name for each argument",
-                    ));
-                }
-            },
-        });
+        argument_names.push(argument_name(input)?);
     }
+
+    // The future lives as long as the borrowed arguments, if there are any.
     let lifetime = if lifetime_namer.has_elided_lifetime {
         signature.generics = parse_quote!(<'boxed>);
         quote!('boxed)
@@ -64,22 +65,40 @@ fn box_future(mut function: ItemFn) -> syn::Result<ItemFn> {
     signature.output = parse_quote! {
         -> ::std::pin::Pin<Box<dyn Future<Output = #output> + Send + #lifetime>>
     };
+
     let body = &function.block.stmts;
     *function.block = parse_quote!({
         Box::pin(async move {
-            // Tells the compiler the block's type before its first `?` or `return`.
+            // An `async` block has no declared type, which `?` in the body needs. This `return` never runs,
+            // but it tells the compiler the type.
             if let Some(output) = None::<#output> {
                 return output;
             }
-            // An `async move` block would capture only the arguments and fields that it uses.
-            #(let _ = &#captures;)*
+            // An `async move` block captures only what it uses, whereas the future of an `async fn` owns all
+            // arguments. Mentioning each argument moves it into the block.
+            #(let _ = &#argument_names;)*
             #(#body)*
         })
     });
     Ok(function)
 }
 
-/// Replaces the elided lifetimes of arguments with `'boxed`.
+/// Returns the name of an argument, which may be `self`.
+fn argument_name(input: &FnArg) -> syn::Result<syn::Ident> {
+    match input {
+        FnArg::Receiver(receiver) => Ok(receiver.self_token.into()),
+        FnArg::Typed(argument) => match &*argument.pat {
+            Pat::Ident(pattern) => Ok(pattern.ident.clone()),
+            pattern => Err(Error::new_spanned(
+                pattern,
+                "`boxed` needs a name for each argument",
+            )),
+        },
+    }
+}
+
+/// Replaces the elided lifetimes of arguments with `'boxed`. A reference without a lifetime first gets `'_`,
+/// so that `visit_lifetime_mut` handles both ways to elide one.
 struct LifetimeNamer {
     has_elided_lifetime: bool,
 }

@@ -1,4 +1,8 @@
-//! Assigns or changes a node's address.
+//! Assigns or changes a node's address, at which other machines reach the node. A node without an address
+//! listens on loopback only.
+//!
+//! The address is stored twice: in the spec, `conf/node.toml`, and in `conf/cluster.toml`, which records the
+//! settings that the node was created with.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -16,8 +20,8 @@ impl Layout {
     /// # Errors
     /// Fails if the node cannot have an address, or another tool manages its spec.
     pub fn with_address(data: &Path, address: IpAddr) -> Result<Option<Self>, NodeError> {
-        // `load` would fail after an interrupted change, which leaves different addresses in `node.toml` and
-        // `cluster.toml`.
+        // Read only `cluster.toml`. After an interrupted change the two files have different addresses, and
+        // `Layout::load` would refuse that.
         let original = Self::as_created(data)?;
         if original.spec.address == Some(address) {
             return Ok(None);
@@ -36,11 +40,13 @@ impl Layout {
             return Err(NodeError::invalid("address", reason));
         }
         if !spec.joined {
-            // Let the issuer be derived from the new address. Aegis keeps accepting the old issuer, which
-            // other nodes may still use.
+            // The cluster's first node is the issuer of user tokens. Unsetting the issuer derives its URL
+            // from the new address. Aegis, the identity service, keeps accepting the old one, which other
+            // nodes may use.
             spec.issuer = None;
         }
-        // A node without an address numbers its Chainfire member. With one, the member is named after the node.
+        // Without an address, the node's member of the Chainfire store is called `chainfire-1`. With an
+        // address, it is named after the node, so the member's overrides move to that name.
         if let Some(overrides) = spec.overrides.remove("chainfire-1") {
             spec.overrides
                 .insert(format!("chainfire-{}", spec.name), overrides);
@@ -53,14 +59,16 @@ impl Layout {
     /// Writes the result of [`Layout::with_address`] to the data directory. The node's processes must be
     /// stopped.
     ///
-    /// `conf/cluster.toml` is written after the other files that hold the address, so repeating an
-    /// interrupted change completes it.
+    /// `conf/cluster.toml` is written after the other files that hold the address. Until then
+    /// [`Layout::with_address`] still sees the old address, so repeating an interrupted change completes it.
     pub fn save_address(&self) -> Result<(), NodeError> {
         let original = Self::as_created(&self.data)?;
         // Setting the first address renames the Chainfire member, so move its data and configuration to the
         // new name.
-        let members = original.processes_of("chainfire").into_iter();
-        for (old, new) in members.zip(self.processes_of("chainfire")) {
+        let old_members = original.processes_of("chainfire");
+        let new_members = self.processes_of("chainfire");
+        for (old, new) in old_members.iter().zip(&new_members) {
+            // The member's data directory, its configuration file, and that file's unedited copy.
             for path_of in [Self::state_dir, Self::conf, Self::baseline_path] {
                 let from = path_of(self, &old.name);
                 let to = path_of(self, &new.name);
@@ -71,14 +79,19 @@ impl Layout {
                 }
             }
         }
+        // The certificates lack the new address, so they count as lapsed and are reissued.
         pki::renew_lapsed(self)?;
         self.write_spec(&SpecFile::from_spec(&self.data, &self.spec)?)?;
         self.write_cluster_file()?;
         self.sync()
     }
 
-    /// Returns the machine name in `conf/cluster.toml`, which only a node with an address has.
+    /// Returns the machine name in `conf/cluster.toml`. Returns `None` if the file is missing or unreadable,
+    /// or if the node has no address.
     pub(crate) fn recorded_machine_name(&self) -> Option<String> {
-        ClusterFile::read(&self.data).ok()??.machine_name()
+        match ClusterFile::read(&self.data) {
+            Ok(Some(cluster_file)) => cluster_file.machine_name(),
+            Ok(None) | Err(_) => None,
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! `conf/cluster.toml`: the settings that a node was created with, in the format of release 0.1.0.
 //!
 //! The file is written as the last step of creating a node, so its existence marks the node as complete. It
-//! is rewritten only when the address changes. The spec of a 0.1.0 node is inferred from it, and the spec's
-//! immutable settings are checked against it.
+//! is rewritten only when the address changes.
+//!
+//! A node's current settings are in its spec, `conf/node.toml`. A node of release 0.1.0 has no spec, so one
+//! is inferred from this file. The immutable settings of every spec are checked against this file.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -18,25 +20,29 @@ pub(crate) struct ClusterFile {
     domain: String,
     /// Number of nodes that run on this machine.
     nodes: u32,
-    /// Number of local Chainfire members; 0 on a compute-only node.
+    /// Number of members of the Chainfire store on this machine; 0 on a compute-only node.
     members: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     base_port: Option<u16>,
+    /// Set if the node has an address, at which other machines can reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     machine: Option<Machine>,
-    /// The node's name if `machine` is unset. It is stored in a TOML comment, because 0.1.0 rejects unknown
-    /// keys.
+    /// The node's name, which is used if `machine` is unset. It is stored in a TOML comment, because 0.1.0
+    /// rejects unknown keys. `None` means that the comment holds an invalid name.
     #[serde(skip)]
     name: Option<Name>,
 }
 
+/// The settings of a node that has an address.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Machine {
+    /// The node's name.
     node: Name,
     /// The machine's name in its certificates.
     name: String,
     address: IpAddr,
+    /// The issuer of user tokens.
     issuer: String,
     /// The peers of a joined node. Empty on the cluster's first node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -60,17 +66,20 @@ impl ClusterFile {
         data.join("conf/cluster.toml")
     }
 
+    /// Reads the file in the data directory `data`. Returns `None` if it does not exist.
     pub(crate) fn read(data: &Path) -> Result<Option<Self>, NodeError> {
         let path = Self::path(data);
+        // Parsing drops comments, so the name is taken from the raw text.
         let text = document::read(&path)?.unwrap_or_default();
         let name = text
             .lines()
             .find_map(|line| line.strip_prefix(NAME_COMMENT))
             .unwrap_or(FIRST_RELEASE_NAME);
-        Ok(document::load(&path)?.map(|file| Self {
-            name: name.trim().parse().ok(),
-            ..file
-        }))
+        let Some(mut file) = document::load::<Self>(&path)? else {
+            return Ok(None);
+        };
+        file.name = name.trim().parse().ok();
+        Ok(Some(file))
     }
 
     pub(crate) fn header(name: &Name) -> String {
@@ -79,12 +88,11 @@ impl ClusterFile {
         )
     }
 
-    fn name(&self) -> Result<&Name, NodeError> {
-        let name = self
-            .machine
-            .as_ref()
-            .map(|machine| &machine.node)
-            .or(self.name.as_ref());
+    fn node_name(&self) -> Result<&Name, NodeError> {
+        let name = match &self.machine {
+            Some(machine) => Some(&machine.node),
+            None => self.name.as_ref(),
+        };
         name.ok_or_else(|| NodeError::invalid("name", "the node name in conf/cluster.toml is damaged"))
     }
 
@@ -94,7 +102,10 @@ impl ClusterFile {
 
     pub(crate) fn from_layout(layout: &Layout) -> Self {
         let spec = &layout.spec;
-        let others = spec.initial_peers().iter();
+        let others = spec.initial_peers().iter().map(|peer| PeerEntry {
+            node: peer.name.clone(),
+            address: peer.address,
+        });
         Self {
             name: Some(spec.name.clone()),
             domain: spec.domain.clone(),
@@ -106,12 +117,7 @@ impl ClusterFile {
                 name: crate::pki::machine_name(layout),
                 address,
                 issuer: layout.internal_issuer(),
-                others: others
-                    .map(|peer| PeerEntry {
-                        node: peer.name.clone(),
-                        address: peer.address,
-                    })
-                    .collect(),
+                others: others.collect(),
             }),
         }
     }
@@ -126,6 +132,7 @@ impl ClusterFile {
             joined: self.joined(),
             issuer: self.machine.as_ref().map(|machine| machine.issuer.clone()),
             local_nodes: self.nodes,
+            // A spec needs at least 1 here, even if the node's roles start no member.
             local_members: self.members.max(1),
             base_port: self.base_port,
             peers: others
@@ -134,7 +141,7 @@ impl ClusterFile {
                     address: other.address,
                 })
                 .collect(),
-            ..NodeSpec::new(self.name()?.clone())
+            ..NodeSpec::new(self.node_name()?.clone())
         };
         // A node that never had a Chainfire member must not start one just because its spec was deleted.
         if self.members == 0 {
@@ -143,6 +150,7 @@ impl ClusterFile {
         Ok(spec)
     }
 
+    /// Whether the node joined an existing cluster, rather than being its first node.
     fn joined(&self) -> bool {
         self.machine
             .as_ref()
@@ -151,35 +159,39 @@ impl ClusterFile {
 
     /// Fails if `spec` changes a setting that is fixed when the node is created.
     pub(crate) fn check_unchanged(&self, spec: &NodeSpec) -> Result<(), NodeError> {
-        fn ensure_same<T: PartialEq + ToString>(
-            key: &'static str,
-            old: Option<T>,
-            new: Option<T>,
-        ) -> Result<(), NodeError> {
-            if old == new {
-                return Ok(());
-            }
-            let value = old.map_or_else(|| "(unset)".to_owned(), |value| value.to_string());
-            Err(NodeError::Immutable { key, value })
-        }
-        ensure_same("domain", Some(&self.domain), Some(&spec.domain))?;
-        ensure_same(
-            "address",
-            self.machine.as_ref().map(|machine| machine.address),
-            spec.address,
-        )?;
-        ensure_same("base_port", self.base_port, spec.base_port)?;
-        ensure_same("joined", Some(self.joined()), Some(spec.joined))?;
-        ensure_same("local_nodes", Some(self.nodes), Some(spec.local_nodes))?;
+        let address = self.machine.as_ref().map(|machine| machine.address);
+        ensure_same("domain", &self.domain, &spec.domain)?;
+        ensure_same_optional("address", address, spec.address)?;
+        ensure_same_optional("base_port", self.base_port, spec.base_port)?;
+        ensure_same("joined", self.joined(), spec.joined)?;
+        ensure_same("local_nodes", self.nodes, spec.local_nodes)?;
+
+        // Whether the node has a Chainfire member at all follows from its roles, so report that key.
         let had_member = self.members > 0;
         let has_member = member_count(spec) > 0;
         if had_member != has_member {
             let reason = "a joined node cannot gain or lose `control-plane`; remove it with `hearth node remove` and join it again";
             return Err(NodeError::invalid("roles", reason));
         }
-        ensure_same("local_members", Some(self.members), Some(member_count(spec)))?;
-        ensure_same("name", Some(self.name()?), Some(&spec.name))
+        ensure_same("local_members", self.members, member_count(spec))?;
+        ensure_same("name", self.node_name()?, &spec.name)
     }
+}
+
+fn ensure_same<T: PartialEq + ToString>(key: &'static str, old: T, new: T) -> Result<(), NodeError> {
+    ensure_same_optional(key, Some(old), Some(new))
+}
+
+fn ensure_same_optional<T: PartialEq + ToString>(
+    key: &'static str,
+    old: Option<T>,
+    new: Option<T>,
+) -> Result<(), NodeError> {
+    if old == new {
+        return Ok(());
+    }
+    let value = old.map_or_else(|| "(unset)".to_owned(), |value| value.to_string());
+    Err(NodeError::Immutable { key, value })
 }
 
 fn member_count(spec: &NodeSpec) -> u32 {

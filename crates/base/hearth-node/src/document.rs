@@ -17,7 +17,10 @@ const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Reads a text file. Returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
     let mut bytes = vec![];
-    match std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)) {
+    // Reading one byte more than the limit reveals a file that is too large.
+    let read_result =
+        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    match read_result {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(NodeError::io("read", path)(error)),
         Ok(length) if length as u64 > MAX_FILE_BYTES => {
@@ -47,79 +50,97 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, NodeEr
         .map_err(|error| NodeError::parse(path, error))
 }
 
-/// Rewrites `text`, which parses to `old`, so that it parses to `new`. New top-level keys are added in
-/// `order`.
+/// Rewrites `text`, which parses to `old`, so that it parses to `new`. New top-level keys that `key_order`
+/// lists are added in that order, followed by the others.
 pub(crate) fn update(
     text: &str,
     old: &Table,
     new: &Table,
-    order: &[&str],
+    key_order: &[&str],
 ) -> Result<String, toml_edit::TomlError> {
     let mut document: DocumentMut = text.parse()?;
-    update_table(document.as_table_mut(), old, new, order, false);
+    update_table(document.as_table_mut(), old, new, key_order, TableStyle::Section);
     Ok(document.to_string())
 }
 
-/// Applies the difference between `old` and `new` to `target`. `inline` means that `target` is written as
-/// `{ .. }`, and so cannot contain sections.
-fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&str], inline: bool) {
+/// How a table is written.
+#[derive(Clone, Copy)]
+enum TableStyle {
+    /// Under a `[header]`, or at the top level.
+    Section,
+    /// As `{ .. }`. Such a table cannot contain sections.
+    Inline,
+}
+
+/// Applies the difference between `old` and `new` to `target`, which is written in `style`.
+fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, key_order: &[&str], style: TableStyle) {
     for key in old.keys().filter(|key| !new.contains_key(*key)) {
         target.remove(key);
     }
-    let mut entries: Vec<_> = new
+
+    let mut changed: Vec<_> = new
         .iter()
         .filter(|(key, value)| old.get(*key) != Some(value))
         .collect();
-    entries.sort_by_key(|(key, _)| {
-        order
-            .iter()
-            .position(|ordered_key| ordered_key == key)
-            .unwrap_or(usize::MAX)
+    changed.sort_by_key(|(key, _)| {
+        let position = key_order.iter().position(|ordered_key| ordered_key == key);
+        position.unwrap_or(usize::MAX)
     });
-    for (key, value) in entries {
-        match (target.get_mut(key), old.get(key), value) {
-            // A table is edited key by key, so that its unchanged lines stay as they are.
-            (Some(item), Some(Value::Table(old)), Value::Table(new)) => {
-                let inline = item.is_inline_table();
-                if let Some(table) = item.as_table_like_mut() {
-                    update_table(table, old, new, &[], inline);
-                }
-            }
-            (Some(Item::Value(slot)), _, _) => {
-                // Preserve the value's decor, which holds any trailing comment.
-                let decor = slot.decor().clone();
-                *slot = inline_value(value);
-                *slot.decor_mut() = decor;
-            }
-            // The key is new, or its section is replaced as a whole.
-            _ => {
-                let item = if inline {
-                    Item::Value(inline_value(value))
-                } else {
-                    to_item(value)
-                };
-                target.insert(key, item);
-            }
+
+    for (key, value) in changed {
+        if let Some(Value::Table(old_table)) = old.get(key)
+            && let Value::Table(new_table) = value
+            && let Some(item) = target.get_mut(key)
+        {
+            update_nested_table(item, old_table, new_table);
+        } else if let Some(Item::Value(existing)) = target.get_mut(key) {
+            // The decor is the text around a value, which includes any trailing comment.
+            let decor = existing.decor().clone();
+            *existing = inline_value(value);
+            *existing.decor_mut() = decor;
+        } else {
+            // The key is new, or it is a section that is replaced as a whole.
+            let item = match style {
+                TableStyle::Inline => Item::Value(inline_value(value)),
+                TableStyle::Section => to_item(value),
+            };
+            target.insert(key, item);
         }
+    }
+}
+
+/// Edits a nested table key by key, so that its unchanged lines stay as they are.
+fn update_nested_table(item: &mut Item, old: &Table, new: &Table) {
+    let style = if item.is_inline_table() {
+        TableStyle::Inline
+    } else {
+        TableStyle::Section
+    };
+    if let Some(table) = item.as_table_like_mut() {
+        let key_order = [];
+        update_table(table, old, new, &key_order, style);
     }
 }
 
 /// Converts a value to a document item, using `[table]` and `[[array]]` sections where possible.
 fn to_item(value: &Value) -> Item {
-    let table = |contents: &Table| {
-        let mut table = toml_edit::Table::new();
-        // An implicit table gets no header if it holds only other tables. An empty table needs its header.
-        table.set_implicit(!contents.is_empty());
-        update_table(&mut table, &Table::new(), contents, &["name"], false);
-        table
-    };
     match value {
-        Value::Table(contents) => Item::Table(table(contents)),
+        Value::Table(contents) => Item::Table(to_section(contents)),
         Value::Array(items) if !items.is_empty() && items.iter().all(Value::is_table) => {
-            Item::ArrayOfTables(items.iter().filter_map(Value::as_table).map(table).collect())
+            Item::ArrayOfTables(items.iter().filter_map(Value::as_table).map(to_section).collect())
         }
         _ => Item::Value(inline_value(value)),
     }
+}
+
+/// Builds a new section. Its key `name`, if it has one, comes first.
+fn to_section(contents: &Table) -> toml_edit::Table {
+    let mut section = toml_edit::Table::new();
+    // An implicit table gets no header if it holds only other tables. An empty table needs its header.
+    section.set_implicit(!contents.is_empty());
+    let empty = Table::new();
+    update_table(&mut section, &empty, contents, &["name"], TableStyle::Section);
+    section
 }
 
 fn inline_value(value: &Value) -> toml_edit::Value {

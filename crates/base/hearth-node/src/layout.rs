@@ -1,4 +1,9 @@
 //! [`Layout`]: the processes, ports, URLs and paths that follow from a node's spec and data directory.
+//!
+//! The spec is the node's configuration, and a role is a kind of process. A node that can be part of a
+//! multi-machine cluster has an address. Without one, a single machine may simulate several nodes.
+//!
+//! Chainfire is the cluster's etcd-compatible store, FlareDB its database, and Aegis its identity service.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,7 +32,7 @@ pub struct Process {
     /// The name on this host. It names the process's configuration file, certificate, log, pid file and data
     /// directory.
     pub name: String,
-    /// The name in logs and metrics, which is unique in the cluster.
+    /// The process's cluster-wide name, for logs and metrics. Unlike `name`, no two machines share it.
     pub cluster_name: String,
     /// The process's entry in the role table.
     pub role: &'static Role,
@@ -57,7 +62,8 @@ impl Layout {
     pub fn new(data: &Path, spec: NodeSpec) -> Result<Self, NodeError> {
         let mut absolute =
             std::path::absolute(data).map_err(NodeError::io("use the data directory", data))?;
-        // `absolute` keeps `..`. Resolving it needs the file system, and fails if the directory does not exist yet.
+        // `std::path::absolute` keeps `..`. Resolving that needs the file system and fails if the directory
+        // does not exist yet, in which case the path stays as it is.
         if absolute.components().any(|part| part == Component::ParentDir) {
             absolute = absolute.canonicalize().unwrap_or(absolute);
         }
@@ -77,39 +83,52 @@ impl Layout {
     /// Returns all processes, in the order of the role table.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
-        let spec = &self.spec;
-        let nodes = self.spec.node_names();
-        let mut roles = spec.active_roles();
-        roles.retain(|role| !self.first_release_only || role.is_in_first_release());
         let mut processes = vec![];
-        for role in roles {
-            // Several processes of one role use consecutive blocks of ports.
-            let stride = u16::try_from(role.ports.len()).unwrap_or_default();
-            for (name, index) in spec.process_names(role).into_iter().zip(0_u16..) {
-                let node = match (role.scale, nodes.get(usize::from(index))) {
-                    (Scale::Nodes, Some(node)) => node.clone(),
-                    _ => spec.name.to_string(),
-                };
-                // Names without the node in them repeat on every machine, so the node's name is appended.
-                let cluster_name = match role.scale {
-                    Scale::One | Scale::Stores if spec.address.is_some() => format!("{name}-{node}"),
-                    _ => name.clone(),
-                };
-                processes.push(Process {
-                    name,
-                    cluster_name,
-                    role,
-                    identity: role.identity_on(&node),
-                    node,
-                    ports: role
-                        .ports
-                        .iter()
-                        .map(|port| self.port(*port) + stride * index)
-                        .collect(),
-                });
+        for role in self.spec.active_roles() {
+            if self.first_release_only && !role.is_in_first_release() {
+                continue;
+            }
+            for (name, index) in self.spec.process_names(role).into_iter().zip(0_u16..) {
+                processes.push(self.new_process(role, name, index));
             }
         }
         processes
+    }
+
+    /// Describes the process `name`, which is number `index`, from 0, among this machine's processes of
+    /// `role`.
+    fn new_process(&self, role: &'static Role, name: String, index: u16) -> Process {
+        // A role with `Scale::Nodes` has one process for each node on this machine.
+        let node = if role.scale == Scale::Nodes
+            && let Some(node) = self.spec.node_names().get(usize::from(index))
+        {
+            node.clone()
+        } else {
+            self.spec.name.to_string()
+        };
+
+        // Names such as `aegis` and `flaredb-1` repeat on every machine, so the node's name is appended.
+        let is_multi_machine = self.spec.address.is_some();
+        let cluster_name = match role.scale {
+            Scale::One | Scale::Stores if is_multi_machine => format!("{name}-{node}"),
+            _ => name.clone(),
+        };
+
+        // Several processes of one role use consecutive blocks of ports.
+        let block_size = u16::try_from(role.ports.len()).unwrap_or_default();
+        let ports = role
+            .ports
+            .iter()
+            .map(|port| self.port(*port) + block_size * index);
+
+        Process {
+            name,
+            cluster_name,
+            role,
+            identity: role.identity_on(&node),
+            node,
+            ports: ports.collect(),
+        }
     }
 
     /// Returns the processes of one role.
@@ -139,7 +158,7 @@ impl Layout {
         format!("https://127.0.0.1:{}", self.port(port))
     }
 
-    /// Returns `host:port` for this host, followed by each peer.
+    /// Returns `host:port` for this host, followed by each peer, which is another control-plane node.
     #[must_use]
     pub fn endpoints(&self, port: Port) -> Vec<String> {
         let peers = self.spec.peers.iter().map(|peer| peer.address);
@@ -152,17 +171,20 @@ impl Layout {
     /// Returns `host:port` of every Chainfire member, local members first.
     #[must_use]
     pub fn chainfire_endpoints(&self) -> Vec<String> {
-        if self.spec.address.is_some() {
+        let is_multi_machine = self.spec.address.is_some();
+        if is_multi_machine {
             return self.endpoints(roles::CHAINFIRE_CLIENT);
         }
+        // All members run on this machine. The first port of each is its client port.
         let members = self.processes_of("chainfire");
         members
             .iter()
-            .filter_map(|member| Some(member.listen(0)?.to_string()))
+            .filter_map(|member| member.listen(0))
+            .map(|address| address.to_string())
             .collect()
     }
 
-    /// Returns `host:port` of every placement driver, the local one first.
+    /// Returns `host:port` of every placement driver, FlareDB's coordinator. The local one is first.
     #[must_use]
     pub fn placement_drivers(&self) -> Vec<String> {
         self.endpoints(roles::FLAREDB_PD)
@@ -181,10 +203,13 @@ impl Layout {
 
     /// Returns the origin at which browsers reach this node's web console.
     pub(crate) fn console_url(&self) -> String {
-        self.public_url().unwrap_or_else(|| {
-            let host = self.spec.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-            format!("https://{}", SocketAddr::new(host, self.port(roles::API)))
-        })
+        self.public_url().unwrap_or_else(|| self.host_url(roles::API))
+    }
+
+    /// Returns the URL of a port at the node's address, or on loopback if the node has none.
+    fn host_url(&self, port: Port) -> String {
+        let host = self.spec.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        format!("https://{}", SocketAddr::new(host, self.port(port)))
     }
 
     /// Returns the issuer of user tokens.
@@ -196,14 +221,14 @@ impl Layout {
     /// Returns the issuer that applies when the cluster has no public URL.
     #[must_use]
     pub fn internal_issuer(&self) -> String {
-        self.spec.issuer.clone().unwrap_or_else(|| {
-            let host = self.spec.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-            format!("https://{}", SocketAddr::new(host, self.port(roles::AEGIS)))
-        })
+        self.spec
+            .issuer
+            .clone()
+            .unwrap_or_else(|| self.host_url(roles::AEGIS))
     }
 
-    /// Returns the name of the certificate that local tools use. A joined node has no operator certificate,
-    /// so it uses the certificate of its first process.
+    /// Returns the name of the certificate that local tools use. On the cluster's first node that is `root`,
+    /// the operator certificate. A node that joined has none, and uses the certificate of its first process.
     #[must_use]
     pub fn operator(&self) -> String {
         if self.spec.joined
@@ -214,7 +239,7 @@ impl Layout {
         "root".to_owned()
     }
 
-    /// Returns the name of the certificate that local tools use for FlareDB.
+    /// Like [`Self::operator`], for FlareDB. A node that joined uses its placement driver's certificate.
     #[must_use]
     pub const fn database_operator(&self) -> &'static str {
         if self.spec.joined { "flaredb-pd" } else { "root" }
@@ -265,7 +290,7 @@ impl Layout {
         self.data.join(name)
     }
 
-    /// Returns the path of the control socket of an agent or a guard.
+    /// Returns the path of the control socket of an agent, which runs VMs, or of a guard, which fences them.
     #[must_use]
     pub fn control_socket(&self, name: &str) -> PathBuf {
         self.state_dir(name).join("control.sock")
@@ -287,7 +312,9 @@ impl Layout {
 /// Returns the host's total memory, or 4 GiB if the system does not report it.
 fn machine_memory_mib() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    // The line looks like `MemTotal:  16384000 kB`.
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = total.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    kib.map_or(4096, |kib| kib >> 10)
+    let number = total.and_then(|rest| rest.split_whitespace().next());
+    let kib = number.and_then(|number| number.parse::<u64>().ok());
+    kib.map_or(4096, |kib| kib / 1024)
 }

@@ -13,15 +13,21 @@ pub(crate) type Change = (Key, Option<Value>);
 pub(crate) fn diff(old: &Table, new: &Table) -> Vec<Change> {
     let removed = old.keys().filter(|key| !new.contains_key(*key));
     let mut changes: Vec<Change> = removed.map(|key| (vec![key.clone()], None)).collect();
-    let empty = Table::new();
     for (key, value) in new {
-        // The paths of these changes are relative to `key`.
-        let nested_changes = match (old.get(key), value) {
-            (Some(Value::Table(old)), Value::Table(new)) => diff(old, new),
-            (None, Value::Table(new)) if !new.is_empty() => diff(&empty, new),
-            (Some(old), new) if old == new => vec![],
-            _ => vec![(vec![], Some(value.clone()))],
+        let old_value = old.get(key);
+        if old_value == Some(value) {
+            continue;
+        }
+        let nested_changes = match (old_value, value) {
+            (Some(Value::Table(old_table)), Value::Table(new_table)) => diff(old_table, new_table),
+            // A new table is added key by key. An empty one has no keys, so it counts as a single value.
+            (None, Value::Table(new_table)) if !new_table.is_empty() => leaves(new_table),
+            _ => {
+                changes.push((vec![key.clone()], Some(value.clone())));
+                continue;
+            }
         };
+        // The nested paths are relative to `key`.
         for (mut path, new_value) in nested_changes {
             path.insert(0, key.clone());
             changes.push((path, new_value));
@@ -41,36 +47,55 @@ pub(crate) fn apply(table: &mut Table, changes: &[Change]) {
     }
 }
 
-/// Sets `key` to `value`, creating parent tables as needed, or removes the key if `value` is `None`. Setting
-/// an empty table leaves an existing table unchanged.
+/// Sets `key` to `value`, or removes the key if `value` is `None`.
 pub(crate) fn put(table: &mut Table, key: &[String], value: Option<&Value>) {
-    match (key, value) {
-        ([], _) => {}
-        ([last], Some(value)) => {
-            let is_empty_table = value.as_table().is_some_and(Table::is_empty);
-            let keeps_existing = is_empty_table && table.get(last).is_some_and(Value::is_table);
-            if !keeps_existing {
-                table.insert(last.clone(), value.clone());
-            }
+    match value {
+        Some(value) => set(table, key, value),
+        None => remove(table, key),
+    }
+}
+
+/// Sets `key`, creating parent tables as needed. An empty table only ensures that a table exists, so it does
+/// not replace an existing one.
+fn set(table: &mut Table, key: &[String], value: &Value) {
+    let Some((first, rest)) = key.split_first() else {
+        return;
+    };
+    let has_table = table.get(first).is_some_and(Value::is_table);
+    if rest.is_empty() {
+        let is_empty_table = value.as_table().is_some_and(Table::is_empty);
+        let keeps_existing = is_empty_table && has_table;
+        if !keeps_existing {
+            table.insert(first.clone(), value.clone());
         }
-        ([last], None) => {
-            table.remove(last);
-        }
-        ([first, rest @ ..], _) => {
-            if value.is_some() && !table.get(first).is_some_and(Value::is_table) {
-                table.insert(first.clone(), Table::new().into());
-            }
-            if let Some(Value::Table(inner)) = table.get_mut(first) {
-                put(inner, rest, value);
-            }
-        }
+        return;
+    }
+    if !has_table {
+        table.insert(first.clone(), Table::new().into());
+    }
+    if let Some(Value::Table(inner)) = table.get_mut(first) {
+        set(inner, rest, value);
+    }
+}
+
+fn remove(table: &mut Table, key: &[String]) {
+    let Some((first, rest)) = key.split_first() else {
+        return;
+    };
+    if rest.is_empty() {
+        table.remove(first);
+    } else if let Some(Value::Table(inner)) = table.get_mut(first) {
+        remove(inner, rest);
     }
 }
 
 pub(crate) fn get<'a>(table: &'a Table, key: &[String]) -> Option<&'a Value> {
     let (first, rest) = key.split_first()?;
-    rest.iter()
-        .try_fold(table.get(first)?, |value, part| value.get(part))
+    let mut value = table.get(first)?;
+    for part in rest {
+        value = value.get(part)?;
+    }
+    Some(value)
 }
 
 /// Returns whether the keys are equal or one is a prefix of the other.
@@ -81,20 +106,23 @@ pub(crate) fn overlap(a: &[String], b: &[String]) -> bool {
 /// Converts a JSON value to TOML, omitting `null`s.
 pub(crate) fn from_json(value: serde_json::Value) -> Option<Value> {
     use serde_json::Value as Json;
-    Some(match value {
-        Json::Null => return None,
-        Json::Bool(flag) => flag.into(),
-        Json::Number(number) => number
-            .as_i64()
-            .map(Value::from)
-            .or_else(|| number.as_f64().map(Value::from))?,
-        Json::String(text) => text.into(),
-        Json::Array(items) => Value::Array(items.into_iter().filter_map(from_json).collect()),
-        Json::Object(fields) => Value::Table(
-            fields
-                .into_iter()
-                .filter_map(|(key, value)| Some((key, from_json(value)?)))
-                .collect(),
-        ),
-    })
+    match value {
+        Json::Null => None,
+        Json::Bool(flag) => Some(flag.into()),
+        Json::Number(number) => match number.as_i64() {
+            Some(integer) => Some(integer.into()),
+            None => number.as_f64().map(Value::from),
+        },
+        Json::String(text) => Some(text.into()),
+        Json::Array(items) => Some(Value::Array(items.into_iter().filter_map(from_json).collect())),
+        Json::Object(fields) => {
+            let mut table = Table::new();
+            for (key, field) in fields {
+                if let Some(converted) = from_json(field) {
+                    table.insert(key, converted);
+                }
+            }
+            Some(Value::Table(table))
+        }
+    }
 }

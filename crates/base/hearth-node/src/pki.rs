@@ -1,7 +1,11 @@
 //! A node's certificates: the names that they carry, and issuing them locally. Issuing needs the CA key,
-//! which every control-plane node has once its Aegis has run.
+//! which every control-plane node has once its Aegis, the identity service, has run.
 //!
-//! The certificates of a restored cluster also carry its incarnation, a name that identifies the restore.
+//! Besides the node's address, a certificate may carry two special DNS names:
+//!
+//! - The *machine name* identifies the machine. After a machine is removed, the cluster rejects that name.
+//! - The *incarnation* identifies the restore from which the cluster came, so that a restored cluster and its
+//!   original reject each other. A cluster that was never restored has none.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -16,8 +20,8 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::{Layout, NodeError, Process};
 
-/// A certificate with less validity left than this is reissued, because its process was stopped for too long
-/// to renew it.
+/// A certificate with less validity left than this is reissued locally. A running process renews its
+/// certificate much earlier, so such a certificate belongs to a process that was stopped for a long time.
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// The name in `pki/` of the certificate that local administration tools use.
@@ -27,37 +31,47 @@ const OPERATOR_IDENTITY: &str = "operator/root";
 /// The file in `pki/` that holds the incarnation on the nodes of a restored cluster.
 const INCARNATION_FILE: &str = "incarnation";
 
+/// Returns the names in the named certificate, or `None` if it cannot be read.
 fn certificate_names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
     let leaf = CertificateDer::from_pem_file(layout.tls(certificate).cert).ok()?;
     Some(PeerNames::of(&leaf))
 }
 
-/// Returns the machine name in this node's certificates. After a machine is removed, the cluster rejects it
-/// by this name. Kindling assigns the name to joining nodes.
+/// Returns the machine name for this node's certificates.
 #[must_use]
 pub fn machine_name(layout: &Layout) -> String {
-    let assigned =
-        certificate_names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
-    assigned
-        .or_else(|| layout.recorded_machine_name())
-        .unwrap_or_else(|| {
-            // The cluster's first node names itself. The name is also a DNS label, so it must fit in 63 characters.
-            format!("{:.57}-first", layout.spec.name.as_str())
-        })
+    // A node that joins is assigned its name by the cluster, as part of its first certificates.
+    if let Some(names) = certificate_names(layout, &layout.operator())
+        && let Some(assigned) = names.machine()
+    {
+        return assigned.to_owned();
+    }
+    if let Some(recorded) = layout.recorded_machine_name() {
+        return recorded;
+    }
+    // The cluster's first node names itself. The result is a DNS label, so it must fit in 63 characters.
+    format!("{:.57}-first", layout.spec.name.as_str())
 }
 
+/// Returns the incarnation in [`INCARNATION_FILE`], if there is one.
 fn recorded_incarnation(layout: &Layout) -> Option<Incarnation> {
-    Incarnation::parse(fs::read_to_string(layout.pki(INCARNATION_FILE)).ok()?.trim())
+    let text = fs::read_to_string(layout.pki(INCARNATION_FILE)).ok()?;
+    Incarnation::parse(text.trim())
 }
 
-/// Returns the incarnation, which identifies the restore that created the node's cluster. A joining node
-/// learns it from its first certificates.
+/// Returns the incarnation of the node's cluster, or `None` if the cluster was never restored.
 #[must_use]
 pub fn incarnation(layout: &Layout) -> Option<Incarnation> {
-    recorded_incarnation(layout).or_else(|| Incarnation::of(&certificate_names(layout, &layout.operator())?))
+    if let Some(recorded) = recorded_incarnation(layout) {
+        return Some(recorded);
+    }
+    // A node that has just joined knows the incarnation only from its certificates.
+    let names = certificate_names(layout, &layout.operator())?;
+    Incarnation::of(&names)
 }
 
-/// Returns whether the node's cluster is a restore drill.
+/// Returns whether the node's cluster is a drill: a trial restore, made while the original cluster still
+/// runs.
 #[must_use]
 pub fn is_drill(layout: &Layout) -> bool {
     incarnation(layout).is_some_and(|incarnation| incarnation.is_drill())
@@ -72,6 +86,7 @@ pub fn record_incarnation(layout: &Layout, incarnation: &Incarnation) -> Result<
     )?)
 }
 
+/// Returns the cluster's public DNS name, if there is one and the certificate of `process` must carry it.
 fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> {
     if process.role.public {
         layout.spec.public.name.as_ref()
@@ -84,35 +99,41 @@ fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> 
 /// spec requires.
 #[must_use]
 pub fn is_current(layout: &Layout, process: &Process) -> bool {
-    let has_dns_name =
-        |name| certificate_names(layout, &process.name).is_some_and(|names| names.dns.contains(name));
-    is_valid(layout, &process.name) && public_name(layout, process).is_none_or(has_dns_name)
+    if !is_valid(layout, &process.name) {
+        return false;
+    }
+    let Some(required_name) = public_name(layout, process) else {
+        return true;
+    };
+    certificate_names(layout, &process.name).is_some_and(|names| names.dns.contains(required_name))
 }
 
 /// Returns whether the named certificate loads, has not lapsed, and has [`MIN_REMAINING_VALIDITY`] left.
 fn is_valid(layout: &Layout, certificate: &str) -> bool {
-    let identity = Identity::load(&layout.tls(certificate));
-    identity.is_ok_and(|identity| {
-        let (_, not_after) = identity.validity();
-        !is_lapsed(layout, &identity) && not_after > SystemTime::now() + MIN_REMAINING_VALIDITY
-    })
+    let Ok(identity) = Identity::load(&layout.tls(certificate)) else {
+        return false;
+    };
+    let (_, not_after) = identity.validity();
+    !is_lapsed(layout, &identity) && not_after > SystemTime::now() + MIN_REMAINING_VALIDITY
 }
 
-/// Returns whether peers would reject a certificate now: it has expired, is not yet valid because of a wrong
-/// clock, or lacks the node's address or incarnation.
+/// Returns whether a certificate has *lapsed*, which means that peers would reject it now. It has then
+/// expired, is not yet valid because of a wrong clock, or lacks the node's address or incarnation.
 #[must_use]
 pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
     let (not_before, not_after) = identity.validity();
     if !(not_before..not_after).contains(&SystemTime::now()) {
         return true;
     }
-    if recorded_incarnation(layout).is_some_and(|recorded| identity.incarnation() != Some(recorded)) {
+    let lacks_incarnation =
+        recorded_incarnation(layout).is_some_and(|recorded| identity.incarnation() != Some(recorded));
+    if lacks_incarnation {
         return true;
     }
-    layout
-        .spec
-        .address
-        .is_some_and(|address| !identity.names().ips.contains(&address))
+    match layout.spec.address {
+        Some(address) => !identity.names().ips.contains(&address),
+        None => false,
+    }
 }
 
 /// Returns whether this node can issue its own certificates.
@@ -128,27 +149,35 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
         has_ca_key(layout)
             && Identity::load(&layout.tls(name)).is_ok_and(|identity| is_lapsed(layout, &identity))
     };
-    for process in layout
-        .processes()
-        .iter()
-        .filter(|process| needs_renewal(&process.name))
-    {
-        ensure_process(layout, process)?;
+    for process in layout.processes() {
+        if needs_renewal(&process.name) {
+            ensure_process(layout, &process)?;
+        }
     }
     if needs_renewal(OPERATOR_CERTIFICATE) {
         ensure_operator(layout)?;
     }
-    // A joined node has the incarnation only in its certificates at first. Record it for those issued later.
-    if let (None, Some(from_certificate)) = (recorded_incarnation(layout), incarnation(layout)) {
+    // A node that has just joined has the incarnation only in its certificates. Record it, so that it is
+    // known even when those are replaced.
+    if recorded_incarnation(layout).is_none()
+        && let Some(from_certificate) = incarnation(layout)
+    {
         record_incarnation(layout, &from_certificate)?;
     }
     Ok(())
 }
 
-/// Issues the operator certificate of a cluster's new first node with the given machine name. The node's
-/// other certificates then inherit that name.
+/// Issues the operator certificate with the machine name `machine`. On a cluster's first node this names the
+/// machine, because [`machine_name`] reads that certificate when the others are issued.
 pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
-    issue(layout, machine, OPERATOR_CERTIFICATE, OPERATOR_IDENTITY, None)
+    let public_name = None;
+    issue(
+        layout,
+        machine,
+        OPERATOR_CERTIFICATE,
+        OPERATOR_IDENTITY,
+        public_name,
+    )
 }
 
 /// Issues a process's certificate with the CA key in `pki/`, unless it [`is_current`].
@@ -175,9 +204,11 @@ pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
     if is_valid(layout, OPERATOR_CERTIFICATE) {
         return Ok(());
     }
+    // Passing the current machine name reissues the certificate without renaming the machine.
     name_machine(layout, &machine_name(layout))
 }
 
+/// Issues a certificate for `identity`, and writes it to `pki/CERTIFICATE.crt` and `pki/CERTIFICATE.key`.
 fn issue(
     layout: &Layout,
     machine: &str,

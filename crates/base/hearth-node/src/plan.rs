@@ -1,5 +1,8 @@
-//! The list of processes that the supervisor starts: those of the spec, plus any that `conf/processes.toml`
-//! adds or changes.
+//! The plan: the list of processes that the supervisor starts.
+//!
+//! The plan is generated from the node's spec and written to `conf/processes.toml`, where the operator may
+//! add or change entries. Release 0.1.0 must still be able to run that file after a rollback, so the file
+//! leaves out newer roles. [`Plan::prepare`] adds them back.
 
 use std::path::{Path, PathBuf};
 
@@ -10,18 +13,18 @@ use crate::{Layout, NodeError, Process, document};
 
 /// The supervisor reloads its plan when this file appears in the data directory, and then removes the file.
 pub const RELOAD_FILE: &str = "run/reload";
-/// A supervisor that follows the node spec writes a copy of its pid file here. The supervisor of release
-/// 0.1.0 does not.
+/// A supervisor that follows the node's spec writes a copy of its pid file here. The supervisor of release
+/// 0.1.0 knows no spec and writes no copy, so the two can be told apart.
 pub const FOLLOWS_SPEC_FILE: &str = "run/supervisor.follows-spec";
 
 /// Marks that `hearth cluster restore` has not filled the databases yet. While this file is in the data
 /// directory, only [`RESTORE_ROLES`] run.
 pub const RESTORING_FILE: &str = "restoring";
-/// Replaces [`RESTORING_FILE`] when the restore is complete. In Kindling's data directory, it marks the
-/// machines in the restored records as lost.
+/// Replaces [`RESTORING_FILE`] when the restore is complete. Kindling, which manages the cluster's machines,
+/// takes a file of this name in its data directory to mean that the restored machines are lost.
 pub const RESTORED_FILE: &str = "restored";
-/// Marks that the restored Chainfire still holds leases of the original cluster's processes. While this file
-/// and [`RESTORING_FILE`] exist, only Chainfire runs.
+/// Marks that the restored Chainfire store still holds leases of the original cluster's processes. While this
+/// file and [`RESTORING_FILE`] exist, only Chainfire runs.
 pub const STALE_LEASES_FILE: &str = "run/stale-leases";
 /// The roles that a restore needs before all others.
 pub const RESTORE_ROLES: [&str; 3] = ["chainfire", "flaredb-pd", "flaredb-server"];
@@ -51,8 +54,29 @@ pub struct PlanEntry {
     pub program: Option<PathBuf>,
 }
 
+impl PlanEntry {
+    fn derive(layout: &Layout, process: Process) -> Self {
+        // Pass `--config` instead of `--node`, because the supervisor may have to roll back to a release that
+        // lacks `--node`.
+        let config = layout.conf(&process.name).display().to_string();
+        let args = [process.role.name, "--config", &config, "--own-session"];
+        // A role's first port serves `/readyz`. A role without ports has a control socket instead.
+        let ready = match process.listen(0) {
+            Some(address) => format!("https://{address}/readyz"),
+            None => format!("unix:{}", layout.control_socket(&process.name).display()),
+        };
+        Self {
+            name: process.name,
+            args: args.map(str::to_owned).into(),
+            stage: process.role.stage,
+            ready,
+            program: None,
+        }
+    }
+}
+
 impl Plan {
-    /// Reads `conf/processes.toml`. The file omits roles that are newer than release 0.1.0.
+    /// Reads `conf/processes.toml`, which lacks the roles that are newer than release 0.1.0.
     ///
     /// # Errors
     /// Fails if the file is missing, malformed or from a newer build.
@@ -71,61 +95,53 @@ impl Plan {
         layout.sync()?;
         let mut plan = Self::read(data)?;
         plan.add_missing(Self::derive(&layout).process);
+
         // The readiness probes need a valid certificate before any process runs. An error is ignored here,
         // because each affected process reports it.
         let _ = crate::pki::renew_lapsed(&layout);
+
         if data.join(RESTORING_FILE).exists() {
-            let roles: &[&str] = if data.join(STALE_LEASES_FILE).exists() {
+            let needed_roles: &[&str] = if data.join(STALE_LEASES_FILE).exists() {
                 &["chainfire"]
             } else {
                 &RESTORE_ROLES
             };
-            let is_needed = |process: Process| roles.contains(&process.role.name);
-            plan.process
-                .retain(|entry| layout.process(&entry.name).is_some_and(is_needed));
+            plan.process.retain(|entry| match layout.process(&entry.name) {
+                Some(process) => needed_roles.contains(&process.role.name),
+                // The operator added this entry, so it has no role.
+                None => false,
+            });
         }
         Ok(plan)
     }
 
+    /// Generates the plan that follows from the spec alone.
     pub(crate) fn derive(layout: &Layout) -> Self {
-        let entries = layout.processes().into_iter().map(|process| {
-            // Pass `--config` instead of `--node`, because the supervisor may have to roll back to a release
-            // that lacks `--node`.
-            let config = layout.conf(&process.name).display().to_string();
-            PlanEntry {
-                args: [process.role.name, "--config", &config, "--own-session"]
-                    .map(str::to_owned)
-                    .into(),
-                stage: process.role.stage,
-                ready: match process.listen(0) {
-                    Some(address) => format!("https://{address}/readyz"),
-                    None => format!("unix:{}", layout.control_socket(&process.name).display()),
-                },
-                program: None,
-                name: process.name,
-            }
-        });
+        let processes = layout.processes().into_iter();
+        let entries = processes.map(|process| PlanEntry::derive(layout, process));
         Self {
             tls: layout.tls(&layout.operator()),
             process: entries.collect(),
         }
     }
 
-    /// Applies the changes between the generated plans `old` and `new` to this plan, which is `old` plus the
-    /// operator's edits. An edited entry is kept as it is, unless `new` no longer has that process.
+    /// Updates this plan after the generated plan has changed from `old` to `new`. This plan is `old` plus
+    /// the operator's edits, and those edits are kept.
     pub(crate) fn rebased(mut self, old: &Self, new: &Self) -> Self {
         if self.tls == old.tls {
             self.tls = new.tls.clone();
         }
-        self.process
-            .retain_mut(|entry| match (old.entry(&entry.name), new.entry(&entry.name)) {
-                (Some(_), None) => false,
-                (Some(old), Some(new)) if entry == old => {
-                    new.clone_into(entry);
-                    true
-                }
-                _ => true,
-            });
+        // A process that is no longer generated is removed, even if its entry was edited.
+        self.process.retain(|entry| {
+            let is_dropped = old.entry(&entry.name).is_some() && new.entry(&entry.name).is_none();
+            !is_dropped
+        });
+        for entry in &mut self.process {
+            let is_unedited = old.entry(&entry.name) == Some(&*entry);
+            if is_unedited && let Some(updated) = new.entry(&entry.name) {
+                updated.clone_into(entry);
+            }
+        }
         self.add_missing(new.process.clone());
         self
     }
@@ -145,5 +161,9 @@ impl Plan {
 #[must_use]
 pub fn supervisor_follows_spec(data: &Path) -> bool {
     let read = |file| std::fs::read(data.join(file)).ok();
-    read(FOLLOWS_SPEC_FILE).is_some_and(|copy| Some(copy) == read("run/supervisor.pid"))
+    let Some(copy) = read(FOLLOWS_SPEC_FILE) else {
+        return false;
+    };
+    // A copy that differs from the pid file was left by an earlier supervisor.
+    read("run/supervisor.pid") == Some(copy)
 }

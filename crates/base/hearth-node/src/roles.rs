@@ -1,17 +1,21 @@
-//! The role table: every kind of process that a node can run, and the settings that each derives from the spec.
+//! The role table: every kind of process that a node can run, and the settings that each derives from the
+//! node's spec.
 //!
-//! To add a role, add a row here and an arm in `bin/hearthd/src/roles.rs`. Certificates, Chainfire's access rules, the
-//! start order, `hearthd`'s subcommands, `hearth status` and metrics collection all follow from the row.
+//! To add a role, add a row here and an arm in `bin/hearthd/src/roles.rs`. Certificates, Chainfire's access
+//! rules, the start order, `hearthd`'s subcommands, `hearth status` and metrics collection all follow from
+//! the row.
 //!
-//! The services are Chainfire (the etcd-compatible store), Aegis (identity), FlashDNS, FlareDB (the distributed
-//! database), PlasmaVMC (VMs) and Kindling (joining machines). Each `*_settings` function returns its role's own
-//! TOML table. There, `process.listen(n)` is the loopback address of entry `n` in the role's `ports`.
+//! The services are Chainfire (the etcd-compatible store), Aegis (identity), FlashDNS, FlareDB (the
+//! distributed database), PlasmaVMC (VMs) and Kindling (joining machines). A cluster either spans several
+//! machines with one node each, or runs on a single machine, which may simulate several nodes.
+//!
+//! Each `*_settings` function returns its role's own TOML table. A key whose value is `None` is left out.
+//! `process.listen(n)` is the loopback address of entry `n` in the role's `ports`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
-use ipnet::Ipv4Net;
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -130,14 +134,14 @@ pub const NODE_MONITOR: Port = Port::new(8451, 20);
 /// How many processes of a role a machine runs, and their names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// One process, named after the role.
+    /// One process, named after the role, such as `aegis`.
     One,
-    /// `local_members` processes named `ROLE-1` and so on, or one named `ROLE-NODE` on a node with an
-    /// address.
+    /// Chainfire's members. A single-machine cluster has `local_members` of them: `chainfire-1`,
+    /// `chainfire-2` and so on. In a multi-machine cluster, each machine has one, such as `chainfire-node01`.
     Members,
-    /// `local_members` processes named `TABLE-1` and so on.
+    /// FlareDB's stores. There are `local_members` of them: `flaredb-1`, `flaredb-2` and so on.
     Stores,
-    /// One process per local node, named `ROLE-NODE`.
+    /// One process for each node on the machine, such as `agent-node01` and `agent-node02`.
     Nodes,
 }
 
@@ -191,13 +195,16 @@ pub struct Role {
     pub store: StoreAccess,
     /// Derives the contents of the role's own table. Keys whose value is `null` are omitted.
     pub settings: fn(&Layout, &Process) -> Value,
-    /// Derived keys that release 0.1.0 does not know. They take effect but are not written to
-    /// `conf/NAME.toml`, because scripts append lines to that file. A duplicate key, or a new table at the
-    /// end of the file, would break those scripts.
+    /// Derived keys that release 0.1.0 does not know. They take effect like any other, because
+    /// [`Layout::config`] derives a process's settings from the spec and takes only edits from its file.
+    ///
+    /// They are not written to that file, `conf/NAME.toml`. Release 0.1.0 must read the file after a
+    /// rollback. Scripts also append lines to it, which would break if it already had the key or ended in a
+    /// new table.
     pub newer_keys: &'static [&'static str],
 }
 
-/// The identity of roles that act for their node.
+/// The identity of roles that act for their node. [`Role::identity_on`] replaces `NODE` with the node's name.
 pub const NODE_IDENTITY: &str = "node/NODE";
 /// Number of leading entries in [`ROLES`] that release 0.1.0 has.
 const FIRST_RELEASE_ROLE_COUNT: usize = 11;
@@ -255,7 +262,7 @@ pub static ROLES: &[Role] = &[
         stage: 2,
         ports: &[AEGIS],
         store: StoreAccess::Prefixes {
-            // Aegis's own keys, and the other services' audit outboxes.
+            // Aegis's own keys, and the queues from which it collects the other services' audit records.
             write: &[
                 "/aegis/",
                 "/flaredb/v1/requests/audit/",
@@ -303,7 +310,7 @@ pub static ROLES: &[Role] = &[
         table: "kindling",
         identity: "service/kindling",
         sets: &[RoleSet::ControlPlane, RoleSet::Witness],
-        enabled_if: |spec| spec.address.is_some(),
+        enabled_if: is_multi_machine,
         ports: &[KINDLING],
         store: StoreAccess::Prefixes {
             write: &["/kindling/"],
@@ -375,7 +382,7 @@ pub static ROLES: &[Role] = &[
         identity: NODE_IDENTITY,
         sets: &[RoleSet::Compute],
         needs: &[],
-        // The guard starts before the agent and stops after it.
+        // The guard must run whenever the agent does, so it starts one stage earlier and stops later.
         stage: 4,
         scale: Scale::Nodes,
         exposed: false,
@@ -422,7 +429,7 @@ pub static ROLES: &[Role] = &[
             RoleSet::Database,
             RoleSet::Identity,
         ],
-        // A single-service install needs the proxy only to serve the public issuer URL.
+        // Without the control plane, the proxy is needed only to serve the cluster's public URL.
         enabled_if: |spec| {
             spec.roles.contains(&RoleSet::ControlPlane)
                 || spec.public.name.is_some()
@@ -448,7 +455,8 @@ pub static ROLES: &[Role] = &[
         sets: &[RoleSet::ControlPlane, RoleSet::Witness],
         ports: &[MONITOR],
         store: StoreAccess::Prefixes {
-            // This is under a prefix that every release reserves, whereas `/monitor/` may hold users' keys.
+            // Users may keep their own keys in Chainfire, and earlier releases did not reserve `/monitor/`.
+            // The monitor's keys are therefore below `/aegis/`, which has always been reserved.
             write: &["/aegis/monitor/"],
             read: &[POLICY_PREFIX],
         },
@@ -482,7 +490,7 @@ impl Role {
         self.identity.replace("NODE", node)
     }
 
-    /// Returns the name of this role's process in a join request.
+    /// Returns the name under which a joining machine requests the certificate for this role's process.
     #[must_use]
     pub fn join_name(&self) -> String {
         match self.scale {
@@ -501,24 +509,31 @@ impl Role {
     }
 }
 
+/// Whether the cluster can span several machines. Only then does a node have an address; otherwise everything
+/// listens on loopback.
+fn is_multi_machine(spec: &NodeSpec) -> bool {
+    spec.address.is_some()
+}
+
 fn chainfire_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
-    let member = |name: &str, address: IpAddr, index: u16| {
-        // Each local member has its own pair of consecutive ports.
-        let socket_addr = |port: Port| SocketAddr::new(address, layout.port(port) + 2 * index);
+    let member = |name: &str, address: IpAddr, index_on_machine: u16| {
+        // Each member on a machine has its own pair of consecutive ports.
+        let socket_addr = |port: Port| SocketAddr::new(address, layout.port(port) + 2 * index_on_machine);
         json!({ "name": name, "client": socket_addr(CHAINFIRE_CLIENT), "peer": socket_addr(CHAINFIRE_PEER) })
     };
+
+    let mut members = Vec::new();
     let address = spec.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let local_names = spec.process_names(process.role);
-    let local = local_names
-        .iter()
-        .zip(0..)
-        .map(|(name, index)| member(name, address, index));
-    // The cluster id is derived from the first node's member list, so that list must not include peers.
-    let peers = spec
-        .initial_peers()
-        .iter()
-        .map(|peer| member(&format!("chainfire-{}", peer.name), peer.address, 0));
+    for (name, index) in spec.process_names(process.role).iter().zip(0_u16..) {
+        members.push(member(name, address, index));
+    }
+    // A node that joined also lists its peers, each of which has one member. For the cluster's first node,
+    // `initial_peers` stays empty: the cluster id is derived from that node's list, which must not change.
+    for peer in spec.initial_peers() {
+        members.push(member(&format!("chainfire-{}", peer.name), peer.address, 0));
+    }
+
     json!({
         "member": process.name,
         "cluster": "hearth",
@@ -526,11 +541,12 @@ fn chainfire_settings(layout: &Layout, process: &Process) -> Value {
         "listen_peer": process.listen(1),
         "plaintext_loopback": true,
         "initial_cluster_state": spec.joined.then_some("existing"),
-        "members": local.chain(peers).collect::<Vec<_>>(),
+        "members": members,
     })
 }
 
 fn aegis_settings(layout: &Layout, process: &Process) -> Value {
+    // Aegis queries these services before it deletes a project.
     let services = [
         ("plasmavmc", PLASMAVMC),
         ("flashdns", FLASHDNS_API),
@@ -543,49 +559,60 @@ fn aegis_settings(layout: &Layout, process: &Process) -> Value {
     let project_services: Value = running
         .map(|(role, port)| (role, layout.endpoints(port)))
         .collect();
+
+    // Setting a public URL changes the issuer of tokens. Until then the internal issuer was in use, and Aegis
+    // must keep accepting the tokens that name it.
+    let has_public_url = layout.public_url().is_some();
+    let previous_issuer = has_public_url.then(|| layout.internal_issuer());
+    let serves_console = layout.spec.roles.contains(&RoleSet::ControlPlane);
+    let can_archive_audit_records = layout.spec.runs("flaredb-pd");
     json!({
         "listen": process.listen(0),
         "public_url": layout.issuer(),
-        "previous_public_url": layout.public_url().map(|_| layout.internal_issuer()),
+        "previous_public_url": previous_issuer,
         "domain": layout.spec.domain,
         "project_services": project_services,
-        "console_url": layout.spec.roles.contains(&RoleSet::ControlPlane).then(|| layout.console_url()),
+        "console_url": serves_console.then(|| layout.console_url()),
         "ca_key": layout.pki("ca.key"),
         "bootstrap_token_file": layout.pki("bootstrap.token"),
         "seal_key_file": layout.pki("seal.key"),
-        "audit_pd": layout.spec.runs("flaredb-pd").then(|| layout.placement_drivers()),
+        "audit_pd": can_archive_audit_records.then(|| layout.placement_drivers()),
     })
 }
 
 /// Returns one network per reverse DNS zone of the guests. IPv4 zones end at octet boundaries, so a /22
 /// becomes four /24s.
 fn reverse_networks(spec: &NodeSpec) -> Vec<String> {
-    let zones = |network: Ipv4Net| {
-        network
-            .subnets(network.prefix_len().next_multiple_of(8))
-            .into_iter()
-            .flatten()
-    };
-    let networks = [spec.networks.routed, spec.networks.user];
-    let ipv4 = networks.into_iter().flat_map(zones).map(|zone| zone.to_string());
-    let ipv6 = spec.networks.routed6.map(|network| network.to_string());
-    ipv4.chain(ipv6).collect()
+    let mut zones = Vec::new();
+    for network in [spec.networks.routed, spec.networks.user] {
+        let zone_prefix_len = network.prefix_len().next_multiple_of(8);
+        if let Ok(subnets) = network.subnets(zone_prefix_len) {
+            zones.extend(subnets.map(|subnet| subnet.to_string()));
+        }
+    }
+    if let Some(network) = spec.networks.routed6 {
+        zones.push(network.to_string());
+    }
+    zones
 }
 
 fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
-    let external_listen = spec
-        .address
-        .map(|address| SocketAddr::new(address, layout.port(DNS)));
-    // Guests' queries arrive on loopback, from their node's agent. A node without guests must not forward
-    // loopback queries, or the clients of a local proxy would get recursion.
-    let forward_networks = if spec.runs("plasmavmc") || spec.runs("agent") {
+    let mut listen_dns = Vec::from_iter(process.listen(1));
+    if let Some(address) = spec.address {
+        listen_dns.push(SocketAddr::new(address, layout.port(DNS)));
+    }
+    // FlashDNS resolves other names for clients in these networks. Guests' queries arrive on loopback, so
+    // loopback is allowed where VMs are served. Anywhere else, that would offer recursion to the clients of a
+    // local proxy.
+    let serves_guests = spec.runs("plasmavmc") || spec.runs("agent");
+    let forward_networks = if serves_guests {
         vec!["127.0.0.0/8"]
     } else {
         vec![]
     };
     json!({
-        "listen_dns": process.listen(1).into_iter().chain(external_listen).collect::<Vec<_>>(),
+        "listen_dns": listen_dns,
         "listen_api": process.listen(0),
         "domain": spec.domain,
         "reverse_networks": reverse_networks(spec),
@@ -603,7 +630,8 @@ fn plasmavmc_settings(layout: &Layout, process: &Process) -> Value {
         "routed_network6": layout.spec.networks.routed6.map(|network| network.to_string()),
         "user_network": layout.spec.networks.user.to_string(),
         "aegis_url": layout.issuer(),
-        // Every control-plane machine has this file, also in upgraded clusters. PlasmaVMC derives its own key from it.
+        // This is Aegis's key file, which every control-plane machine has, even in an upgraded cluster.
+        // PlasmaVMC derives its own key from it.
         "seal_key_file": layout.pki("seal.key"),
     })
 }
@@ -614,6 +642,7 @@ fn kindling_settings(layout: &Layout, process: &Process) -> Value {
         "listen": process.listen(0),
         "domain": layout.spec.domain,
         "aegis_url": layout.issuer(),
+        // The local Aegis signs the certificates of joining machines.
         "sign_at": layout.url(AEGIS),
         "node_dir": layout.data,
         "seal_key_file": layout.pki("seal.key"),
@@ -622,15 +651,17 @@ fn kindling_settings(layout: &Layout, process: &Process) -> Value {
 }
 
 fn flaredb_pd_settings(layout: &Layout, process: &Process) -> Value {
-    // A multi-machine cluster starts with one store and reaches three replicas when the third machine joins.
-    let is_multi_machine = layout.spec.address.is_some();
+    let multi_machine = is_multi_machine(&layout.spec);
     json!({
+        // The process's cluster-wide name.
         "name": process.cluster_name,
         "listen": process.listen(0),
         "v1_txn_port": layout.port(FLAREDB_V1_TXN),
         "v1_raw_port": layout.port(FLAREDB_V1_RAW),
-        "replicas": if is_multi_machine { 3 } else { layout.spec.local_members },
-        "first_stores": is_multi_machine.then_some(1),
+        "replicas": if multi_machine { 3 } else { layout.spec.local_members },
+        // The number of stores needed to start; the default is `replicas`. A multi-machine cluster starts
+        // with one store, and reaches three replicas when the third machine joins.
+        "first_stores": multi_machine.then_some(1),
         "plaintext_loopback": true,
     })
 }
@@ -654,16 +685,19 @@ fn flaredb_gateway_settings(layout: &Layout, process: &Process) -> Value {
 }
 
 fn metrics_settings(layout: &Layout, process: &Process) -> Value {
-    let others = layout
-        .processes()
-        .into_iter()
-        .filter(|other| other.name != process.name);
-    let scrape = others
-        .filter_map(|other| Some(json!({ "process": other.cluster_name, "address": other.listen(0)? })));
+    // The collector scrapes every other process on this machine that has a port.
+    let mut scrape_targets = Vec::new();
+    for other in layout.processes() {
+        if other.name != process.name
+            && let Some(address) = other.listen(0)
+        {
+            scrape_targets.push(json!({ "process": other.cluster_name, "address": address }));
+        }
+    }
     json!({
         "listen": process.listen(0),
         "pd": layout.placement_drivers(),
-        "scrape": scrape.collect::<Vec<_>>(),
+        "scrape": scrape_targets,
     })
 }
 
@@ -677,15 +711,20 @@ fn monitor_settings(layout: &Layout, process: &Process) -> Value {
 }
 
 fn relay_settings(layout: &Layout, process: &Process) -> Value {
-    let services = ROLES
+    // The relay forwards the first port of each control-plane service that other machines can reach.
+    let forward_ports: Vec<u16> = ROLES
         .iter()
-        .filter(|role| role.exposed && role.sets.contains(&RoleSet::ControlPlane));
+        .filter(|role| role.exposed && role.sets.contains(&RoleSet::ControlPlane))
+        .filter_map(|role| role.ports.first())
+        .map(|port| layout.port(*port))
+        .collect();
+    let control_plane: Vec<IpAddr> = layout.spec.peers.iter().map(|peer| peer.address).collect();
     json!({
         "listen": process.listen(0),
-        "control_plane": layout.spec.peers.iter().map(|peer| peer.address).collect::<Vec<_>>(),
-        "forward_ports": services.filter_map(|role| Some(layout.port(*role.ports.first()?))).collect::<Vec<_>>(),
+        "control_plane": control_plane,
+        "forward_ports": forward_ports,
         "kindling_port": layout.port(KINDLING),
-        // The supervisor expects releases in this directory on every node.
+        // The supervisor expects releases in Kindling's directory, even on a node that runs no Kindling.
         "releases": layout.state_dir("kindling").join("releases"),
     })
 }
@@ -700,13 +739,14 @@ fn api_settings(layout: &Layout, process: &Process) -> Value {
         "kindling",
         "monitor",
     ];
-    let backends = services.into_iter().filter_map(|name| {
-        let running = layout
-            .processes()
-            .into_iter()
-            .find(|other| other.role.name == name)?;
-        Some(json!({ "name": name, "address": running.listen(0)? }))
-    });
+    let mut backends = Vec::new();
+    for name in services {
+        if let Some(backend) = layout.processes_of(name).first()
+            && let Some(address) = backend.listen(0)
+        {
+            backends.push(json!({ "name": name, "address": address }));
+        }
+    }
     let public = &layout.spec.public;
     json!({
         "listen": process.listen(0),
@@ -716,55 +756,73 @@ fn api_settings(layout: &Layout, process: &Process) -> Value {
         "key": public.key,
         "trusted_proxies": public.trusted_proxies,
         "downloads_dir": layout.data.join("downloads"),
-        "backends": backends.collect::<Vec<_>>(),
+        "backends": backends,
     })
 }
 
 fn guard_settings(layout: &Layout, process: &Process) -> Value {
+    // A single-machine cluster has no failover, so it needs no watchdog.
+    let watchdog = if is_multi_machine(&layout.spec) {
+        Some("/dev/watchdog")
+    } else {
+        None
+    };
     json!({
         "node": process.node,
         "agent_data_dir": layout.state_dir(&format!("agent-{}", process.node)),
-        // A single-machine cluster has no failover, so it needs no watchdog.
-        "watchdog": layout.spec.address.map(|_| "/dev/watchdog"),
+        "watchdog": watchdog,
     })
 }
 
 fn agent_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
     // Nodes on one machine split its memory; CPUs are time-shared anyway.
-    let memory_mib = match spec.local_nodes {
-        0 | 1 => DETECT_FROM_HOST,
-        nodes => {
-            layout
-                .memory_mib
-                .saturating_sub(HOST_RESERVE_MIB)
-                .max(MIN_SHARED_MEMORY_MIB)
-                / u64::from(nodes)
-        }
+    let memory_mib = if spec.local_nodes > 1 {
+        let shared_mib = layout
+            .memory_mib
+            .saturating_sub(HOST_RESERVE_MIB)
+            .max(MIN_SHARED_MEMORY_MIB);
+        shared_mib / u64::from(spec.local_nodes)
+    } else {
+        DETECT_FROM_HOST
     };
+
+    // Guests' DNS queries go to the FlashDNS on this machine if there is one, and otherwise to those of the
+    // control-plane nodes. The agent has a separate key for each case.
+    let mut local_resolver = None;
+    let mut remote_resolvers: Option<Vec<SocketAddr>> = None;
+    if spec.runs("flashdns") {
+        local_resolver = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, layout.port(DNS))));
+    } else {
+        let addresses = spec
+            .peers
+            .iter()
+            .map(|peer| SocketAddr::new(peer.address, layout.port(DNS)));
+        remote_resolvers = Some(addresses.collect());
+    }
+
+    // In a multi-machine cluster, the agent must know its address and the network of the routed guests.
     let guests = spec.networks.routed;
-    let has_dns = spec.runs("flashdns");
-    let remote_dns = spec
-        .peers
-        .iter()
-        .map(|peer| SocketAddr::new(peer.address, layout.port(DNS)));
+    let lan = spec.address.map(|address| {
+json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.prefix_len() })
+});
+
     json!({
         "node": process.node,
         // The control-plane servers that the agent connects to.
         "hubs": layout.endpoints(PLASMAVMC),
         "network": "auto",
         "accelerator": "auto",
-        "resolver": has_dns.then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, layout.port(DNS)))),
-        "resolvers": (!has_dns).then(|| remote_dns.collect::<Vec<_>>()),
+        "resolver": local_resolver,
+        "resolvers": remote_resolvers,
         "vcpus": DETECT_FROM_HOST,
         "memory_mib": memory_mib,
+        // The agent tests KVM by booting this image's kernel. The agents of one machine share the result,
+        // the verdict, through a directory.
         "probe_image": layout.probe_image(),
-        // The result of testing KVM, which the agents of one machine share.
         "verdict_dir": layout.data.join("accelerator"),
         "guard_dir": layout.state_dir(&format!("guard-{}", process.node)),
         "shared_dir": layout.shared_dir(),
-        "lan": spec.address.map(|address| {
-            json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.prefix_len() })
-        }),
+        "lan": lan,
     })
 }

@@ -1,4 +1,7 @@
 //! Tests that unreadable or unrecognized data is neither deleted nor reused by a new backup.
+//!
+//! Each file of a backup is stored as data chunks, plus an index chunk that lists them. The helper `back_up`
+//! stores one small file, and therefore one chunk of each kind.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -37,7 +40,8 @@ fn repair(path: &Path, contents: &[u8]) {
     hearth_disk::durable::write(path, contents, 0o600).unwrap();
 }
 
-/// Creates a backup of two files with two chunks each: `a` and `b`, then `c` and `d`.
+/// Creates a backup of two files with two data chunks each. The chunks of `root` hold `a` and `b`, and those
+/// of `volume` hold `c` and `d`.
 async fn back_up_four_chunks(repository: &Repository) -> Manifest {
     let chunk_bytes = CHUNK_BYTES as u64;
     let mut backup = repository.begin(PROJECT, "four").await.unwrap();
@@ -58,10 +62,12 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
         back_up_four_chunks(&repository).await,
         back_up(&repository, "last", b"two").await,
     ];
+    // The deleted backup leaves garbage, which a collection would remove if it ran.
     back_up(&repository, "deleted", b"garbage").await;
     repository.delete(PROJECT, "deleted").await.unwrap();
     let chunks = repository.list_chunks(PROJECT).await.unwrap();
 
+    // Damage each index and each manifest in turn. Collection must fail and remove nothing.
     let damages: [Damage; 2] = [truncate, fail_reads];
     for backup in &backups {
         let indexes = backup.files.iter().flat_map(|file| &file.index);
@@ -93,6 +99,7 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
     fs::write(&foreign, "not a chunk").unwrap();
     assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
     assert!(foreign.exists());
+    // The other namespace still has its data chunk and its index chunk.
     assert_eq!(repository.list_chunks("other").await.unwrap().len(), 2);
     for backup in &backups {
         assert_eq!(repository.verify(backup).await.unwrap().damaged_chunks, 0);
@@ -104,6 +111,9 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
     let (directory, repository) = new_repository().await;
     let base = back_up_four_chunks(&repository).await;
     let size_bytes = base.files[0].size_bytes;
+
+    // A base is the earlier backup that an incremental one starts from. Damage to any of its data chunks must
+    // fail both the check of the whole base and the start of the affected file.
     let damages: [Damage; 3] = [remove, truncate, lengthen];
     for (name, data) in [("root", b"a"), ("root", b"b"), ("volume", b"c"), ("volume", b"d")] {
         let object = object_name(PROJECT, &chunk_id(&repository, data));
@@ -129,7 +139,7 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
 
     let mut next = repository.begin(PROJECT, "next").await.unwrap();
     next.check_base(&base).await.unwrap();
-    // A partial write needs the rest of the base's chunk.
+    // A chunk is damaged after the check. Writing one byte into that chunk needs the rest of it, and fails.
     let base_chunk = object_name(PROJECT, &chunk_id(&repository, b"a"));
     truncate(&directory.path().join(base_chunk));
     let mut file = next.file("root", size_bytes, base.file("root")).await.unwrap();
@@ -147,27 +157,32 @@ async fn verification_distinguishes_damage_from_io_errors_and_destroys_no_chunk(
     let old = back_up(&repository, "old", b"one").await;
     let new = back_up_four_chunks(&repository).await;
     let path = |object: String| directory.path().join(object);
+    // The last data chunk of `new`.
     let chunk = path(object_name(PROJECT, &chunk_id(&repository, b"d")));
     let intact = fs::read(&chunk).unwrap();
 
+    // A read error says nothing about the chunk, so it is not reported as damage.
     fail_reads(&chunk);
     let result = repository.verify(&new).await;
     assert!(matches!(result, Err(BackupError::Unavailable(_))), "{result:?}");
     repair(&chunk, &intact);
 
-    // A file named `damaged` makes quarantining fail, so the chunk must stay in place.
+    // Verification moves a damaged chunk into the directory `damaged`. A file of that name makes the move
+    // fail, and the chunk must then stay in place.
     fs::write(directory.path().join("damaged"), "").unwrap();
     lengthen(&chunk);
     assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 1);
     assert!(chunk.exists());
 
-    // If a replaced backup has a damaged index, no chunk is skipped.
+    // `verify_replacement` skips the data chunks that all the listed backups contain. With the index of `old`
+    // damaged, its chunks are unknown. Nothing is skipped, and the chunk that is still damaged is found.
     truncate(&path(object_name(PROJECT, &old.files[0].index[0].id)));
     let report = repository.verify_replacement(&new, &[&new, &old]).await.unwrap();
     assert_eq!(report.damaged_chunks, 1);
     repair(&chunk, &intact);
     assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 0);
 
+    // Compared with itself, `new` has no data chunk to read. A damaged index must be found nonetheless.
     truncate(&path(object_name(PROJECT, &new.files[1].index[0].id)));
     let report = repository.verify_replacement(&new, &[&new]).await.unwrap();
     assert_eq!(report.damaged_chunks, 1, "indexes are always read");
@@ -188,6 +203,7 @@ async fn copy_refuses_an_occupied_destination_and_resumes_after_an_interruption(
     let key_file = fs::read_to_string(directory.path().join("repository.json")).unwrap();
     let other_key_file = key_file.replace(repository.id(), "another");
 
+    // Each case puts one foreign file at the destination. The copy must fail and leave only that file there.
     for (object, contents) in [
         ("repository.json", other_key_file.as_str()),
         ("repository.json", "unreadable"),
@@ -233,6 +249,7 @@ async fn check_interrupted_copy(
 async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
     let (_directory, repository) = new_repository().await;
     back_up(&repository, "first", b"one").await;
+    // A namespace or a backup id may have up to 128 characters.
     let too_long = "a".repeat(129);
     for name in ["", ".", "a/b", too_long.as_str()] {
         for outcome in [
@@ -252,10 +269,12 @@ async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
     let longest_valid = &too_long[1..];
     repository.stored_bytes(longest_valid).await.unwrap();
 
+    // A passphrase needs 8 characters, and a directory needs an absolute path.
     let short = repository.change_passphrase("1234567").await;
     assert!(matches!(short, Err(BackupError::Invalid(_))));
     let relative = Location::Directory("backups".into()).repository_id().await;
     assert!(matches!(relative, Err(BackupError::Invalid(_))));
+
     // The same data has different chunk ids in different namespaces.
     assert_ne!(
         repository.key().hash(PROJECT, b"one"),

@@ -22,6 +22,7 @@ async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup_and_collects_no
         .await
         .unwrap();
     repository.write_manifest(&manifest, &lock).await.unwrap();
+
     // Age the lock by half of the expiry time: others still respect it, but its holder must no longer rely on
     // it.
     lock.refreshed_at_ms.fetch_sub(EXPIRY_MS / 2, Ordering::Relaxed);
@@ -29,6 +30,9 @@ async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup_and_collects_no
         repository.write_manifest(&manifest, &lock).await,
         Err(BackupError::LockLost)
     ));
+
+    // `sweep` is the deleting step of garbage collection. With the aged lock, it leaves an unreferenced chunk
+    // for the next collection.
     let garbage = crate::chunk::object_name("project", &[7; 32]);
     repository.store().put(&garbage, vec![1]).await.unwrap();
     let result = repository.sweep("project", &lock).await;

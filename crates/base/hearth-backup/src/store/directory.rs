@@ -1,4 +1,7 @@
 //! The store backend that keeps each object as a file under a directory.
+//!
+//! The key file in the directory's root holds the repository's encrypted key. It is written first, so its
+//! presence also shows that the repository's file system is mounted.
 
 use std::fmt;
 use std::fs::{self, File, Metadata, Permissions};
@@ -28,6 +31,7 @@ impl fmt::Display for Directory {
     }
 }
 
+/// Returns a function for `map_err` that describes the failure of `action` on `path`.
 fn io_error(action: &str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     move |error| {
         let hint = if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
@@ -64,6 +68,25 @@ fn make_sticky(path: &Path) -> io::Result<()> {
         fs::set_permissions(path, Permissions::from_mode(mode | STICKY_BIT))?;
     }
     Ok(())
+}
+
+/// Reads a directory. A missing directory counts as empty, and names that are not UTF-8 are left out.
+fn read_entries(path: &Path) -> io::Result<Vec<(String, Metadata)>> {
+    let Some(listing) = none_if_not_found(fs::read_dir(path))? else {
+        return Ok(Vec::new());
+    };
+    let mut entries = Vec::new();
+    for entry in listing {
+        let entry = entry?;
+        // A temporary file may have been renamed since the directory was read.
+        let Some(metadata) = none_if_not_found(entry.metadata())? else {
+            continue;
+        };
+        if let Ok(name) = entry.file_name().into_string() {
+            entries.push((name, metadata));
+        }
+    }
+    Ok(entries)
 }
 
 impl Directory {
@@ -105,6 +128,7 @@ impl Directory {
         };
         let size = file.metadata().map_err(io_error("read", &path))?.len();
         let mut contents = Vec::with_capacity(usize::try_from(size.min(MAX_OBJECT_BYTES)).unwrap_or(0));
+        // Reading one byte more than the limit reveals an object that is too large.
         file.take(MAX_OBJECT_BYTES + 1)
             .read_to_end(&mut contents)
             .map_err(io_error("read", &path))?;
@@ -117,28 +141,26 @@ impl Directory {
     pub(super) fn put(&self, name: &str, contents: &[u8]) -> Result<()> {
         // Without the key file, this may be the mount point of an unmounted file system. Do not write to the
         // disk underneath.
-        let Ok(key_file) = self.0.join(KEY_FILE).metadata() else {
+        let Ok(key_file_metadata) = self.0.join(KEY_FILE).metadata() else {
             return Err(BackupError::NoRepository(self.to_string()));
         };
         // Only chunks are refused on a nearly full disk. Garbage collection must still be able to write its lock.
         if name.starts_with("chunks/") {
             self.check_free_space(contents.len() as u64)?;
         }
-        write(
-            &self.0.join(name),
-            contents,
-            FILE_MODE | (key_file.permissions().mode() & STICKY_BIT),
-        )
+        let inherited_sticky_bit = key_file_metadata.permissions().mode() & STICKY_BIT;
+        write(&self.0.join(name), contents, FILE_MODE | inherited_sticky_bit)
     }
 
+    /// Fails if writing `bytes` would use up the disk's reserve. A disk of unknown size passes.
     fn check_free_space(&self, bytes: u64) -> Result<()> {
-        let Some(space) = hearth_disk::Space::of(&self.0).filter(|space| !space.has_room(bytes)) else {
-            return Ok(());
-        };
-        Err(BackupError::Refused(format!(
-            "no space left for backups in {self}, where they leave {} MiB free; delete backups or add space",
-            space.reserve_bytes() >> 20
-        )))
+        match hearth_disk::Space::of(&self.0) {
+            Some(space) if !space.has_room(bytes) => Err(BackupError::Refused(format!(
+                "no space left for backups in {self}, where they leave {} MiB free; delete backups or add space",
+                space.reserve_bytes() >> 20
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Sets the sticky bit on all backup data, if the directory is one that systemd-tmpfiles cleans.
@@ -157,9 +179,9 @@ impl Directory {
         };
         set_sticky_bit(KEY_FILE)?;
         for prefix in DATA_PREFIXES {
-            self.list(prefix)?
-                .iter()
-                .try_for_each(|object| set_sticky_bit(&object.name))?;
+            for object in self.list(prefix)? {
+                set_sticky_bit(&object.name)?;
+            }
         }
         Ok(())
     }
@@ -176,23 +198,10 @@ impl Directory {
         removed.map_err(io_error("delete", &path))
     }
 
+    /// Returns the names and metadata of the entries directly under `prefix`.
     fn entries(&self, prefix: &str) -> Result<Vec<(String, Metadata)>> {
         let path = self.0.join(prefix);
-        let read = || {
-            let mut entries = Vec::new();
-            for entry in none_if_not_found(fs::read_dir(&path))?.into_iter().flatten() {
-                let entry = entry?;
-                // A temporary file may have been renamed since the directory was read.
-                let Some(metadata) = none_if_not_found(entry.metadata())? else {
-                    continue;
-                };
-                if let Ok(name) = entry.file_name().into_string() {
-                    entries.push((name, metadata));
-                }
-            }
-            Ok(entries)
-        };
-        read().map_err(io_error("list", &path))
+        read_entries(&path).map_err(io_error("list", &path))
     }
 
     pub(super) fn list(&self, prefix: &str) -> Result<Vec<Object>> {

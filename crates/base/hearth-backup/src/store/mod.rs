@@ -17,8 +17,8 @@ use crate::key_file::KEY_FILE;
 
 /// Maximum size of an object. Chunks are at most slightly over 4 MiB, and manifests are smaller.
 const MAX_OBJECT_BYTES: u64 = 16 << 20;
-/// The prefixes of all backup data except the key file. Chunks are listed before the manifests that reference
-/// them.
+/// The prefixes of all backup data except the key file. Chunks come first, so that a copy in this order never
+/// writes a manifest before the chunks that it references.
 pub(crate) const DATA_PREFIXES: [&str; 2] = ["chunks/", "backups/"];
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
@@ -57,7 +57,7 @@ impl Object {
 pub(crate) struct Store {
     backend: Backend,
     /// If set, writes and deletions fail with this message.
-    pub(crate) read_only: Option<String>,
+    pub(crate) read_only_reason: Option<String>,
     pub(crate) uploads: Throttle,
     pub(crate) downloads: Throttle,
 }
@@ -89,14 +89,14 @@ impl Store {
         };
         Ok(Self {
             backend,
-            read_only: None,
+            read_only_reason: None,
             uploads: Throttle::default(),
             downloads: Throttle::default(),
         })
     }
 
     pub(crate) fn check_writable(&self) -> Result<()> {
-        match &self.read_only {
+        match &self.read_only_reason {
             Some(reason) => Err(BackupError::Refused(reason.clone())),
             None => Ok(()),
         }
@@ -105,7 +105,10 @@ impl Store {
     /// Prevents systemd-tmpfiles from deleting old objects of a repository in a temporary directory.
     pub(crate) async fn exempt_from_cleaning(&self) -> Result<()> {
         match &self.backend {
-            Backend::Directory(directory) => directory.run("", |this, _| this.exempt_from_cleaning()).await,
+            Backend::Directory(directory) => {
+                let directory = directory.clone();
+                run_blocking(move || directory.exempt_from_cleaning()).await
+            }
             Backend::S3(_) => Ok(()),
         }
     }
@@ -116,7 +119,8 @@ impl Store {
         if let Backend::S3(s3) = &self.backend {
             s3.ensure_bucket().await?;
         }
-        if !self.list("backups/").await?.is_empty() || !self.list("chunks/").await?.is_empty() {
+        let has_data = !self.list("backups/").await?.is_empty() || !self.list("chunks/").await?.is_empty();
+        if has_data {
             return Err(BackupError::damaged(
                 KEY_FILE,
                 "is missing, and the backups there cannot be read without it; put it back or choose another location",
@@ -147,7 +151,7 @@ impl Store {
         match &self.backend {
             Backend::Directory(directory) => {
                 directory
-                    .run(name, move |this, name| this.put(name, &contents))
+                    .run(name, move |directory, name| directory.put(name, &contents))
                     .await
             }
             Backend::S3(s3) => s3.put(name, contents, IfExists::Replace).await,

@@ -56,20 +56,25 @@ impl fmt::Debug for S3Location {
     }
 }
 
+fn is_valid_endpoint(url: &Url) -> bool {
+    matches!(url.scheme(), "http" | "https")
+        && url.username().is_empty()
+        && url.password().is_none()
+        && url.query().is_none()
+}
+
 impl S3Location {
+    /// Validates the location, and returns the bucket for which request URLs are signed.
     fn bucket(&self) -> Result<Bucket> {
         let invalid = |reason: &str| BackupError::Invalid(format!("invalid S3 location: {reason}"));
-        let endpoint = Url::parse(&self.endpoint)
-            .ok()
-            .filter(|url| {
-                matches!(url.scheme(), "http" | "https")
-                    && url.username().is_empty()
-                    && url.password().is_none()
-                    && url.query().is_none()
-            })
-            .ok_or_else(|| {
-                invalid("the endpoint must be a URL such as `https://s3.example.org`, without credentials")
-            })?;
+        let endpoint = match Url::parse(&self.endpoint) {
+            Ok(url) if is_valid_endpoint(&url) => url,
+            _ => {
+                return Err(invalid(
+                    "the endpoint must be a URL such as `https://s3.example.org`, without credentials",
+                ));
+            }
+        };
 
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if !(3..=63).contains(&self.bucket.len()) || !self.bucket.chars().all(is_allowed) {
@@ -77,12 +82,8 @@ impl S3Location {
                 "a bucket name has 3 to 63 letters, digits, `-`, `_` and `.`; give a path as the prefix",
             ));
         }
-        if self
-            .prefix
-            .trim_matches('/')
-            .split_terminator('/')
-            .any(|part| matches!(part, "" | "." | ".."))
-        {
+        let mut prefix_parts = self.prefix.trim_matches('/').split_terminator('/');
+        if prefix_parts.any(|part| matches!(part, "" | "." | "..")) {
             return Err(invalid("the prefix must not contain `//`, `.` or `..`"));
         }
 
@@ -119,7 +120,7 @@ impl S3Location {
             }
             builder = builder.tls_certs_only(certificates);
         } else if self.endpoint.starts_with("http:") {
-            // Loading the system's certificates fails on a host that has none.
+            // Plain HTTP needs no certificates. Skip loading the system's, which fails on a host without any.
             builder = builder.tls_certs_only([]);
         }
         builder.build().map_err(|error| {
@@ -167,9 +168,8 @@ struct Response {
 impl Response {
     /// Returns the text of an element of an S3 error document.
     fn error_field(&self, element: &str) -> Option<&str> {
-        let (_, rest) = str::from_utf8(&self.body)
-            .ok()?
-            .split_once(&format!("<{element}>"))?;
+        let document = str::from_utf8(&self.body).ok()?;
+        let (_, rest) = document.split_once(&format!("<{element}>"))?;
         rest.split('<').next()
     }
 }
@@ -224,6 +224,7 @@ impl S3 {
         &self.location
     }
 
+    /// Returns the S3 key of the object `name`.
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
@@ -248,6 +249,7 @@ impl S3 {
         }
     }
 
+    /// Returns the body of a successful response, or an error saying that `action` on `name` failed.
     fn expect_success(&self, action: &str, name: &str, response: Response) -> Result<Vec<u8>> {
         if response.status.is_success() {
             return Ok(response.body);
@@ -282,7 +284,8 @@ impl S3 {
             .bucket
             .head_bucket(Some(&self.credentials))
             .sign(SIGNATURE_VALIDITY);
-        if self.send(&|| self.client.head(url.clone())).await?.status != StatusCode::NOT_FOUND {
+        let response = self.send(&|| self.client.head(url.clone())).await?;
+        if response.status != StatusCode::NOT_FOUND {
             return Ok(());
         }
         let url = self
@@ -348,14 +351,14 @@ impl S3 {
         let full_prefix = self.key(prefix);
         let mut objects = Vec::new();
         let mut directories = Vec::new();
-        let mut token = None::<String>;
+        let mut page_token: Option<String> = None;
         loop {
             let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(full_prefix.as_str());
             if depth == Depth::Children {
                 action.with_delimiter("/");
             }
-            if let Some(token) = token.clone() {
+            if let Some(token) = page_token.clone() {
                 action.with_continuation_token(token);
             }
             let url = action.sign(SIGNATURE_VALIDITY);
@@ -371,16 +374,14 @@ impl S3 {
                 .map_err(|error| unreadable(&error))?;
 
             for object in page.contents {
-                // A key outside the prefix is an error: skipping it could hide a backup from garbage
-                // collection.
-                let name = object
-                    .key
-                    .strip_prefix(&self.prefix)
-                    .filter(|name| name.starts_with(prefix));
+                let name = match object.key.strip_prefix(&self.prefix) {
+                    Some(name) if name.starts_with(prefix) => name,
+                    // Skipping such a key could hide a backup from garbage collection, which would then
+                    // delete that backup's chunks.
+                    _ => return Err(unreadable(&"a key outside the prefix")),
+                };
                 objects.push(Object {
-                    name: name
-                        .ok_or_else(|| unreadable(&"a key outside the prefix"))?
-                        .to_owned(),
+                    name: name.to_owned(),
                     size_bytes: object.size.unwrap_or_default(),
                 });
             }
@@ -390,11 +391,14 @@ impl S3 {
                 .filter_map(|entry| entry.prefix.strip_prefix(&full_prefix));
             directories.extend(names.map(|name| name.trim_end_matches('/').to_owned()));
 
-            match page.next_continuation_token.filter(|next| !next.is_empty()) {
-                None => return Ok(Listing { objects, directories }),
-                next if next == token => return Err(unreadable(&"the same page twice")),
-                next => token = next,
+            let next_token = page.next_continuation_token.filter(|token| !token.is_empty());
+            if next_token.is_none() {
+                return Ok(Listing { objects, directories });
             }
+            if next_token == page_token {
+                return Err(unreadable(&"the same page twice"));
+            }
+            page_token = next_token;
         }
     }
 }

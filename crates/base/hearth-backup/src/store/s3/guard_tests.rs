@@ -38,6 +38,7 @@ fn mock_store(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> S3 {
         }
     });
     let mut store = S3::new(&location(&endpoint)).unwrap();
+    // The default client would use a proxy from the environment. This one connects directly.
     store.client = http_client::direct().tls_certs_only([]).build().unwrap();
     store
 }
@@ -66,6 +67,7 @@ async fn only_not_found_means_that_an_object_is_absent() {
     );
     assert!(missing.list("backups/", Depth::Recursive).await.is_err());
 
+    // Any other failure is an error for every operation, even if its body looks like a valid listing.
     for status in [301, 400, 403, 409] {
         let store = mock_store(move |_| (status, page("site/backups/a", None)));
         assert!(store.get("object").await.is_err(), "{status}");
@@ -87,7 +89,8 @@ async fn only_not_found_means_that_an_object_is_absent() {
 
 #[tokio::test]
 async fn a_write_that_keeps_an_existing_object_is_conditional() {
-    // The server refuses every unconditional write, so an error shows that one was sent.
+    // The server refuses every unconditional write, so an error shows that one was sent. It answers a
+    // conditional write with 200 (created) or 412 (the object exists).
     for conditional_status in [200, 412] {
         let store = mock_store(move |head| {
             let is_conditional = head.contains("if-none-match: *");
@@ -101,6 +104,8 @@ async fn a_write_that_keeps_an_existing_object_is_conditional() {
 
 #[tokio::test]
 async fn a_listing_is_complete_or_fails() {
+    // The first page always lists `backups/a` and announces a second. Each case gives that second page, and
+    // either the names that the listing returns or a part of its error message.
     for (second_page, expected) in [
         (page("site/backups/b", None), "backups/a backups/b"),
         (page("other/backups/b", None), "a key outside the prefix"),
