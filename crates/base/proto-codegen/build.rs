@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Delete the output of earlier runs, so that stale files are not mistaken for current ones.
     fs::remove_dir_all(&root)?;
     for (package, directories, uses_bytes) in CRATES {
+        // Collect the crate's `.proto` files, and the directories in which their imports are looked up.
         let mut files = vec![];
         let mut includes = vec![];
         for directory in directories {
@@ -41,14 +42,18 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
         files.sort();
+
         let mut descriptors = protox::compile(files, includes)?;
         let out = root.join(package);
         fs::create_dir_all(&out)?;
         let builder = tonic_prost_build::configure().out_dir(&out);
+        // The path `.` selects every field.
         let builder = if uses_bytes { builder.bytes(".") } else { builder };
         builder.compile_fds(descriptors.clone())?;
+
+        // Chainfire, the etcd-compatible store, has a JSON gateway that needs the descriptors at run time.
+        // Store them without their comments and source positions.
         if directories == ["etcd"] {
-            // Chainfire's JSON gateway maps messages by their descriptors.
             for file in &mut descriptors.file {
                 file.source_code_info = None;
             }

@@ -26,8 +26,10 @@ use tokio_util::task::TaskTracker;
 /// The error type of a task.
 pub type TaskError = Box<dyn Error + Send + Sync>;
 
-/// What a role's `run` returns. An `async fn` would be compiled again in every program and test that calls it, with all
-/// the tasks that it spawns; a boxed future is compiled once, in the role's crate.
+/// The future that runs a role, which is one of the services that a node can host.
+///
+/// It is boxed to save compile time. An `async fn` would be compiled again, with all the tasks that it
+/// spawns, in every program and test that calls it. A boxed future is compiled once, in the role's crate.
 pub type RoleFuture<E> = std::pin::Pin<Box<dyn Future<Output = Result<(), E>> + Send>>;
 
 /// Determines what happens when a task exits.
@@ -60,7 +62,9 @@ pub enum TaskFailure {
 struct Inner {
     stop: CancellationToken,
     tracker: TaskTracker,
+    /// The first failure of a critical task. A group shares this slot with its dependency group.
     failure: Arc<Mutex<Option<TaskFailure>>>,
+    /// The dependency group, which is created on first use.
     dependencies: OnceLock<Tasks>,
     /// Set only in a dependency group: the stop token of the group that depends on it.
     parent_stop: Option<CancellationToken>,
@@ -115,16 +119,22 @@ impl Tasks {
         kind: Kind,
         outcome: std::thread::Result<Result<(), TaskError>>,
     ) {
-        let failure = match (outcome, kind) {
-            (Ok(Ok(())), Kind::Critical) if !self.is_stopping() => TaskFailure::Ended(name),
-            (Ok(Ok(())), _) => return,
-            (Ok(Err(source)), _) => TaskFailure::Failed { task: name, source },
-            (Err(_), _) => TaskFailure::Panicked(name),
+        let failure = match outcome {
+            Err(_panic) => TaskFailure::Panicked(name),
+            Ok(Err(source)) => TaskFailure::Failed { task: name, source },
+            Ok(Ok(())) => {
+                let must_keep_running = kind == Kind::Critical && !self.is_stopping();
+                if !must_keep_running {
+                    return;
+                }
+                TaskFailure::Ended(name)
+            }
         };
         if kind == Kind::Background {
             tracing::warn!(task = name, error = %chain(&failure), "a background task ended");
             return;
         }
+
         let mut slot = self.lock_failure();
         if slot.is_none() {
             *slot = Some(failure);
@@ -192,6 +202,8 @@ impl Tasks {
             _ = interrupt.recv() => self.stop("SIGINT"),
             () = self.stopping() => {}
         }
+
+        // Wait for the tasks to exit, unless a second signal arrives first.
         tokio::select! {
             all_exited = self.finished(grace) => if !all_exited {
                 tracing::warn!(grace_s = grace.as_secs(), "tasks were still running at the end of the grace period");
@@ -276,6 +288,7 @@ mod tests {
         tasks.stop("test");
         assert!(tasks.finished(TIMEOUT).await);
         assert!(dependencies.is_stopping());
+        // The assertion in `work` runs in a critical task, so its failure would be returned here.
         tasks.run_until_signal(TIMEOUT).await.unwrap();
     }
 

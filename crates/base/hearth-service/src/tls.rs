@@ -1,8 +1,11 @@
 //! TLS identities: this process's certificate, the trusted CAs, and the identity of a peer.
 //!
-//! When an identity is used, its files are checked for changes at most once per [`RELOAD_CHECK_INTERVAL`], so a renewed
-//! certificate takes effect without a restart. If a file cannot be read, the error is logged and the old
-//! certificate stays in use.
+//! When an identity is used, its files are checked for changes at most once per [`RELOAD_CHECK_INTERVAL`], so
+//! a renewed certificate takes effect without a restart. If a file cannot be read, the error is logged and
+//! the old certificate stays in use.
+//!
+//! A cluster that was restored from a backup has the same CA as the original. To tell them apart, its
+//! certificates carry an [`Incarnation`], which is a random id of that restore.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -100,7 +103,9 @@ struct FileCheck {
 /// Everything derived from one version of the files. It is replaced as a whole on reload.
 #[derive(Debug)]
 struct LoadedIdentity {
+    /// The SPIFFE identity in this process's certificate.
     identity: PeerIdentity,
+    /// The DNS names and IP addresses in this process's certificate.
     names: PeerNames,
     not_after: SystemTime,
     not_before: SystemTime,
@@ -144,13 +149,14 @@ impl Identity {
         self.current().names.clone()
     }
 
-    /// Returns the restore that this cluster was created by, or `None` if the cluster was never restored.
+    /// Returns the id of the restore that created this cluster, or `None` if the cluster was never restored.
     #[must_use]
     pub fn incarnation(&self) -> Option<Incarnation> {
         Incarnation::of(&self.current().names)
     }
 
-    /// Returns whether this cluster is a restore drill, which must not change anything outside its own hosts.
+    /// Returns whether this cluster was restored only to rehearse a restore. Such a drill must not change
+    /// anything outside its own hosts.
     #[must_use]
     pub fn is_drill(&self) -> bool {
         self.incarnation()
@@ -230,8 +236,9 @@ impl Identity {
     /// Reloads the files if a check is due and any of them has changed.
     fn refresh(&self) {
         let mut last_check = self.0.last_check.lock().unwrap_or_else(PoisonError::into_inner);
-        // Check once per wall-clock tick rather than per elapsed interval, so that a task that wakes on the
-        // tick sees the current files.
+        // Check once per tick of the wall clock, that is, per multiple of the interval. Periodic tasks wake
+        // on the same ticks, so they always see the current files. The next tick is one interval after the
+        // last one, so a check that is less than one interval before the next tick came after the last one.
         let since_check = last_check.checked_at.elapsed();
         let until_tick = crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL);
         let checked_since_last_tick = since_check + until_tick < RELOAD_CHECK_INTERVAL;
@@ -250,23 +257,19 @@ impl Identity {
                 self.0.loaded.store(Arc::new(loaded));
                 last_check.modified_times = times;
             }
-            // The stored modification times stay unchanged, so the next check retries. The files may be only
-            // partly replaced.
+            // The files may be only partly replaced. The stored modification times stay unchanged, so the
+            // next check tries again.
             Err(error) => tracing::warn!(error = %crate::tasks::chain(&error), "keeping the old certificate"),
         }
     }
 }
 
 fn modification_times(files: &TlsConfig) -> Vec<Option<SystemTime>> {
-    [
-        &files.ca,
-        &files.cert,
-        &files.key,
-        &machines::refused_file(&files.ca),
-    ]
-    .into_iter()
-    .map(|path| std::fs::metadata(path).and_then(|meta| meta.modified()).ok())
-    .collect()
+    let removed_machines_file = machines::refused_file(&files.ca);
+    [&files.ca, &files.cert, &files.key, &removed_machines_file]
+        .into_iter()
+        .map(|path| std::fs::metadata(path).and_then(|meta| meta.modified()).ok())
+        .collect()
 }
 
 /// Loads the CA certificates from a PEM file. Fails if the file has none, or one that is unusable.
@@ -318,6 +321,8 @@ impl LoadedIdentity {
             path: files.cert.clone(),
             source,
         };
+
+        // Read the files.
         let certs: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(&files.cert)
             .map_err(cert_file_error)?
             .collect::<Result<_, _>>()
@@ -336,6 +341,7 @@ impl LoadedIdentity {
         let identity = peer_identity(leaf).ok_or_else(no_identity)?;
         let (not_before, not_after) = validity(leaf).ok_or_else(no_identity)?;
 
+        // Build the verifiers for the certificates of peers.
         let verifier_builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         let verifier_error = |error: rustls::server::VerifierBuilderError| {
             certificate_error(rustls::Error::General(error.to_string()))
@@ -350,7 +356,8 @@ impl LoadedIdentity {
             .build()
             .map_err(verifier_error)?;
 
-        // Each verifier is wrapped, so that a restored cluster and its original refuse each other.
+        // Build the TLS configurations. `IncarnationVerifier` adds a check that the peer has the same
+        // incarnation, so that a restored cluster and its original refuse each other.
         let names = PeerNames::of(leaf);
         let server_config = |verifier: Arc<dyn ClientCertVerifier>| -> Result<Arc<ServerConfig>, TlsError> {
             let mut config = ServerConfig::builder_with_provider(provider())
@@ -378,11 +385,13 @@ impl LoadedIdentity {
         let server_required = server_config(client_verifier.clone())?;
         let server_optional = server_config(optional_verifier)?;
 
-        let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| no_identity())?;
-        let subjects = roots.subjects();
-        let trusted = subjects
+        let (_, parsed_leaf) = X509Certificate::from_der(leaf).map_err(|_| no_identity())?;
+        let ca_subjects = roots.subjects();
+        let trusted_ca_names = ca_subjects
             .iter()
-            .filter_map(|name| X509Name::from_der(name.as_ref()).ok());
+            .filter_map(|subject| X509Name::from_der(subject.as_ref()).ok())
+            .map(|(_, subject)| common_name_of(&subject))
+            .collect();
         let removed_machines =
             machines::read_refused(&files.ca).map_err(|source| TlsError::RemovedMachinesFile {
                 path: machines::refused_file(&files.ca),
@@ -397,8 +406,8 @@ impl LoadedIdentity {
             server_optional,
             client: Arc::new(client),
             removed_machines,
-            issuer: common_name_of(parsed.issuer()),
-            trusted_ca_names: trusted.map(|(_, name)| common_name_of(&name)).collect(),
+            issuer: common_name_of(parsed_leaf.issuer()),
+            trusted_ca_names,
             client_verifier,
         })
     }
@@ -409,7 +418,9 @@ impl LoadedIdentity {
 #[must_use]
 pub fn peer_identity(cert: &CertificateDer<'_>) -> Option<PeerIdentity> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
-    let names = parsed.subject_alternative_name().ok()??;
+    let Ok(Some(names)) = parsed.subject_alternative_name() else {
+        return None;
+    };
     names.value.general_names.iter().find_map(|name| match name {
         GeneralName::URI(uri) => {
             let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
@@ -427,7 +438,11 @@ pub fn peer_identity(cert: &CertificateDer<'_>) -> Option<PeerIdentity> {
 pub fn common_name(cert: &CertificateDer<'_>) -> Option<CommonName> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
     let name = common_name_of(parsed.subject());
-    (!name.is_empty()).then_some(CommonName(name))
+    if name.is_empty() {
+        None
+    } else {
+        Some(CommonName(name))
+    }
 }
 
 /// Returns the common name in `name`, or an empty string if it has none.
@@ -458,6 +473,7 @@ pub(crate) fn bare_common_name(cert: &CertificateDer<'_>) -> Option<CommonName> 
     if has_uri(cert) { None } else { common_name(cert) }
 }
 
+/// Returns the start and end of a certificate's validity period, or `None` if it cannot be parsed.
 pub(crate) fn validity(cert: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
     let to_system_time =

@@ -29,8 +29,8 @@ impl fmt::Display for Volatility {
 }
 
 impl Volatility {
-    /// Returns the volatility of `directory`, which need not exist. Follows symbolic links, so it blocks
-    /// while a network file system hangs.
+    /// Returns why `directory` loses its contents, or `None` if it keeps them. The directory need not exist.
+    /// This follows symbolic links, so it blocks while a network file system hangs.
     #[must_use]
     pub fn of(directory: &Path) -> Option<Self> {
         classify(&resolve(directory), &mount_table()).map(|(volatility, _)| volatility)
@@ -55,8 +55,14 @@ pub fn resolve(path: &Path) -> PathBuf {
             continue;
         }
         let next = resolved.join(part);
-        let follow_dangling_link = |_| next.read_link().map(|target| resolved.join(target));
-        resolved = next.canonicalize().or_else(follow_dangling_link).unwrap_or(next);
+        resolved = if let Ok(canonical) = next.canonicalize() {
+            canonical
+        } else if let Ok(target) = next.read_link() {
+            // A link whose target does not exist yet.
+            resolved.join(target)
+        } else {
+            next
+        };
     }
     resolved
 }
@@ -70,13 +76,15 @@ fn mount_table() -> String {
 #[derive(Default)]
 struct Mount<'a> {
     device: &'a str,
+    /// The directory of the file system that is mounted. For a bind mount, this is its source.
     root: &'a str,
     point: PathBuf,
     file_system: &'a str,
 }
 
 fn parse_mount(line: &str) -> Option<Mount<'_>> {
-    // The fields are `ID PARENT DEVICE ROOT POINT OPTIONS.. - TYPE ..`. A space in a path is written as `\040`.
+    // The fields are `ID PARENT DEVICE ROOT POINT OPTIONS.. - TYPE ..`. A space in a path is written as
+    // `\040`.
     let mut fields = line.split(' ').skip(2);
     Some(Mount {
         device: fields.next()?,
@@ -86,17 +94,19 @@ fn parse_mount(line: &str) -> Option<Mount<'_>> {
     })
 }
 
-/// Returns the volatility of a resolved path and the device that holds it.
+/// Returns the volatility of a resolved path and the device that holds it, or `None` if the path is durable.
 fn classify<'a>(path: &Path, mounts: &'a str) -> Option<(Volatility, &'a str)> {
     let enclosing_mounts = mounts
         .lines()
         .filter_map(parse_mount)
         .filter(|mount| path.starts_with(&mount.point));
-    // If several mounts share a mount point, the last one is visible. `max_by_key` returns the last maximum.
+    // The innermost mount holds the path. If several share that mount point, the last one is visible, and
+    // `max_by_key` returns the last maximum.
     let mount = enclosing_mounts
         .max_by_key(|mount| mount.point.as_os_str().len())
         .unwrap_or_default();
-    // The cleanup of a temporary directory does not descend into file systems mounted below it.
+    // The cleanup of a temporary directory does not descend into file systems mounted below it. So it reaches
+    // the path only if the path's mount point is that directory or one of its ancestors.
     let is_cleaned_with =
         |temp_dir: &str| path.starts_with(temp_dir) && Path::new(temp_dir).starts_with(&mount.point);
     let volatility = if mount.root.contains("/systemd-private-") {
@@ -125,6 +135,7 @@ mod tests {
     use super::Volatility::{Memory, Private, Tmp, VarTmp};
     use super::*;
 
+    /// A disk at `/`, a tmpfs at `/mnt/ram disk`, and an NFS share below `/tmp`.
     const HOST_MOUNTS: &str = "1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
 2 1 0:20 / /mnt/ram\\040disk rw - tmpfs none rw
 3 1 0:21 / /tmp/nas rw - nfs4 nas:/ rw
@@ -132,6 +143,7 @@ mod tests {
 
     #[test]
     fn directory_is_classified_by_mount_and_path() {
+        // Inside a unit with `PrivateTmp=`, a private directory is mounted over `/var/tmp`.
         let unit_mounts = format!(
             "{HOST_MOUNTS}4 1 8:1 /var/tmp/systemd-private-1-hearth.service-a/tmp /var/tmp rw - ext4 /dev/sda1 rw"
         );

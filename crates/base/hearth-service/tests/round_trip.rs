@@ -25,19 +25,24 @@ use tower::ServiceExt;
 
 const DOMAIN: &str = "test.internal";
 
+/// Issues and loads a certificate for the SPIFFE path `path`, in a cluster that was never restored.
 fn write_identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
     write_restored_identity(dir, authority, path, None)
 }
 
-/// Issues and loads a certificate for the identity `path`. `restore` is the id of the restore that created the
-/// cluster (its incarnation), or `None` for the original cluster.
+/// Issues and loads a certificate for the identity `path`. `restore` is the id of the restore that created
+/// the cluster (its incarnation), or `None` for the original cluster.
 fn write_restored_identity(dir: &Path, authority: &Authority, path: &str, restore: Option<u64>) -> Identity {
-    let is_drill = false;
-    let incarnation = restore.map(|id| Incarnation::new(id, is_drill).dns_name(DOMAIN));
+    let mut dns = vec!["localhost".to_owned()];
+    if let Some(id) = restore {
+        // A drill is a restore that is only rehearsed.
+        let is_drill = false;
+        dns.push(Incarnation::new(id, is_drill).dns_name(DOMAIN));
+    }
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
         path: path.to_owned(),
-        dns: ["localhost".to_owned()].into_iter().chain(incarnation).collect(),
+        dns,
         ips: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
         lifetime: LEAF_LIFETIME,
     };
@@ -64,6 +69,8 @@ async fn describe_peer(request: Request) -> String {
     }
 }
 
+/// Starts a server for TLS and plain text. `/who` responds with the client's identity, and `/fail` responds
+/// with a 404 without reading the request's body.
 async fn start_server(server: Identity, tasks: &Tasks) -> SocketAddr {
     let router = Router::new().route("/who", get(describe_peer)).route(
         "/fail",
@@ -94,16 +101,16 @@ struct Reply {
     body: String,
 }
 
-/// Sends a GET request as `identity`, or in plain text if that is `None`. `expect` is the identity that the
-/// server must have.
+/// Sends a GET request as `identity`, or in plain text if that is `None`. If `expected_identity` is given,
+/// the server's certificate must have that SPIFFE path.
 async fn send_get(
     address: SocketAddr,
     path: &str,
     identity: Option<&Identity>,
-    expect: Option<&'static str>,
+    expected_identity: Option<&'static str>,
 ) -> Result<Reply, String> {
     let options = ChannelOptions {
-        expected_identity: expect,
+        expected_identity,
         timeout: Some(Duration::from_secs(5)),
         ..ChannelOptions::default()
     };
@@ -124,6 +131,11 @@ async fn send_get(
     })
 }
 
+/// Sends `GET /who` over TLS as `client`, without requiring a particular identity of the server.
+async fn get_who_as(address: SocketAddr, client: &Identity) -> Result<Reply, String> {
+    send_get(address, "/who", Some(client), None).await
+}
+
 async fn get_in_plain_text(address: SocketAddr, path: &str) -> Result<Reply, String> {
     send_get(address, path, None, None).await
 }
@@ -136,13 +148,8 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
     let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let node = write_identity(dir.path(), &authority, "node/node01");
 
-    assert_eq!(
-        send_get(address, "/who", Some(&node), Some("service/one"))
-            .await
-            .unwrap()
-            .body,
-        "node/node01"
-    );
+    let over_tls = send_get(address, "/who", Some(&node), Some("service/one")).await;
+    assert_eq!(over_tls.unwrap().body, "node/node01");
     assert_eq!(
         get_in_plain_text(address, "/who").await.unwrap().body,
         "plaintext"
@@ -156,14 +163,9 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
         "{wrong_server}"
     );
 
-    let untrusted_client = write_identity(
-        dir.path(),
-        &Authority::create(DOMAIN, SystemTime::now()).unwrap(),
-        "node/evil",
-    );
-    send_get(address, "/who", Some(&untrusted_client), None)
-        .await
-        .unwrap_err();
+    let other_authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+    let untrusted_client = write_identity(dir.path(), &other_authority, "node/evil");
+    get_who_as(address, &untrusted_client).await.unwrap_err();
 
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
@@ -178,16 +180,15 @@ async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
     let original = start_server(identity("service/original", None), &tasks).await;
     let restored = start_server(identity("service/restored", Some(1)), &tasks).await;
 
+    // A node of the restored cluster talks to its own cluster, but not to the original.
     let restored_node = identity("node/own", Some(1));
-    send_get(restored, "/who", Some(&restored_node), None)
-        .await
-        .unwrap();
-    let error = send_get(original, "/who", Some(&restored_node), None)
-        .await
-        .unwrap_err();
+    get_who_as(restored, &restored_node).await.unwrap();
+    let error = get_who_as(original, &restored_node).await.unwrap_err();
     assert!(error.contains("another incarnation"), "{error}");
 
-    // These clients verify only the CA, as older builds and users' programs do.
+    // The server checks the incarnation too. These clients verify only the server's CA, as older builds and
+    // users' programs do, so any refusal comes from the server. It refuses the processes and operators of
+    // other incarnations, but serves the last client, which has a user's certificate for a database.
     for (path, restore, is_served) in [
         ("service/old", None, false),
         ("node/old", None, false),
@@ -196,6 +197,7 @@ async fn a_restored_cluster_refuses_other_incarnations_and_serves_its_users() {
         ("database/project/shop/1", None, true),
     ] {
         let client = identity(path, restore);
+        // Take a configuration without the incarnation check, and add the client's certificate to it.
         let mut tls = hearth_service::tls::anonymous_client_config(&client.files().ca).unwrap();
         tls.client_auth_cert_resolver = client.client_config().client_auth_cert_resolver.clone();
         let http = http_client::direct_with_tls(&tls).build().unwrap();
@@ -235,7 +237,9 @@ async fn any_request_id_is_echoed_but_only_a_plain_token_is_logged() {
     let tasks = Tasks::new();
     let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
-    for (id, logged) in [
+    // A plain token has at most 64 letters, digits and `-_.:`. The server logs any other id under a generated
+    // one. The error body has the id that was logged.
+    for (id, is_logged) in [
         ("gw.7:41", true),
         ("Root=1; user=\"x\"", false),
         (&"7".repeat(65), false),
@@ -247,7 +251,8 @@ async fn any_request_id_is_echoed_but_only_a_plain_token_is_logged() {
         let (parts, body) = channel.clone().oneshot(request).await.unwrap().into_parts();
         assert_eq!(parts.headers["x-request-id"], id);
         let body: ErrorBody = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
-        assert_eq!(body.error.request_id.unwrap() == id, logged, "{id}");
+        let logged_id = body.error.request_id.unwrap();
+        assert_eq!(logged_id == id, is_logged, "{id}");
     }
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
@@ -257,21 +262,22 @@ async fn any_request_id_is_echoed_but_only_a_plain_token_is_logged() {
 /// the connection.
 async fn status_after_go_away(last_stream: u8) -> tonic::Status {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const HEADERS: u8 = 1;
+    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const FRAME_TYPE_HEADERS: u8 = 1;
+    const CLIENT_PREFACE_BYTES: usize = 24;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        stream.write_all(&SETTINGS).await.unwrap();
+        stream.write_all(&EMPTY_SETTINGS_FRAME).await.unwrap();
 
         // Skip the client's preface, and its frames up to the request. A frame's header has three bytes of
         // length, then the type.
-        stream.read_exact(&mut [0; 24]).await.unwrap();
-        let mut frame = [0; 9];
-        while frame[3] != HEADERS {
-            stream.read_exact(&mut frame).await.unwrap();
-            let length = u16::from_be_bytes([frame[1], frame[2]]);
+        stream.read_exact(&mut [0; CLIENT_PREFACE_BYTES]).await.unwrap();
+        let mut frame_header = [0; 9];
+        while frame_header[3] != FRAME_TYPE_HEADERS {
+            stream.read_exact(&mut frame_header).await.unwrap();
+            let length = u16::from_be_bytes([frame_header[1], frame_header[2]]);
             stream.read_exact(&mut vec![0; length.into()]).await.unwrap();
         }
 
@@ -279,7 +285,7 @@ async fn status_after_go_away(last_stream: u8) -> tonic::Status {
         let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
         stream.write_all(&go_away).await.unwrap();
         stream.shutdown().await.unwrap();
-        // Closing with unread data would reset the connection.
+        // Return the stream to keep it open. Closing it with unread data would reset the connection.
         stream
     };
     let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
@@ -291,10 +297,10 @@ async fn status_after_go_away(last_stream: u8) -> tonic::Status {
 #[tokio::test]
 async fn only_a_call_that_a_stopping_server_did_not_accept_is_safe_to_retry() {
     // The call is stream 1, and GOAWAY names the last stream that the server may have processed.
-    assert!(hearth_service::client::never_sent(&status_after_go_away(0).await));
-    assert!(!hearth_service::client::never_sent(
-        &status_after_go_away(1).await
-    ));
+    let not_accepted = status_after_go_away(0).await;
+    assert!(hearth_service::client::never_sent(&not_accepted));
+    let possibly_processed = status_after_go_away(1).await;
+    assert!(!hearth_service::client::never_sent(&possibly_processed));
 }
 
 #[tokio::test]
@@ -329,6 +335,7 @@ async fn certificate_signed_from_a_csr_loads_only_with_its_own_key() {
         Identity::load(&files).unwrap().local_identity().path,
         "service/one"
     );
+
     let other = authority.issue(&request, SystemTime::now()).unwrap();
     std::fs::write(&files.key, other.key_pem).unwrap();
     assert!(
@@ -353,10 +360,8 @@ async fn response_arrives_when_the_handler_ignores_the_request_body() {
         (3 << 20, false),
         (10, true),
     ] {
-        let chunks = [vec![0_u8; size]]
-            .into_iter()
-            .map(|chunk| Ok::<_, std::io::Error>(bytes::Bytes::from(chunk)));
-        let body = futures::stream::iter(chunks);
+        let chunk = Ok::<_, std::io::Error>(bytes::Bytes::from(vec![0_u8; size]));
+        let body = futures::stream::iter([chunk]);
         let body = if never_ends {
             // This body sends a few bytes and never ends.
             axum::body::Body::from_stream(futures::StreamExt::chain(body, futures::stream::pending()))
@@ -385,6 +390,7 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
     let with_rest_fallback = with_grpc
         .clone()
         .fallback(async || ApiError::new(ErrorKind::NotFound, "no such page"));
+    // The three routers have different fallbacks: tonic's, a JSON error, and axum's empty 404.
     for router in [with_grpc, with_rest_fallback, Router::new()] {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr();
@@ -400,6 +406,8 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
             Ok(serve(listener, router, options, group).await?)
         });
         check_http_client_gets_not_found(address).await;
+
+        // A gRPC client gets the status UNIMPLEMENTED.
         let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
         for path in ["/no.Such/Method", "/grpc.health.v1.Health/Nothing"] {
             let request = http::Request::post(format!("http://{address}{path}"))
@@ -445,8 +453,8 @@ async fn no_call_is_sent_on_a_connection_that_the_server_never_serves() {
     let address = listener.local_addr().unwrap().to_string();
     let channel = channel(&address, None, &ChannelOptions::default()).unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
-    // Closing with unread data sends a reset, which is what a queued connection gets when its listener
-    // closes.
+    // The server accepts the connection, but closes it without reading anything. That sends a reset, just as
+    // a connection in the accept queue gets when its listener closes.
     let reset = async {
         let (stream, _) = listener.accept().await.unwrap();
         stream.readable().await.unwrap();

@@ -11,7 +11,7 @@ const HOUR_SECONDS: u64 = 60 * MINUTE_SECONDS;
 const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 /// Formats a resource's size for a table, in the largest unit up to GiB that divides it. If none does, the
-/// size is rounded down to at least two digits.
+/// size is rounded down in the largest unit up to MiB that leaves at least two digits.
 #[must_use]
 pub fn size(bytes: u64) -> String {
     if let Some(text) = in_whole_units(bytes, GIB) {
@@ -55,6 +55,7 @@ pub fn fractional_size(bytes: f64) -> String {
     format!("{bytes:.0} B")
 }
 
+/// Formats `bytes` in the largest unit from KiB to `largest_unit` that divides it, if there is such a unit.
 fn in_whole_units(bytes: u64, largest_unit: u64) -> Option<String> {
     for (name, unit) in SIZE_UNITS {
         if unit <= largest_unit && bytes >= unit && bytes.is_multiple_of(unit) {

@@ -54,8 +54,8 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
     })
 }
 
-/// Like [`decode_text`], but calls `on_invalid_byte` with the text decoded so far for each byte that is not valid
-/// UTF-8.
+/// Like [`decode_text`], but calls `on_invalid_byte` for each byte that is not valid UTF-8. The callback gets
+/// the text decoded so far, which it may append to, and the byte.
 ///
 /// # Errors
 /// Fails for invalid UTF-16, for unsupported formats, and if `on_invalid_byte` fails.
@@ -69,7 +69,8 @@ pub fn decode_with(
     {
         return Err(EncodingError::Format(format));
     }
-    // Without a byte order mark, UTF-16 is recognised by the zero byte in its first (ASCII) character.
+    // UTF-16 starts with a byte order mark (the first pattern of each arm), or with an ASCII character and
+    // its zero byte (the second pattern).
     let mut text = match bytes {
         [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => decode_utf16_text(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => decode_utf16_text(bytes, u16::from_be_bytes)?,
@@ -84,6 +85,8 @@ pub fn decode_with(
             text
         }
     };
+
+    // Strip the byte order mark.
     let bom_bytes = text.len() - text.trim_start_matches(BOM).len();
     text.drain(..bom_bytes);
     Ok(text)

@@ -66,8 +66,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Reduces the batch to one final value per key. `existing_keys` must return the stored keys in a range, so
-    /// that range deletes can be expanded.
+    /// Reduces the batch to one final value per key. `existing_keys` must return the stored keys in a range,
+    /// so that range deletes can be expanded.
     pub(crate) fn resolve(
         self,
         mut existing_keys: impl FnMut(&Keyspace, (Bound<&[u8]>, Bound<&[u8]>)) -> Result<Vec<Bytes>, EngineError>,
@@ -86,14 +86,15 @@ impl Batch {
                     if is_empty(bounds) {
                         continue;
                     }
-                    let deleted_keys = existing_keys(&keyspace, bounds)?;
-                    let keys = resolved.entry(keyspace).or_default();
-                    for (key, value) in keys.iter_mut() {
+                    let stored_keys = existing_keys(&keyspace, bounds)?;
+                    let changes = resolved.entry(keyspace).or_default();
+                    // Delete the keys that were put earlier in this batch, then those that are stored.
+                    for (key, value) in changes.iter_mut() {
                         if contains(bounds, key) {
                             *value = None;
                         }
                     }
-                    keys.extend(deleted_keys.into_iter().map(|key| (key, None)));
+                    changes.extend(stored_keys.into_iter().map(|key| (key, None)));
                 }
             }
         }

@@ -14,8 +14,11 @@ pub(crate) fn to_owned(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> OwnedBounds {
 /// Whether `bounds` cannot contain any key.
 pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     match bounds {
-        (Bound::Included(a), Bound::Included(b)) => a > b,
-        (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) => a >= b,
+        (Bound::Included(start), Bound::Included(end)) => start > end,
+        // At least one end is excluded, so equal keys leave nothing between them.
+        (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => {
+            start >= end
+        }
         _ => false,
     }
 }
@@ -38,6 +41,7 @@ pub(crate) fn contains(bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]) -> bool
 
 /// Returns the smallest key that is greater than every key with `prefix`, or `None` if there is no such key.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    // Increment the last byte that can be incremented, and drop the 0xFF bytes after it.
     let last_index = prefix.iter().rposition(|b| *b != 0xFF)?;
     let mut end = prefix.get(..=last_index)?.to_vec();
     if let Some(last) = end.last_mut() {

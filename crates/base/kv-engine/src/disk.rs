@@ -1,8 +1,10 @@
 //! The on-disk backend, built on fjall.
 //!
-//! fjall has no range tombstones, so a range delete reads its keys. It also cannot swap a keyspace's content.
-//! Each of our keyspaces is therefore a fjall keyspace named `NAME.GENERATION`, and a small extra keyspace
-//! records the current generations. An import fills the next generation and then updates that record.
+//! fjall has no range tombstones, so a range delete reads the keys in the range and deletes each of them.
+//!
+//! An import replaces the whole content of keyspaces atomically, which fjall cannot do either. Each of our
+//! keyspaces is therefore a fjall keyspace named `NAME.GENERATION`, and a small extra keyspace records the
+//! current generations. An import fills the next generation and then updates that record.
 
 mod reclaim;
 mod rewrite;
@@ -27,9 +29,16 @@ const GENERATIONS_KEYSPACE: &str = "#generations";
 /// The size of one journal file, which is also the smallest total journal limit that fjall accepts.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
-/// The current generation and fjall handle of each open keyspace. The map is copied on write, so a snapshot
-/// keeps the handles that it started with.
-type Handles = Arc<BTreeMap<Arc<str>, (u64, fjall::Keyspace)>>;
+/// One generation of a keyspace, and the fjall keyspace that stores it.
+#[derive(Clone)]
+struct Generation {
+    number: u64,
+    handle: fjall::Keyspace,
+}
+
+/// The current generation of each open keyspace, by name. The map is copied on write, so a snapshot keeps the
+/// handles that it started with.
+type Handles = Arc<BTreeMap<Arc<str>, Generation>>;
 
 #[derive(Clone)]
 pub(crate) struct Disk {
@@ -39,15 +48,17 @@ pub(crate) struct Disk {
 struct Inner {
     path: PathBuf,
     db: Database,
+    /// The keyspace [`GENERATIONS_KEYSPACE`].
     generations: fjall::Keyspace,
     memtable_bytes: u64,
     handles: RwLock<Handles>,
-    /// Held while a batch is resolved and written, and while generations change.
+    /// The writer lock. It is held while a batch is resolved and written, and while generations change.
     writer: Mutex<WriteStats>,
-    /// The state before the batch that is being written, which new snapshots use in the meantime. A flush
-    /// that finishes during the write advances fjall's visible sequence number past the batch, so a fresh
-    /// fjall snapshot could see part of it.
-    before_write: Mutex<Option<Arc<fjall::Snapshot>>>,
+    /// While a batch is being committed, this holds the state before it, and new snapshots use that state.
+    ///
+    /// A fresh fjall snapshot could see part of the batch: if a flush finishes during the commit, fjall
+    /// advances its visible sequence number past the batch.
+    snapshot_before_write: Mutex<Option<Arc<fjall::Snapshot>>>,
     /// Locked for the duration of a reclaim pass.
     reclaim_history: Mutex<reclaim::History>,
 }
@@ -57,7 +68,7 @@ struct WriteStats {
     written_bytes: u64,
     /// Number of deletions per keyspace since the engine was opened.
     deletions: BTreeMap<Arc<str>, u64>,
-    /// `written_bytes` at the last sync.
+    /// `written_bytes` at the last `persist`, or `None` before the first.
     synced_bytes: Option<u64>,
 }
 
@@ -73,10 +84,13 @@ impl Disk {
     pub(crate) fn open(path: &Path, config: &EngineConfig) -> Result<Disk, EngineError> {
         // fjall would create the directory without syncing its parent.
         durable::create_dir_all(path, durable::DEFAULT_DIR_MODE).map_err(|e| io_error(path, &e))?;
+        // Remove the files of a database whose creation was interrupted.
         unfinished::clear(path)?;
+
         let builder = Database::builder(path)
             .cache_size(config.cache_bytes)
             .max_journaling_size(JOURNAL_BYTES)
+            // This filter lets `reclaim` cancel a compaction. It keeps every entry.
             .with_compaction_filter_factories(Arc::new(|_| Some(rewrite::filter_factory())))
             .worker_threads(config.workers);
         // fjall panics on some kinds of corruption. Turn that into an error for the caller.
@@ -91,6 +105,7 @@ impl Disk {
                 });
             }
         };
+
         let generations = open_keyspace(&db, path, GENERATIONS_KEYSPACE, KeyspaceCreateOptions::default())?;
         let inner = Inner {
             path: path.to_owned(),
@@ -99,7 +114,7 @@ impl Disk {
             memtable_bytes: config.memtable_bytes,
             handles: RwLock::default(),
             writer: Mutex::default(),
-            before_write: Mutex::default(),
+            snapshot_before_write: Mutex::default(),
             reclaim_history: Mutex::new(reclaim::History::new()),
         };
         Ok(Disk {
@@ -129,32 +144,27 @@ impl Disk {
         self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn before_write(&self) -> MutexGuard<'_, Option<Arc<fjall::Snapshot>>> {
+    fn lock_snapshot_before_write(&self) -> MutexGuard<'_, Option<Arc<fjall::Snapshot>>> {
         self.inner
-            .before_write
+            .snapshot_before_write
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes `handle` the current generation of keyspace `name`. Returns the handle that it replaces.
-    fn set_handle(
-        &self,
-        name: Arc<str>,
-        generation: u64,
-        handle: fjall::Keyspace,
-    ) -> Option<fjall::Keyspace> {
+    /// Makes `generation` the current generation of keyspace `name`. Returns the one that it replaces.
+    fn set_current(&self, name: Arc<str>, generation: Generation) -> Option<Generation> {
         let mut handles = self.inner.handles.write().unwrap_or_else(PoisonError::into_inner);
         let mut updated = BTreeMap::clone(&handles);
-        let old = updated.insert(name, (generation, handle));
+        let old = updated.insert(name, generation);
         *handles = Arc::new(updated);
-        old.map(|(_, handle)| handle)
+        old
     }
 
-    fn open_generation(&self, name: &str, generation: u64) -> Result<fjall::Keyspace, EngineError> {
-        let bytes = self.inner.memtable_bytes;
-        let options = KeyspaceCreateOptions::default().max_memtable_size(bytes);
-        let name = format!("{name}.{generation}");
-        open_keyspace(&self.inner.db, &self.inner.path, &name, options)
+    fn open_generation(&self, name: &str, number: u64) -> Result<Generation, EngineError> {
+        let options = KeyspaceCreateOptions::default().max_memtable_size(self.inner.memtable_bytes);
+        let fjall_name = format!("{name}.{number}");
+        let handle = open_keyspace(&self.inner.db, &self.inner.path, &fjall_name, options)?;
+        Ok(Generation { number, handle })
     }
 
     /// Opens the current generation of keyspace `name`, creating it if needed.
@@ -163,13 +173,14 @@ impl Disk {
         if self.handles().contains_key(name) {
             return Ok(());
         }
-        let generation = self.stored_generation(name)?;
+        let current_number = self.stored_generation(name)?;
+
         // Delete other generations, which an interrupted import or its cleanup left behind.
         for fjall_name in self.inner.db.list_keyspace_names() {
             let Some((base_name, suffix)) = fjall_name.rsplit_once('.') else {
                 continue;
             };
-            if base_name == name && suffix != generation.to_string() {
+            if base_name == name && suffix != current_number.to_string() {
                 let stale = self
                     .inner
                     .db
@@ -178,8 +189,9 @@ impl Disk {
                 self.inner.db.delete_keyspace(stale).map_err(|e| self.error(e))?;
             }
         }
-        let handle = self.open_generation(name, generation)?;
-        self.set_handle(name.into(), generation, handle);
+
+        let generation = self.open_generation(name, current_number)?;
+        self.set_current(name.into(), generation);
         Ok(())
     }
 
@@ -201,28 +213,34 @@ impl Disk {
     pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
         let mut writer = self.lock_writer();
         let handles = self.handles();
+        // Expand range deletes into the keys that they cover.
         let resolved = batch.resolve(|keyspace, bounds| {
             let handle = find_handle(&handles, keyspace)?;
-            let keys = handle.range::<&[u8], _>(bounds).map(|g| g.key().map(Bytes::from));
+            let keys = handle
+                .range::<&[u8], _>(bounds)
+                .map(|entry| entry.key().map(Bytes::from));
             keys.collect::<Result<_, _>>().map_err(|e| self.error(e))
         })?;
-        let mut batch = self.inner.db.batch();
-        for (keyspace, keys) in resolved {
+
+        // Each change is a key with its new value, or with `None` to delete it.
+        let mut fjall_batch = self.inner.db.batch();
+        for (keyspace, changes) in resolved {
             let handle = find_handle(&handles, &keyspace)?;
-            let deletions = keys.values().filter(|value| value.is_none()).count();
+            let deletions = changes.values().filter(|value| value.is_none()).count();
             *writer.deletions.entry(keyspace.name).or_default() += deletions as u64;
-            for (key, value) in keys {
+            for (key, value) in changes {
                 writer.written_bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
                 match value {
-                    Some(value) => batch.insert(&handle, key, value),
-                    None => batch.remove(&handle, key),
+                    Some(value) => fjall_batch.insert(&handle, key, value),
+                    None => fjall_batch.remove(&handle, key),
                 }
             }
         }
+
         // While the batch is being committed, new snapshots get the state from before it.
-        *self.before_write() = Some(Arc::new(self.inner.db.snapshot()));
-        let committed = batch.commit();
-        *self.before_write() = None;
+        *self.lock_snapshot_before_write() = Some(Arc::new(self.inner.db.snapshot()));
+        let committed = fjall_batch.commit();
+        *self.lock_snapshot_before_write() = None;
         committed.map_err(|e| self.error(e))
     }
 
@@ -234,10 +252,11 @@ impl Disk {
     pub(crate) fn snapshot(&self) -> Result<DiskSnapshot, EngineError> {
         // Hold the lock, so that no generation changes between taking the snapshot and copying the handles.
         let handles = self.inner.handles.read().unwrap_or_else(PoisonError::into_inner);
-        let before_write = self.before_write();
-        let snapshot = before_write
-            .clone()
-            .unwrap_or_else(|| Arc::new(self.inner.db.snapshot()));
+        let before_write = self.lock_snapshot_before_write();
+        let snapshot = match &*before_write {
+            Some(snapshot) => snapshot.clone(),
+            None => Arc::new(self.inner.db.snapshot()),
+        };
         Ok(DiskSnapshot {
             disk: self.clone(),
             snapshot,
@@ -245,8 +264,8 @@ impl Disk {
         })
     }
 
-    /// Skips the sync if nothing was written since the last one, because many Raft groups share an engine and
-    /// each calls this.
+    /// Makes all writes durable. Many Raft groups share an engine and each calls this, so the sync is skipped
+    /// if nothing was written since the last one.
     pub(crate) fn persist(&self) -> Result<(), EngineError> {
         let mut writer = self.lock_writer();
         if writer.synced_bytes != Some(writer.written_bytes) {
@@ -273,18 +292,17 @@ impl Disk {
         let handles = self.handles();
         let mut next_generations = BTreeMap::new();
         for keyspace in keyspaces {
-            let Some((current, _)) = handles.get(&keyspace.name) else {
+            let Some(current) = handles.get(&keyspace.name) else {
                 return Err(EngineError::NoKeyspace(keyspace.name().to_owned()));
             };
-            let generation = current + 1;
-            let handle = self.open_generation(keyspace.name(), generation)?;
-            // An abandoned import may have left data here. Clear only if needed, because a `clear` is
-            // journaled and makes the next start replay everything after it into memory, even if it was
-            // flushed.
-            if !handle.is_empty().map_err(|e| self.error(e))? {
-                handle.clear().map_err(|e| self.error(e))?;
+            let next = self.open_generation(keyspace.name(), current.number + 1)?;
+            // An abandoned import may have left data here. Clear only in that case, because a `clear` is
+            // expensive: it is journaled, and the next start then replays all later writes into memory, even
+            // those that were flushed.
+            if !next.handle.is_empty().map_err(|e| self.error(e))? {
+                next.handle.clear().map_err(|e| self.error(e))?;
             }
-            next_generations.insert(keyspace.name.clone(), (generation, handle));
+            next_generations.insert(keyspace.name.clone(), next);
         }
         Ok(DiskReplace {
             disk: self.clone(),
@@ -310,14 +328,16 @@ fn open_keyspace(
 }
 
 fn find_handle(handles: &Handles, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
-    let fjall_keyspace = handles.get(&keyspace.name).map(|(_, handle)| handle.clone());
-    fjall_keyspace.ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
+    match handles.get(&keyspace.name) {
+        Some(current) => Ok(current.handle.clone()),
+        None => Err(EngineError::NoKeyspace(keyspace.name().to_owned())),
+    }
 }
 
 /// An import in progress, which writes to the next generation of each keyspace.
 pub(crate) struct DiskReplace {
     disk: Disk,
-    next_generations: BTreeMap<Arc<str>, (u64, fjall::Keyspace)>,
+    next_generations: BTreeMap<Arc<str>, Generation>,
 }
 
 impl std::fmt::Debug for DiskReplace {
@@ -330,7 +350,7 @@ impl std::fmt::Debug for DiskReplace {
 
 impl DiskReplace {
     pub(crate) fn put(&mut self, name: &str, pairs: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
-        let Some((_, handle)) = self.next_generations.get(name) else {
+        let Some(next) = self.next_generations.get(name) else {
             return Err(EngineError::Import(
                 "it has a keyspace that is not being replaced",
             ));
@@ -338,7 +358,7 @@ impl DiskReplace {
         let _writer = self.disk.lock_writer();
         let mut batch = self.disk.inner.db.batch();
         for (key, value) in pairs {
-            batch.insert(handle, key, value);
+            batch.insert(&next.handle, key, value);
         }
         batch.commit().map_err(|e| self.disk.error(e))
     }
@@ -346,19 +366,28 @@ impl DiskReplace {
     /// Switches all keyspaces to their new generations in one batch, and deletes the old generations once
     /// that is durable.
     pub(crate) fn finish(mut self) -> Result<(), EngineError> {
+        // Take the generations out of `self`, so that `drop` does not clear them.
         let next_generations = std::mem::take(&mut self.next_generations);
         let disk = &self.disk;
         let _writer = disk.lock_writer();
         let mut batch = disk.inner.db.batch();
-        for (name, (generation, _)) in &next_generations {
-            batch.insert(&disk.inner.generations, name.as_bytes(), generation.to_le_bytes());
+        for (name, next) in &next_generations {
+            batch.insert(
+                &disk.inner.generations,
+                name.as_bytes(),
+                next.number.to_le_bytes(),
+            );
         }
         // All keyspaces share one ordered journal, so once the switch is durable, so is the imported data.
         batch.commit().map_err(|e| disk.error(e))?;
         disk.sync()?;
-        for (name, (generation, handle)) in next_generations {
-            if let Some(old) = disk.set_handle(name, generation, handle) {
-                disk.inner.db.delete_keyspace(old).map_err(|e| disk.error(e))?;
+
+        for (name, next) in next_generations {
+            if let Some(old) = disk.set_current(name, next) {
+                disk.inner
+                    .db
+                    .delete_keyspace(old.handle)
+                    .map_err(|e| disk.error(e))?;
             }
         }
         Ok(())
@@ -368,8 +397,8 @@ impl DiskReplace {
 impl Drop for DiskReplace {
     /// Frees the space of an unfinished import. If that fails, the next import or the next open clears it.
     fn drop(&mut self) {
-        for (_, handle) in self.next_generations.values() {
-            let _ = handle.clear();
+        for next in self.next_generations.values() {
+            let _ = next.handle.clear();
         }
     }
 }
@@ -445,6 +474,7 @@ fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
     }
 }
 
+/// Translates an error of fjall. One that is not known to have another cause is reported as damage.
 fn engine_error(path: &Path, error: fjall::Error) -> EngineError {
     let path = path.to_owned();
     match error {
@@ -478,6 +508,9 @@ fn engine_error(path: &Path, error: fjall::Error) -> EngineError {
 
 /// Whether an I/O error is caused by the files' content and not by the operating system.
 fn is_corruption(error: &std::io::Error) -> bool {
-    use std::io::ErrorKind as K;
-    matches!(error.kind(), K::UnexpectedEof | K::InvalidData | K::NotFound)
+    use std::io::ErrorKind;
+    matches!(
+        error.kind(),
+        ErrorKind::UnexpectedEof | ErrorKind::InvalidData | ErrorKind::NotFound
+    )
 }

@@ -47,52 +47,60 @@ impl Export {
         }
     }
 
-    /// Returns the next frame, of about `max` bytes (a single pair may exceed that), or `None` after the end
+    /// Returns the next frame, of about `max_bytes` (a single pair may exceed that), or `None` after the end
     /// frame.
-    pub fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, EngineError> {
+    pub fn next_chunk(&mut self, max_bytes: usize) -> Result<Option<Bytes>, EngineError> {
         if self.ended {
             return Ok(None);
         }
         loop {
+            if let Some(frame) = self.next_pairs_frame(max_bytes)? {
+                return Ok(Some(frame));
+            }
+
             // Move on to the next keyspace, or end the stream after the last one.
-            if self.current.is_none() {
-                let Some(keyspace) = self.keyspaces.pop() else {
-                    self.ended = true;
-                    let mut payload = BytesMut::new();
-                    payload.put_u8(KIND_END);
-                    payload.put_u64_le(self.pair_count);
-                    return Ok(Some(encode_frame(&payload)));
-                };
-                let range = self
-                    .snapshot
-                    .range(&keyspace, (Bound::Unbounded, Bound::Unbounded))?;
-                self.current = Some((keyspace, range));
-            }
-
-            let Some((keyspace, range)) = &mut self.current else {
-                continue;
-            };
-            let mut payload = BytesMut::new();
-            payload.put_u8(KIND_PAIRS);
-            payload.put_u8(u8::try_from(keyspace.name().len()).unwrap_or(u8::MAX));
-            payload.put_slice(keyspace.name().as_bytes());
-            let prefix_len = payload.len();
-
-            // A frame takes at least one pair, however small `max` is.
-            while payload.len() < max.max(prefix_len + 1) {
-                let Some(pair) = range.next() else { break };
-                let (key, value) = pair?;
-                payload.put_u32_le(u32::try_from(key.len()).map_err(|_| EngineError::Key(key.len()))?);
-                payload.put_u32_le(u32::try_from(value.len()).map_err(|_| EngineError::Key(value.len()))?);
-                payload.put_slice(&key);
-                payload.put_slice(&value);
-                self.pair_count += 1;
-            }
-            if payload.len() > prefix_len {
-                return Ok(Some(encode_frame(&payload)));
-            }
             self.current = None;
+            let Some(keyspace) = self.keyspaces.pop() else {
+                self.ended = true;
+                let mut payload = BytesMut::new();
+                payload.put_u8(KIND_END);
+                payload.put_u64_le(self.pair_count);
+                return Ok(Some(encode_frame(&payload)));
+            };
+            let range = self
+                .snapshot
+                .range(&keyspace, (Bound::Unbounded, Bound::Unbounded))?;
+            self.current = Some((keyspace, range));
         }
+    }
+
+    /// Returns a frame with the next pairs of the current keyspace. Returns `None` if that keyspace has no
+    /// more pairs, or if there is no current keyspace yet.
+    fn next_pairs_frame(&mut self, max_bytes: usize) -> Result<Option<Bytes>, EngineError> {
+        let Some((keyspace, range)) = &mut self.current else {
+            return Ok(None);
+        };
+        let mut payload = BytesMut::new();
+        payload.put_u8(KIND_PAIRS);
+        payload.put_u8(u8::try_from(keyspace.name().len()).unwrap_or(u8::MAX));
+        payload.put_slice(keyspace.name().as_bytes());
+
+        // A frame takes at least one pair, however small `max_bytes` is.
+        let mut has_pairs = false;
+        while !has_pairs || payload.len() < max_bytes {
+            let Some(pair) = range.next() else { break };
+            let (key, value) = pair?;
+            payload.put_u32_le(u32::try_from(key.len()).map_err(|_| EngineError::Key(key.len()))?);
+            payload.put_u32_le(u32::try_from(value.len()).map_err(|_| EngineError::Key(value.len()))?);
+            payload.put_slice(&key);
+            payload.put_slice(&value);
+            self.pair_count += 1;
+            has_pairs = true;
+        }
+        if !has_pairs {
+            return Ok(None);
+        }
+        Ok(Some(encode_frame(&payload)))
     }
 }
 
@@ -152,7 +160,9 @@ impl ExportReader {
             if crc32fast::hash(&payload) != crc {
                 return Err(EngineError::Import("a checksum is wrong"));
             }
-            decoded.extend(self.decode_frame(payload)?);
+            if let Some(pairs) = self.decode_frame(payload)? {
+                decoded.push(pairs);
+            }
         }
     }
 
@@ -172,6 +182,7 @@ impl ExportReader {
         self.pair_count
     }
 
+    /// Returns the pairs in a frame's payload, or `None` for the end frame.
     fn decode_frame(&mut self, mut payload: Bytes) -> Result<Option<ExportedPairs>, EngineError> {
         const TRUNCATED_FRAME: EngineError = EngineError::Import("a frame is too short");
         match payload.try_get_u8().map_err(|_| TRUNCATED_FRAME)? {
@@ -185,8 +196,11 @@ impl ExportReader {
                 }
             }
             KIND_PAIRS => {
-                let name = take_length_prefixed(&mut payload, |p| p.try_get_u8().map(usize::from))
-                    .ok_or(TRUNCATED_FRAME)?;
+                let name_length = usize::from(payload.try_get_u8().map_err(|_| TRUNCATED_FRAME)?);
+                if payload.len() < name_length {
+                    return Err(TRUNCATED_FRAME);
+                }
+                let name = payload.split_to(name_length);
                 let keyspace = String::from_utf8_lossy(&name).into_owned();
                 let mut pairs = Vec::new();
                 while payload.has_remaining() {
@@ -195,7 +209,9 @@ impl ExportReader {
                     if payload.len() < key_length + value_length {
                         return Err(TRUNCATED_FRAME);
                     }
-                    pairs.push((payload.split_to(key_length), payload.split_to(value_length)));
+                    let key = payload.split_to(key_length);
+                    let value = payload.split_to(value_length);
+                    pairs.push((key, value));
                 }
                 self.pair_count += pairs.len() as u64;
                 Ok(Some(ExportedPairs { keyspace, pairs }))
@@ -227,9 +243,9 @@ impl Import {
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), EngineError> {
         for ExportedPairs { keyspace, pairs } in self.reader.feed(bytes)? {
             match &mut self.target {
-                ImportTarget::Disk(target) => target.put(&keyspace, pairs),
-                ImportTarget::Memory(target) => target.put(&keyspace, pairs),
-            }?;
+                ImportTarget::Disk(target) => target.put(&keyspace, pairs)?,
+                ImportTarget::Memory(target) => target.put(&keyspace, pairs)?,
+            }
         }
         if self.reader.is_complete() && !self.reader.unconsumed().is_empty() {
             return Err(EngineError::Import("something follows its end"));
@@ -247,13 +263,4 @@ impl Import {
             ImportTarget::Memory(target) => target.finish(),
         }
     }
-}
-
-/// Reads a length with `length`, then splits off that many bytes.
-fn take_length_prefixed<E>(
-    payload: &mut Bytes,
-    length: impl FnOnce(&mut Bytes) -> Result<usize, E>,
-) -> Option<Bytes> {
-    let length = length(payload).ok()?;
-    (payload.len() >= length).then(|| payload.split_to(length))
 }

@@ -45,7 +45,7 @@ pub use keyspace::{Keyspace, MAX_KEY_BYTES};
 pub use memory::MemoryDisk;
 pub use range::Range;
 
-/// The free space that [`Engine::has_headroom`] requires, in addition to the engine's own headroom.
+/// The free space needed to trim a Raft log. The backend adds the margin that it needs for its own flushes.
 const LOG_TRIM_BYTES: u64 = 64 << 20;
 
 /// An open engine. Clones are cheap and share the same engine.
@@ -141,8 +141,8 @@ impl Engine {
         }
     }
 
-    /// Whether the disk has enough free space to trim a Raft log, which copies its live entries before it
-    /// frees the rest.
+    /// Whether the disk has enough free space to trim a Raft log that is stored on it. Trimming copies the
+    /// log's live entries before it frees the rest.
     pub fn has_headroom(&self) -> bool {
         match &self.backend {
             Backend::Disk(disk) => disk.require_space(LOG_TRIM_BYTES).is_ok(),
@@ -153,8 +153,8 @@ impl Engine {
     /// Frees the disk space of deleted and overwritten data. This may take minutes, during which reads and
     /// writes continue.
     ///
-    /// It aborts instead of stalling writers or filling the disk, except that it cannot abort while it scans
-    /// a range that holds only deleted keys.
+    /// It aborts instead of stalling writers or filling the disk. It can check for that only at live keys, so
+    /// it cannot abort while it scans a range that holds only deleted keys.
     pub fn reclaim(&self, mode: ReclaimMode) -> Result<(), EngineError> {
         match &self.backend {
             Backend::Disk(disk) => disk.reclaim(mode),

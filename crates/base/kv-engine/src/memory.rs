@@ -11,6 +11,7 @@ use crate::batch::{Batch, ResolvedBatch};
 use crate::{EngineError, Keyspace};
 
 type Map = BTreeMap<Bytes, Bytes>;
+/// The content of each keyspace, by name. A map is copied on write, so a snapshot is a cheap clone.
 type State = BTreeMap<Arc<str>, Arc<Map>>;
 
 /// A simulated disk. All synced writes and a prefix of the unsynced ones survive [`MemoryDisk::crash`].
@@ -21,9 +22,11 @@ pub struct MemoryDisk {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Number of crashes so far. Engines opened in an earlier generation fail every operation.
-    generation: u64,
+    /// Number of crashes so far. An engine that was opened before the last crash fails every operation.
+    crash_count: u64,
+    /// The state at the last sync.
     durable: State,
+    /// `durable` with the `unsynced` changes applied. Reads see this state.
     current: State,
     /// The changes since the last sync, oldest first.
     unsynced: Vec<Change>,
@@ -50,7 +53,7 @@ impl MemoryDisk {
     pub fn crash(&self, keep: usize) {
         let mut shared = lock(&self.shared);
         let shared = &mut *shared;
-        shared.generation += 1;
+        shared.crash_count += 1;
         let mut state = std::mem::take(&mut shared.durable);
         for change in shared.unsynced.drain(..).take(keep) {
             apply(&mut state, change);
@@ -86,20 +89,21 @@ fn apply(state: &mut State, change: Change) {
 #[derive(Clone, Debug)]
 pub(crate) struct Memory {
     disk: MemoryDisk,
-    generation: u64,
+    /// The disk's crash count when this engine was opened.
+    crash_count: u64,
 }
 
 impl Memory {
     pub(crate) fn open(disk: &MemoryDisk) -> Memory {
         Memory {
             disk: disk.clone(),
-            generation: lock(&disk.shared).generation,
+            crash_count: lock(&disk.shared).crash_count,
         }
     }
 
     fn lock_unless_crashed(&self) -> Result<MutexGuard<'_, Shared>, EngineError> {
         let shared = lock(&self.disk.shared);
-        if shared.generation == self.generation {
+        if shared.crash_count == self.crash_count {
             Ok(shared)
         } else {
             Err(EngineError::Crashed)
@@ -250,18 +254,23 @@ impl MemoryRange {
             return None;
         }
         let mut range = self.map.range::<[u8], _>(bounds);
-        let pair = if end == RangeEnd::Back {
-            range.next_back()
-        } else {
-            range.next()
+        let pair = match end {
+            RangeEnd::Front => range.next(),
+            RangeEnd::Back => range.next_back(),
         };
-        let pair = pair.map(|(k, v)| (k.clone(), v.clone()));
-        match &pair {
-            None => self.done = true,
-            Some((key, _)) if end == RangeEnd::Back => self.to = Bound::Excluded(key.clone()),
-            Some((key, _)) => self.from = Bound::Excluded(key.clone()),
+        let Some((key, value)) = pair else {
+            self.done = true;
+            return None;
+        };
+        let pair = (key.clone(), value.clone());
+
+        // Narrow the range, so that the next call does not return this key again.
+        let past_key = Bound::Excluded(key.clone());
+        match end {
+            RangeEnd::Front => self.from = past_key,
+            RangeEnd::Back => self.to = past_key,
         }
-        pair
+        Some(pair)
     }
 
     pub(crate) fn next(&mut self) -> Option<(Bytes, Bytes)> {

@@ -1,4 +1,8 @@
 //! Tests of the engine's guarantees, on the disk and memory backends.
+//!
+//! The disk backend is built on fjall, an LSM tree. Some tests touch fjall's files directly: `lock`, the
+//! directory `keyspaces`, the journals `N.jnl`, and `version`, the marker that fjall writes last when it
+//! creates a database.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 #[path = "engine/export_guards.rs"]
@@ -87,15 +91,20 @@ fn ranges_iterate_in_both_directions_and_respect_prefixes() {
             ["bz", "ba", "b"]
         );
         assert_eq!(keys(&mut snapshot.prefix(&a, b"").unwrap()).len(), 5);
+
         let bounds = (Bound::Excluded(&b"b"[..]), Bound::Included(&b"c"[..]));
         assert_eq!(keys(&mut snapshot.range(&a, bounds).unwrap()), ["ba", "bz", "c"]);
         let backwards = (Bound::Included(&b"c"[..]), Bound::Excluded(&b"a"[..]));
         assert_eq!(keys(&mut snapshot.range(&a, backwards).unwrap()).len(), 0);
+
+        // Reading from both ends yields each key once.
         let mut both_ends = snapshot.prefix(&a, b"b").unwrap();
         assert_eq!(both_ends.next().unwrap().unwrap().0, "b");
         assert_eq!(both_ends.next_back().unwrap().unwrap().0, "bz");
         assert_eq!(both_ends.next().unwrap().unwrap().0, "ba");
         assert!(both_ends.next().is_none() && both_ends.next_back().is_none());
+
+        // The prefix 0xFF is special, because no key follows all keys that start with it.
         put(&engine, &a, &[("\u{7f}", "after")]);
         assert_eq!(snapshot.prefix(&a, &[0xFF]).unwrap().count(), 0);
     });
@@ -130,10 +139,10 @@ fn bad_names_and_keys_are_refused() {
     });
 }
 
-fn export_bytes(engine: &Engine, keyspaces: &[Keyspace], chunk: usize) -> Vec<u8> {
+fn export_bytes(engine: &Engine, keyspaces: &[Keyspace], chunk_bytes: usize) -> Vec<u8> {
     let mut export = engine.snapshot().unwrap().export(keyspaces);
     let mut bytes = Vec::new();
-    while let Some(chunk) = export.next_chunk(chunk).unwrap() {
+    while let Some(chunk) = export.next_chunk(chunk_bytes).unwrap() {
         bytes.extend_from_slice(&chunk);
     }
     bytes
@@ -147,6 +156,8 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
     put(&source, &a, &[("1", "one"), ("2", "two"), ("3", "three")]);
     put(&source, &b, &[("x", "y")]);
     let bytes = export_bytes(&source, &[a.clone(), b.clone()], 10);
+
+    // The target has old data in `a`, which the import replaces, and in `other`, which it does not cover.
     on_both_backends(|engine| {
         let a = engine.keyspace("a").unwrap();
         let b = engine.keyspace("b").unwrap();
@@ -179,6 +190,8 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
             pairs(&[("stale", "1")]),
             "a snapshot outlives an import"
         );
+
+        // The imported keyspace is writable: it now has three imported pairs and a new one.
         put(&engine, &a, &[("4", "four")]);
         assert_eq!(read_all(&engine.snapshot().unwrap(), &a).len(), 4);
     });
@@ -189,11 +202,14 @@ fn attempt_failing_imports(engine: &Engine, a: &Keyspace, b: &Keyspace, bytes: &
     let mut dropped = engine.import(&[a.clone(), b.clone()]).unwrap();
     dropped.feed(&bytes[..bytes.len() / 2]).unwrap();
     drop(dropped);
+
     let mut short = engine.import(&[a.clone(), b.clone()]).unwrap();
     short.feed(&bytes[..bytes.len() - 1]).unwrap();
     assert!(matches!(short.finish(), Err(EngineError::Import(_))));
+
     let mut flipped = bytes.to_vec();
-    flipped[20] ^= 1;
+    let first_value_offset = 20;
+    flipped[first_value_offset] ^= 1;
     let mut damaged = engine.import(&[a.clone(), b.clone()]).unwrap();
     assert!(matches!(damaged.feed(&flipped), Err(EngineError::Import(_))));
     drop(damaged);
@@ -205,6 +221,7 @@ fn synced_data_survives_a_reopen() {
     let config = EngineConfig::default();
     let engine = Engine::open(dir.path(), &config).unwrap();
     let a = engine.keyspace("a").unwrap();
+    // `k` reaches the disk through an import of the keyspace's own export, and `l` through a later write.
     put(&engine, &a, &[("k", "v")]);
     let bytes = export_bytes(&engine, std::slice::from_ref(&a), 100);
     let mut import = engine.import(std::slice::from_ref(&a)).unwrap();
@@ -212,6 +229,8 @@ fn synced_data_survives_a_reopen() {
     import.finish().unwrap();
     put(&engine, &a, &[("l", "w")]);
     engine.persist().unwrap();
+
+    // The database can be opened again only after the first engine is dropped.
     assert!(matches!(
         Engine::open(dir.path(), &config),
         Err(EngineError::Locked { .. })
@@ -259,6 +278,7 @@ fn an_incompletely_created_database_is_recreated() {
                 std::fs::write(path, "").unwrap();
             }
         }
+        // The first open recreates the database, and the second shows that the result is complete.
         for _ in 0..2 {
             let engine = Engine::open(dir.path(), &EngineConfig::default())
                 .unwrap_or_else(|error| panic!("{leftover_files:?}: {error}"));
@@ -293,6 +313,8 @@ fn a_database_without_its_marker_is_refused_and_not_modified() {
     put(&engine, &a, &[("k", "v")]);
     engine.persist().unwrap();
     drop(engine);
+
+    // The marker is either missing or empty. Once it is restored, the data is still there.
     let marker = dir.path().join("version");
     let content = std::fs::read(&marker).unwrap();
     for leaves_empty_file in [false, true] {
@@ -331,6 +353,7 @@ fn a_crash_of_the_memory_disk_keeps_a_prefix() {
     assert_eq!(keys, ["0", "1", "2"]);
 }
 
+/// One change in a random batch. Keys and values are single bytes.
 #[derive(Clone, Debug)]
 enum Step {
     Put(u8, u8),
@@ -344,6 +367,34 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0u8..20).prop_map(Step::Delete),
         1 => (0u8..20, 0u8..20).prop_map(|(a, b)| Step::DeleteRange(a, b)),
     ]
+}
+
+fn batch_of(steps: &[Step], keyspace: &Keyspace) -> Batch {
+    let mut batch = Batch::new();
+    for step in steps {
+        match *step {
+            Step::Put(key, value) => batch.put(keyspace, vec![key], vec![value]),
+            Step::Delete(key) => batch.delete(keyspace, vec![key]),
+            Step::DeleteRange(start, end) => {
+                batch.delete_range(keyspace, (Bound::Included(&[start]), Bound::Excluded(&[end])));
+            }
+        }
+    }
+    batch
+}
+
+fn apply_to_model(steps: &[Step], model: &mut BTreeMap<u8, u8>) {
+    for step in steps {
+        match *step {
+            Step::Put(key, value) => {
+                model.insert(key, value);
+            }
+            Step::Delete(key) => {
+                model.remove(&key);
+            }
+            Step::DeleteRange(start, end) => model.retain(|key, _| !(start..end).contains(key)),
+        }
+    }
 }
 
 proptest! {
@@ -362,30 +413,14 @@ proptest! {
         for steps in &batches {
             for engine in &engines {
                 let keyspace = engine.keyspace("a").unwrap();
-                let mut batch = Batch::new();
-                for step in steps {
-                    match *step {
-                        Step::Put(k, v) => batch.put(&keyspace, vec![k], vec![v]),
-                        Step::Delete(k) => batch.delete(&keyspace, vec![k]),
-                        Step::DeleteRange(a, b) => {
-                            batch.delete_range(&keyspace, (Bound::Included(&[a]), Bound::Excluded(&[b])));
-                        }
-                    }
-                }
-                engine.write(batch).unwrap();
+                engine.write(batch_of(steps, &keyspace)).unwrap();
             }
-            for step in steps {
-                match *step {
-                    Step::Put(k, v) => drop(model.insert(k, v)),
-                    Step::Delete(k) => drop(model.remove(&k)),
-                    Step::DeleteRange(a, b) => model.retain(|k, _| *k < a || *k >= b),
-                }
-            }
+            apply_to_model(steps, &mut model);
             for engine in &engines {
                 let keyspace = engine.keyspace("a").unwrap();
                 let snapshot = engine.snapshot().unwrap();
                 let range = snapshot.range(&keyspace, (Bound::Unbounded, Bound::Unbounded)).unwrap();
-                let actual: Vec<(u8, u8)> = range.map(|r| r.map(|(k, v)| (k[0], v[0])).unwrap()).collect();
+                let actual: Vec<(u8, u8)> = range.map(Result::unwrap).map(|(k, v)| (k[0], v[0])).collect();
                 let expected: Vec<(u8, u8)> = model.iter().map(|(k, v)| (*k, *v)).collect();
                 prop_assert_eq!(actual, expected);
             }
@@ -393,7 +428,7 @@ proptest! {
     }
 }
 
-/// Returns the total size of the tables and the number of journals.
+/// Returns the total size of all files except the journals, and the number of journals.
 fn disk_usage(directory: &std::path::Path) -> (u64, usize) {
     let paths = std::fs::read_dir(directory)
         .unwrap()
@@ -428,11 +463,12 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         put(&engine, &small, &surviving_pairs);
         put(&engine, &large, &surviving_pairs);
         write_and_delete_80_mb(&engine, &large);
+
         // Restart, to check that the deleted data is found without the in-memory deletion counts.
         drop(engine);
         let (engine, _) = open();
         engine.reclaim(mode).unwrap();
-        // A background pass may leave 4 MiB of the 80 MB.
+        // A background pass may leave 4 MiB of the 80 MB. Of the journals, only the active one remains.
         assert!(engine.data_bytes().unwrap() < 5 << 20);
         drop(engine);
         let (bytes, journals) = disk_usage(dir.path());
@@ -440,6 +476,7 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
             bytes < 5 << 20 && journals == 1,
             "{mode:?}: {bytes} bytes, {journals} journals"
         );
+
         let (engine, keyspaces) = open();
         for keyspace in keyspaces {
             assert_eq!(
@@ -450,12 +487,15 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
     }
 }
 
-/// Each value is smaller than the size at which the journal compresses.
+/// Writes 20,000 values of 4,000 bytes, then deletes them. The journal compresses only larger values, so
+/// these fill more than one journal file.
 fn write_and_delete_80_mb(engine: &Engine, large: &Keyspace) {
     let value = Bytes::from(vec![7; 4000]);
     for first in (0..20_000).step_by(100) {
         let mut batch = Batch::new();
-        (first..first + 100).for_each(|n| batch.put(large, format!("k{n:05}"), value.clone()));
+        for n in first..first + 100 {
+            batch.put(large, format!("k{n:05}"), value.clone());
+        }
         engine.write(batch).unwrap();
     }
     let mut batch = Batch::new();
@@ -469,17 +509,25 @@ fn snapshots_see_whole_batches_while_memtables_are_flushed() {
     let engine = Engine::open(dir.path(), &EngineConfig::default()).unwrap();
     let [a, b] = ["a", "b"].map(|name| engine.keyspace(name).unwrap());
     put(&engine, &b, &[("0", "first")]);
-    let first = engine.snapshot().unwrap();
+    let first_snapshot = engine.snapshot().unwrap();
     std::thread::scope(|scope| {
+        // Each batch writes its round number to one key of `a`, then to 10,000 keys of `b`.
         let writer = scope.spawn(|| {
             for round in 0..20 {
                 let mut batch = Batch::new();
                 batch.put(&a, "0", round.to_string());
-                (0..10_000).for_each(|n| batch.put(&b, n.to_string(), round.to_string()));
+                for n in 0..10_000 {
+                    batch.put(&b, n.to_string(), round.to_string());
+                }
                 engine.write(batch).unwrap();
             }
         });
-        scope.spawn(|| (0..5).for_each(|_| engine.reclaim(ReclaimMode::Now).unwrap()));
+        // Each reclaim pass flushes the memtables.
+        scope.spawn(|| {
+            for _ in 0..5 {
+                engine.reclaim(ReclaimMode::Now).unwrap();
+            }
+        });
         // The first and the last key of a batch must always be from the same round.
         while !writer.is_finished() {
             let snapshot = engine.snapshot().unwrap();
@@ -489,7 +537,7 @@ fn snapshots_see_whole_batches_while_memtables_are_flushed() {
             );
         }
     });
-    assert_eq!(read_all(&first, &b), pairs(&[("0", "first")]));
+    assert_eq!(read_all(&first_snapshot, &b), pairs(&[("0", "first")]));
 }
 
 #[test]
@@ -502,8 +550,10 @@ fn an_open_snapshot_postpones_compaction() {
     put(&engine, &a, &[("k", &"x".repeat(1 << 20))]);
     put(&engine, &a, &[("k", "last")]);
     engine.reclaim(ReclaimMode::Now).unwrap();
-    // A compaction would have compressed the large value.
+    // The overwritten 1 MiB value still takes its full size. A compaction would have compressed or dropped
+    // it.
     assert!(engine.data_bytes().unwrap() > 1 << 20);
+
     drop(snapshot);
     engine.reclaim(ReclaimMode::Now).unwrap();
     assert!(engine.data_bytes().unwrap() < 1 << 16);
@@ -518,6 +568,8 @@ fn space_is_reclaimed_on_a_nearly_full_disk() {
         test_env::unsupported("only root may mount the small disk of this test");
         return;
     }
+
+    // Mount a tmpfs of 80 MiB that is visible only in this thread's new mount namespace.
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path();
     let none = None::<&str>;
@@ -530,19 +582,19 @@ fn space_is_reclaimed_on_a_nearly_full_disk() {
     };
     let engine = Engine::open(&disk.join("state"), &EngineConfig::default()).unwrap();
     let a = engine.keyspace("a").unwrap();
-    // An open snapshot makes this pass flush without compressing.
+
+    // Store a table of 15 MiB. The open snapshot makes the reclaim pass flush the value but skip the
+    // compaction, which would compress it.
     put(&engine, &a, &[("kept", "v")]);
     let snapshot = engine.snapshot().unwrap();
     put(&engine, &a, &[("large", &"x".repeat(15 << 20))]);
     engine.reclaim(ReclaimMode::Now).unwrap();
     drop(snapshot);
+
     // Turn the 15 MiB into dead data, and fill the disk until only 8 MiB are free.
     put(&engine, &a, &[("large", "")]);
-    std::fs::write(
-        disk.join("filler"),
-        vec![1; usize::try_from(free_bytes() - (8 << 20)).unwrap()],
-    )
-    .unwrap();
+    let filler_bytes = usize::try_from(free_bytes() - (8 << 20)).unwrap();
+    std::fs::write(disk.join("filler"), vec![1; filler_bytes]).unwrap();
 
     assert!(!engine.has_headroom(), "trimming a Raft log could fill this disk");
     engine.reclaim(ReclaimMode::Now).unwrap();
@@ -551,17 +603,22 @@ fn space_is_reclaimed_on_a_nearly_full_disk() {
         pairs(&[("kept", "v"), ("large", "")])
     );
     drop(engine);
+    // The 15 MiB were freed, in addition to the 8 MiB.
     assert!(free_bytes() > 20 << 20, "{} bytes are free", free_bytes());
     umount2(disk, MntFlags::MNT_DETACH).unwrap();
 }
 
 #[test]
 fn persisted_and_imported_data_survives_a_power_cut() {
+    // `begin` runs this test again under `strace`, and only that inner run gets a scenario. The traced system
+    // calls must show that all files are durable at each `acknowledge`.
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
-    // fjall writes this file while it creates a keyspace, which holds nothing yet.
+    // The check also objects to a file that is replaced before earlier writes are durable. That is harmless
+    // for this file, because fjall writes it while it creates a keyspace that is still empty.
     scenario.allow_any_order("keyspaces/*/current");
+
     let engine = Engine::open(&scenario.dir().join("state"), &EngineConfig::default()).unwrap();
     let keyspaces = [engine.keyspace("a").unwrap()];
     for value in ["first", "second"] {
@@ -569,6 +626,7 @@ fn persisted_and_imported_data_survives_a_power_cut() {
         engine.persist().unwrap();
         scenario.acknowledge(value);
     }
+
     let mut export = engine.snapshot().unwrap().export(&keyspaces);
     let mut import = engine.import(&keyspaces).unwrap();
     while let Some(chunk) = export.next_chunk(1024).unwrap() {

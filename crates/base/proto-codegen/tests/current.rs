@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// Lists a directory. One that does not exist counts as empty.
 fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten();
     entries.map(|entry| entry.unwrap().path())
@@ -19,6 +20,7 @@ fn contents(directory: &Path) -> BTreeMap<OsString, Vec<u8>> {
 #[test]
 fn the_committed_code_is_current() {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    // `build.rs` writes each crate's code to `OUT_DIR/SERVICE/CRATE`.
     let outputs = Vec::from_iter(entries(env!("OUT_DIR")).flat_map(entries));
     assert!(!outputs.is_empty(), "nothing was generated");
     for output in outputs {
@@ -33,6 +35,8 @@ fn the_committed_code_is_current() {
             "crates/{}/generated is out of date; run `UPDATE_EXPECT=1 cargo test -p proto-codegen`",
             package.display()
         );
+
+        // `UPDATE_EXPECT` is set, so replace the committed files.
         fs::create_dir_all(&committed).unwrap();
         entries(&committed).for_each(|file| fs::remove_file(file).unwrap());
         for (name, bytes) in expected {

@@ -1,9 +1,12 @@
 //! Read barriers shared by all waiting readers of a group. A reader waits at a barrier until this node has
 //! applied every write that completed before the reader arrived.
 //!
-//! Normally one read-index request is in flight per group. Readers that arrive in the meantime share the next
-//! request, which is sent when the previous one completes or at the next tick. A reader never joins a request
-//! that was sent before it arrived, because that request's index could miss a write that completed in
+//! Readers register here from any thread. The host thread, which runs the Raft groups, takes them in batches
+//! and sends one read-index request for each batch.
+//!
+//! Normally one request is in flight per group. Readers that arrive in the meantime share the next request,
+//! which is sent when the previous one completes or at the next tick of Raft's timer. A reader never joins a
+//! request that was sent before it arrived, because that request's index could miss a write that completed in
 //! between.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +28,7 @@ struct GroupReaders {
 
 #[derive(Default)]
 struct State {
-    /// Holds only groups that have readers, so that idle groups add nothing to the cost of a round.
+    /// Holds only groups that have readers, so that the host thread never iterates over idle groups.
     groups: BTreeMap<GroupId, GroupReaders>,
     /// Groups in which this node is the only member and has confirmed a read as leader. The node applies
     /// every entry before any client learns of it, so the state machine is always current and reads need no
@@ -39,8 +42,8 @@ pub(crate) enum Admission {
     Done(Result<(), ReadError>),
     Wait {
         outcome: oneshot::Receiver<Result<(), ReadError>>,
-        /// True if no earlier reader or request will make the host thread check this group, so the caller
-        /// must wake it.
+        /// Whether the caller must wake the host thread. That is unnecessary if the group has an earlier
+        /// reader or request, because the thread then checks the group anyway.
         wake_host: bool,
     },
 }
@@ -48,6 +51,7 @@ pub(crate) enum Admission {
 /// Barrier state shared by the host thread and its handles.
 pub(crate) struct Barriers {
     state: Mutex<State>,
+    /// Maximum number of readers that wait for a group's next request.
     max_waiting: usize,
 }
 
@@ -63,15 +67,16 @@ impl Barriers {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn admit(&self, group: GroupId) -> Admission {
+    /// Registers a reader of group `id`.
+    pub(crate) fn admit(&self, id: GroupId) -> Admission {
         let mut state = self.state();
         if state.stopped {
             return Admission::Done(Err(ReadError::Stopped));
         }
-        if state.single_member_groups.contains(&group) {
+        if state.single_member_groups.contains(&id) {
             return Admission::Done(Ok(()));
         }
-        let group = state.groups.entry(group).or_default();
+        let group = state.groups.entry(id).or_default();
         if group.waiting.len() >= self.max_waiting {
             return Admission::Done(Err(ReadError::Busy));
         }
@@ -88,8 +93,8 @@ impl Barriers {
         groups.any(|group| group.in_flight == 0 && !group.waiting.is_empty())
     }
 
-    /// Removes and returns the readers for which a read index must be requested now. On a tick (`ticked`), they
-    /// no longer wait for an earlier request to complete.
+    /// Removes and returns the readers for which a read index must be requested now. On a tick (`ticked`),
+    /// they no longer wait for an earlier request to complete.
     pub(crate) fn take_due(&self, ticked: bool) -> Vec<(GroupId, Vec<Reader>)> {
         let mut due = Vec::new();
         for (id, group) in &mut self.state().groups {
@@ -101,8 +106,8 @@ impl Barriers {
         due
     }
 
-    /// Records that a request has completed. `is_sole_member` is true if it succeeded and this node is the group's
-    /// only member.
+    /// Records that a request has completed. `is_sole_member` is true if it succeeded and this node is the
+    /// group's only member.
     pub(crate) fn complete_request(&self, id: GroupId, is_sole_member: bool) {
         let mut state = self.state();
         let Some(group) = state.groups.get_mut(&id) else {
@@ -119,8 +124,9 @@ impl Barriers {
         }
     }
 
-    /// Makes reads of `groups` wait for a barrier again. Must be called before any message of such a group is
-    /// sent, and before any change of its members or leader is published.
+    /// Makes reads of `groups` wait for a barrier again. Skipping the barrier is safe only while no other
+    /// node takes part. So call this before sending any message of a group, and before publishing any change
+    /// of its members or leader.
     pub(crate) fn clear_single_member(&self, groups: impl Iterator<Item = GroupId>) {
         let mut state = self.state();
         for id in groups {
@@ -132,6 +138,7 @@ impl Barriers {
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.stopped = true;
+        // This drops the senders of the waiting readers, which fails them.
         state.groups.clear();
     }
 }
@@ -144,6 +151,7 @@ mod tests {
     const ON_TICK: bool = true;
     const BETWEEN_TICKS: bool = false;
 
+    /// Admits a reader that must wait, and returns whether it has to wake the host thread.
     fn admit_wakes_host(barriers: &Barriers) -> bool {
         match barriers.admit(GROUP) {
             Admission::Wait { wake_host, .. } => wake_host,
@@ -159,11 +167,15 @@ mod tests {
     #[test]
     fn readers_that_arrive_during_a_request_share_the_next() {
         let barriers = Barriers::new(10);
+        // The first reader gets a request of its own.
         assert!(admit_wakes_host(&barriers));
         assert_eq!(take_due_count(&barriers, BETWEEN_TICKS), 1);
-        assert!(!admit_wakes_host(&barriers) && !admit_wakes_host(&barriers));
+        // Two more arrive while that request is in flight.
+        assert!(!admit_wakes_host(&barriers));
+        assert!(!admit_wakes_host(&barriers));
         assert!(!barriers.any_due());
         assert_eq!(take_due_count(&barriers, BETWEEN_TICKS), 0);
+        // When it completes, both are due together.
         let is_sole_member = false;
         barriers.complete_request(GROUP, is_sole_member);
         assert!(barriers.any_due());
@@ -172,7 +184,9 @@ mod tests {
 
     #[test]
     fn an_unanswered_request_delays_others_until_the_tick() {
-        let barriers = Barriers::new(1);
+        let max_waiting = 1;
+        let barriers = Barriers::new(max_waiting);
+        // The first reader's request is never answered. The second reader waits, and a third is one too many.
         admit_wakes_host(&barriers);
         take_due_count(&barriers, BETWEEN_TICKS);
         admit_wakes_host(&barriers);
@@ -186,6 +200,7 @@ mod tests {
     #[test]
     fn a_sole_member_skips_the_barrier_until_it_has_a_peer_or_stops() {
         let barriers = Barriers::new(10);
+        // One read waits at the barrier and is confirmed. The next one then proceeds at once.
         let confirm = || {
             assert!(admit_wakes_host(&barriers));
             take_due_count(&barriers, BETWEEN_TICKS);

@@ -1,4 +1,6 @@
 //! Configuration of a host, its log and its groups.
+//!
+//! A host runs all Raft groups of one node on one thread, with one shared log. It measures time in ticks.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +11,8 @@ use crate::{GroupId, NodeId, Peer, StateMachine};
 /// `seed` must be set.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// This node's id. It must not be 0 and must never be reused (see the crate's invariants).
+    /// This node's id, which must not be 0. It must never be reused, because a node that lost its disk could
+    /// then vote twice in one term.
     pub node: NodeId,
     /// Directory of the Raft log. It is created if missing, but its parent must exist.
     pub log_dir: PathBuf,
@@ -30,7 +33,8 @@ pub struct HostConfig {
     /// Length of the leader lease. For this many ticks after a majority has confirmed its leadership, a
     /// leader serves reads without another confirmation. 0 disables leases.
     ///
-    /// Must be the same on all nodes and at most `election_ticks` - 3, or less where clock rates differ.
+    /// Must be the same on all nodes. It must end before another leader can be elected, so it can be at most
+    /// `election_ticks` - 3, and must be lower if the nodes' clocks run at different rates.
     /// `group/lease.rs` explains the assumptions.
     pub lease_ticks: u64,
     /// Maximum size of a command passed to `propose`.
@@ -49,8 +53,8 @@ pub struct HostConfig {
     /// Maximum size of a snapshot that this node accepts. With `None` only disk space limits it, since chunks
     /// are written to disk as they arrive.
     pub max_snapshot_bytes: Option<u64>,
-    /// While a member is catching up (receiving a snapshot and the entries after it), the leader retains the
-    /// entries that the member lacks, even beyond `keep_entries`, as long as the log is no larger than this.
+    /// A member that is catching up needs a snapshot and all entries after it. The leader retains those
+    /// entries even beyond `keep_entries`, but only while the log is no larger than this.
     pub hold_log_bytes: u64,
     /// Maximum total size of the entries in one append message.
     pub max_append_bytes: u64,

@@ -3,36 +3,38 @@
 //! Messages from the network are validated here. `raft` asserts on malformed input, and a peer must not be
 //! able to trigger a panic.
 
-use raft::eraftpb;
+use raft::eraftpb::{self, EntryType, MessageType};
 
 use crate::membership::{Member, Membership};
 use crate::wire;
 
-/// Returns the message type if a peer may send it directly. Snapshots arrive as chunks and proposals as
-/// `Forward`, so neither is listed.
-fn network_kind(kind: i32) -> Option<eraftpb::MessageType> {
-    use eraftpb::MessageType as T;
+/// Returns the message type if a peer may send it directly. Snapshots and proposals are not listed, because
+/// this crate sends them in wire messages of its own.
+fn network_kind(kind: i32) -> Option<MessageType> {
     let allowed = [
-        T::MsgAppend,
-        T::MsgAppendResponse,
-        T::MsgRequestVote,
-        T::MsgRequestVoteResponse,
-        T::MsgHeartbeat,
-        T::MsgHeartbeatResponse,
-        T::MsgTimeoutNow,
-        T::MsgReadIndex,
-        T::MsgReadIndexResp,
-        T::MsgRequestPreVote,
-        T::MsgRequestPreVoteResponse,
+        MessageType::MsgAppend,
+        MessageType::MsgAppendResponse,
+        MessageType::MsgRequestVote,
+        MessageType::MsgRequestVoteResponse,
+        MessageType::MsgHeartbeat,
+        MessageType::MsgHeartbeatResponse,
+        MessageType::MsgTimeoutNow,
+        MessageType::MsgReadIndex,
+        MessageType::MsgReadIndexResp,
+        MessageType::MsgRequestPreVote,
+        MessageType::MsgRequestPreVoteResponse,
     ];
     allowed.into_iter().find(|t| *t as i32 == kind)
 }
 
-fn entry_kind(kind: i32) -> Option<eraftpb::EntryType> {
-    use eraftpb::EntryType as T;
-    [T::EntryNormal, T::EntryConfChange, T::EntryConfChangeV2]
-        .into_iter()
-        .find(|t| *t as i32 == kind)
+fn entry_kind(kind: i32) -> Option<EntryType> {
+    [
+        EntryType::EntryNormal,
+        EntryType::EntryConfChange,
+        EntryType::EntryConfChangeV2,
+    ]
+    .into_iter()
+    .find(|t| *t as i32 == kind)
 }
 
 /// Converts a message to its wire form. A snapshot's content is sent separately.
@@ -73,13 +75,14 @@ pub(crate) fn from_wire(
 ) -> Result<eraftpb::Message, &'static str> {
     let kind = network_kind(wire.kind).ok_or("a kind that peers do not send")?;
     let mut message = message_header(kind, from, to, &wire);
-    // Index and term of the previous entry. Appended entries must have consecutive indices, and terms that
-    // neither decrease nor exceed the message's term.
+
+    // Convert the entries. Those of an append must continue from the message's `index` and `log_term`: their
+    // indices are consecutive, and their terms neither decrease nor exceed the message's term.
     let mut previous_index = wire.index;
     let mut previous_term = wire.log_term;
     let mut entries = Vec::with_capacity(wire.entries.len());
     for wire_entry in wire.entries {
-        if kind == eraftpb::MessageType::MsgAppend {
+        if kind == MessageType::MsgAppend {
             if wire_entry.index != previous_index + 1
                 || wire_entry.term < previous_term
                 || wire_entry.term > message.term
@@ -99,18 +102,17 @@ pub(crate) fn from_wire(
         };
         entries.push(entry);
     }
-    let is_read_index = matches!(
-        kind,
-        eraftpb::MessageType::MsgReadIndex | eraftpb::MessageType::MsgReadIndexResp
-    );
+
+    // A read-index message carries its context, which identifies the read, as its only entry.
+    let is_read_index = matches!(kind, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp);
     if is_read_index && entries.len() != 1 {
         return Err("a read-index message without its context");
     }
     // `raft` forwards a read-index request without a term. Every other message from a peer has one.
-    if kind == eraftpb::MessageType::MsgReadIndex && message.term != 0 {
+    if kind == MessageType::MsgReadIndex && message.term != 0 {
         return Err("a read-index request with a term");
     }
-    if kind != eraftpb::MessageType::MsgReadIndex && message.term == 0 {
+    if kind != MessageType::MsgReadIndex && message.term == 0 {
         return Err("a message without a term");
     }
     message.entries = entries.into();
@@ -123,30 +125,25 @@ pub(crate) fn snapshot_message(
     to: u64,
     wire: &wire::RaftMessage,
 ) -> Result<(eraftpb::Message, Membership), &'static str> {
-    let meta = wire.snapshot.as_ref().ok_or("a snapshot without a description")?;
-    let membership = meta
+    let description = wire.snapshot.as_ref().ok_or("a snapshot without a description")?;
+    let membership = description
         .membership
         .as_ref()
         .map(membership_from_record)
         .ok_or("a snapshot without members")?;
-    if wire.term == 0 || meta.index == 0 || meta.term == 0 || meta.term > wire.term {
+    if wire.term == 0 || description.index == 0 || description.term == 0 || description.term > wire.term {
         return Err("a snapshot with an impossible place");
     }
-    let mut message = message_header(eraftpb::MessageType::MsgSnapshot, from, to, wire);
+    let mut message = message_header(MessageType::MsgSnapshot, from, to, wire);
     let metadata = message.mut_snapshot().mut_metadata();
-    metadata.index = meta.index;
-    metadata.term = meta.term;
+    metadata.index = description.index;
+    metadata.term = description.term;
     metadata.set_conf_state(membership.conf_state());
     Ok((message, membership))
 }
 
 /// Builds a message with all fields except its entries and snapshot.
-fn message_header(
-    kind: eraftpb::MessageType,
-    from: u64,
-    to: u64,
-    wire: &wire::RaftMessage,
-) -> eraftpb::Message {
+fn message_header(kind: MessageType, from: u64, to: u64, wire: &wire::RaftMessage) -> eraftpb::Message {
     let mut message = eraftpb::Message::default();
     message.set_msg_type(kind);
     message.from = from;

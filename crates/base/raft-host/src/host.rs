@@ -1,7 +1,8 @@
-//! The deterministic core, which drives all groups of one node in rounds.
+//! The deterministic core, which drives all Raft groups of one node in rounds.
 //!
 //! A round takes the inputs that have arrived since the last one, and returns messages and replies. It skips
-//! groups that hibernate (see `group/sleep.rs`) and ended groups, whose state another group has taken over.
+//! two kinds of groups. A group that is *asleep* hibernates because it is idle (see `group/sleep.rs`). A
+//! group has *ended* if another group has taken over its state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,16 +27,16 @@ const MAX_PASSES: usize = 64;
 /// messages.
 const MAX_UNKNOWN_GROUPS: usize = 64;
 
-/// Calls `action` on each group in `ids` that is neither hibernating nor ended.
+/// Calls `action` on each group in `ids` that is neither asleep nor ended.
 fn for_each_awake<F: FileSystem>(
     groups: &mut BTreeMap<GroupId, Box<Group<F>>>,
     ids: &BTreeSet<GroupId>,
     mut action: impl FnMut(&mut Group<F>) -> Result<(), Fatal>,
 ) -> Result<(), Fatal> {
     for id in ids {
-        if let Some(group) = groups
-            .get_mut(id)
-            .filter(|group| !group.is_asleep() && !group.has_ended())
+        if let Some(group) = groups.get_mut(id)
+            && !group.is_asleep()
+            && !group.has_ended()
         {
             action(group)?;
         }
@@ -52,10 +53,11 @@ pub struct Host<F: FileSystem> {
     config: HostConfig,
     log: Log<F>,
     groups: BTreeMap<GroupId, Box<Group<F>>>,
-    /// Groups that are not hibernating and therefore receive ticks.
+    /// Groups that are not asleep and therefore receive ticks. Updated at the end of each round.
     awake: BTreeSet<GroupId>,
-    /// Groups that the current round processes. The others add nothing to the cost of a round.
+    /// Groups that got an input or a tick in the current round. The round processes only these.
     touched: BTreeSet<GroupId>,
+    /// Tracks by node-level heartbeats which other nodes are alive, since sleeping groups send no heartbeats.
     nodes: NodeLiveness,
     /// Ticks since the start.
     now: u64,
@@ -74,8 +76,8 @@ impl<F: FileSystem> std::fmt::Debug for Host<F> {
 }
 
 impl<F: FileSystem> Host<F> {
-    /// Opens the log and all groups. What was committed but not yet in a state machine is applied in the first
-    /// round.
+    /// Opens the log and all groups. What was committed but not yet in a state machine is applied in the
+    /// first round.
     pub fn open(
         config: HostConfig,
         file_system: Arc<F>,
@@ -93,11 +95,11 @@ impl<F: FileSystem> Host<F> {
                     "group id {id} is reserved or used twice"
                 )));
             }
-            opened_groups.insert(
-                id,
-                Box::new(Group::open(&config, &mut log, group, ReplayMode::Committed)?),
-            );
+            let group = Group::open(&config, &mut log, group, ReplayMode::Committed)?;
+            opened_groups.insert(id, Box::new(group));
         }
+        // The mark records how far the log is known to be durable, so that a corrupt tail can be told from an
+        // unwritten one. After a power failure it may be far behind.
         log.refresh_mark().map_err(|e| OpenError::Io {
             dir: config.log_dir.clone(),
             reason: e.reason,
@@ -115,8 +117,8 @@ impl<F: FileSystem> Host<F> {
         })
     }
 
-    /// Opens another group as [`Host::open`] does, after a split or when this node joins it. Call this only
-    /// between rounds. Fails if the group is already open.
+    /// Opens another group as [`Host::open`] does, when a group splits in two or this node joins one. Call
+    /// this only between rounds. Fails if the group is already open.
     pub fn add_group(&mut self, group: GroupConfig) -> Result<(), OpenError> {
         let id = group.id;
         if let Some(fatal) = &self.fatal_error {
@@ -149,21 +151,25 @@ impl<F: FileSystem> Host<F> {
         if self.groups.get(&id).is_some_and(|group| !group.is_removable()) {
             return Ok(None);
         }
-        self.awake.remove(&id);
-        let replies = match self.groups.remove(&id) {
-            Some(group) => group.remove(),
-            None => Ok(Vec::new()),
-        };
-        let result = replies.and_then(|replies| match self.log.clear_group(id) {
-            Ok(()) => Ok(Some(replies)),
-            Err(e) => Err(Fatal {
-                reason: format!("forgetting the log of group {id} failed: {e}"),
-            }),
-        });
+        let result = self.delete_group(id);
         if let Err(fatal) = &result {
             self.fatal_error = Some(fatal.clone());
         }
-        result
+        result.map(Some)
+    }
+
+    /// Deletes a group's state machine, if it is running, and its log. Returns the replies to its pending
+    /// requests.
+    fn delete_group(&mut self, id: GroupId) -> Result<Vec<Reply>, Fatal> {
+        self.awake.remove(&id);
+        let replies = match self.groups.remove(&id) {
+            Some(group) => group.remove()?,
+            None => Vec::new(),
+        };
+        self.log.clear_group(id).map_err(|e| Fatal {
+            reason: format!("forgetting the log of group {id} failed: {e}"),
+        })?;
+        Ok(replies)
     }
 
     /// Processes all inputs since the previous round. After an error, every later round fails with the same
@@ -171,8 +177,10 @@ impl<F: FileSystem> Host<F> {
     ///
     /// `before_sync` is called before the log is synced, with the output that need not wait for the sync: a
     /// leader's appends, so that its followers write in parallel (Ongaro's thesis, 10.2.1), and the replies
-    /// for entries that were already committed. Output that `before_sync` takes is valid even if the round fails.
-    /// Output that it leaves is returned with the rest.
+    /// for entries that were already committed.
+    ///
+    /// The callback may take that output and send it, which is safe even if the round then fails. Whatever it
+    /// leaves is returned with the rest.
     pub fn round(
         &mut self,
         inputs: Vec<Input>,
@@ -197,6 +205,8 @@ impl<F: FileSystem> Host<F> {
         self.clock = None;
         let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));
         let should_trim = inputs.iter().any(|input| matches!(input, Input::TrimLog));
+
+        // Hand the inputs to their groups, and do the work that results.
         for input in inputs {
             self.handle_input(input, &mut out)?;
         }
@@ -206,6 +216,7 @@ impl<F: FileSystem> Host<F> {
         })?;
         self.process_ready_groups(before_sync, &mut out)?;
 
+        // Let the groups compact their logs and fall asleep, and record which of them remain awake.
         let mut compacted = false;
         for_each_awake(&mut self.groups, &self.touched, |group| {
             compacted |= group.end_round(&mut self.log, self.now, &mut out)?;
@@ -219,6 +230,8 @@ impl<F: FileSystem> Host<F> {
                 self.awake.remove(&id);
             }
         }
+
+        // Delete the log files that are no longer needed.
         if compacted {
             self.log.purge()?;
         }
@@ -228,7 +241,8 @@ impl<F: FileSystem> Host<F> {
         Ok(out)
     }
 
-    /// Writes, syncs and applies the pending work of the touched groups. Each pass has one batch for all.
+    /// Writes, syncs and applies the pending work of the touched groups. In each pass, all groups share one
+    /// write batch and one sync.
     fn process_ready_groups(
         &mut self,
         before_sync: &mut dyn FnMut(&mut Output),
@@ -244,7 +258,7 @@ impl<F: FileSystem> Host<F> {
             if !any_ready {
                 break;
             }
-            // A changed term or vote must be durable before any message that depends on it is sent.
+            // If the batch changes a term or a vote, no message may leave before that change is durable.
             if batch.has_only_entries() {
                 before_sync(out);
             }
@@ -256,9 +270,11 @@ impl<F: FileSystem> Host<F> {
         Ok(())
     }
 
-    /// Handles [`Input::TrimLog`].
+    /// Handles [`Input::TrimLog`]: if the log is large, drops the entries that were applied before the
+    /// previous trim.
     fn trim_log(&mut self) -> Result<(), Fatal> {
-        // Allow one extra file, because raft-engine always counts one for its queue of rewritten records.
+        // raft-engine's size always includes one file for the records that it rewrites, so allow for that
+        // file.
         let used_bytes = self.log.used_bytes();
         let is_large = used_bytes > self.config.log.purge_bytes + self.config.log.file_bytes;
         let mut batch = self.log.new_batch();
@@ -270,7 +286,10 @@ impl<F: FileSystem> Host<F> {
             }
         }
         self.log.commit(batch)?;
-        if is_large { self.log.purge() } else { Ok(()) }
+        if is_large {
+            self.log.purge()?;
+        }
+        Ok(())
     }
 
     /// Wakes `group` to handle a request. Returns `None` if it does not run here or has ended.
@@ -301,23 +320,23 @@ impl<F: FileSystem> Host<F> {
                 }
             }
             Input::Propose { group, id, data } => match self.wake_group(group) {
-                Some(g) => g.propose(id, data, now, out),
+                Some(running) => running.propose(id, data, now, out),
                 None => out
                     .replies
                     .push(Reply::Proposed(id, Err(ProposeError::NoGroup(group)))),
             },
             Input::ReadIndex { group, id } => match self.wake_group(group) {
-                Some(g) => g.read(id, now),
+                Some(running) => running.read(id, now),
                 None => out.replies.push(Reply::Read(id, Err(ReadError::NoGroup(group)))),
             },
             Input::ConfChange { group, id, change } => match self.wake_group(group) {
-                Some(g) => g.conf_change(id, &change, now, out),
+                Some(running) => running.conf_change(id, &change, now, out),
                 None => out
                     .replies
                     .push(Reply::ConfChanged(id, Err(ConfChangeError::NoGroup(group)))),
             },
             Input::Transfer { group, id, to } => match self.wake_group(group) {
-                Some(g) => g.transfer_leader(id, to, now, out),
+                Some(running) => running.transfer_leader(id, to, now, out),
                 None => out
                     .replies
                     .push(Reply::Transferred(id, Err(TransferError::NoGroup(group)))),
@@ -342,6 +361,7 @@ impl<F: FileSystem> Host<F> {
                 group.handle_peer_message(message, self.now, out)?;
             }
         } else if out.unknown_groups.len() < MAX_UNKNOWN_GROUPS {
+            // The group does not run here. Report it to the caller, which may decide to add it.
             out.unknown_groups.push((message.group, message.from));
         }
         Ok(())
@@ -352,13 +372,11 @@ impl<F: FileSystem> Host<F> {
         self.now += 1;
         let failed_nodes = self.nodes.tick(self.now, &self.groups, out);
         if !failed_nodes.is_empty() {
-            for (id, group) in self
-                .groups
-                .iter_mut()
-                .filter(|(_, group)| group.has_member_in(&failed_nodes))
-            {
-                group.wake(self.now);
-                self.touched.insert(*id);
+            for (id, group) in &mut self.groups {
+                if group.has_member_in(&failed_nodes) {
+                    group.wake(self.now);
+                    self.touched.insert(*id);
+                }
             }
         }
         self.touched.extend(&self.awake);

@@ -1,5 +1,7 @@
-//! Tests of inline and direct dispatch through a plain HTTP/2 client, and of certificate expiry on an open
-//! connection.
+//! Tests of direct dispatch, and of certificate expiry on an open connection.
+//!
+//! With direct dispatch, a simple gRPC call goes straight to a [`UnaryService`], and every other request goes
+//! to the router. Both echo what they received after a label, so the response shows which path a call took.
 
 mod plain_text;
 
@@ -15,7 +17,8 @@ fn large_reply() -> Vec<u8> {
     vec![7; 6 << 20]
 }
 
-/// Responds with `direct:` followed by the message. The message `decline` is passed on to the router.
+/// Responds with `direct:` followed by the message. Four messages are special: `decline` is passed on to the
+/// router, `fail` returns NOT_FOUND, `hang` never completes, and `large` returns [`large_reply`].
 struct Echo;
 
 impl UnaryService for Echo {
@@ -39,6 +42,8 @@ impl UnaryService for Echo {
     }
 }
 
+/// Starts a server with [`Echo`] on the direct path, and connects an HTTP/2 client to it. The server's router
+/// responds with `routed:` followed by the request's body.
 async fn connect(tasks: &Tasks) -> h2::client::SendRequest<Bytes> {
     let router = Router::new().fallback(async |body: Bytes| [b"routed:", &body[..]].concat());
     let listener = Listener::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
@@ -84,6 +89,7 @@ async fn call(client: &h2::client::SendRequest<Bytes>, pieces: &[&[u8]]) -> (Vec
     while let Some(data) = body.data().await {
         received.extend_from_slice(&data.unwrap());
     }
+    // A failed call has no trailers. Its status is in the response's headers.
     let headers = body.trailers().await.unwrap().unwrap_or(parts.headers);
     (received, headers.get("grpc-status").cloned())
 }
@@ -98,15 +104,20 @@ async fn only_one_whole_message_takes_the_direct_path() {
     let tasks = Tasks::new();
     let client = connect(&tasks).await;
     let message = framed(b"a");
-    // gRPC status 0 is OK, and 5 is NOT_FOUND.
+
+    // One whole message takes the direct path, even if an empty frame follows it. In `grpc-status`, 0 is OK
+    // and 5 is NOT_FOUND.
     let direct_response = (framed(b"direct:a"), Some(HeaderValue::from_static("0")));
     assert_eq!(call(&client, &[&message]).await, direct_response);
     assert_eq!(call(&client, &[&message, b""]).await, direct_response);
     let error_response = (vec![], Some(HeaderValue::from_static("5")));
     assert_eq!(call(&client, &[&framed(b"fail")]).await, error_response);
 
+    // Everything else reaches the router with its body intact.
     let declined = framed(b"decline");
-    let compressed = [&[1], &message[1..]].concat();
+    let mut compressed = message.clone();
+    let compression_flag_index = 0;
+    compressed[compression_flag_index] = 1;
 
     let prefix_bytes = 5;
     let routed: [(&str, &[&[u8]]); 6] = [
@@ -128,18 +139,23 @@ async fn only_one_whole_message_takes_the_direct_path() {
 async fn calls_on_one_connection_do_not_block_each_other() {
     let tasks = Tasks::new();
     let client = connect(&tasks).await;
-    let small = (0..500_u32).map(async |number| {
+    let small_calls = (0..500_u32).map(async |number| {
         let message = number.to_be_bytes();
         let expected = framed(&[&b"direct:"[..], &message].concat());
         assert_eq!(response_body(&client, &[&framed(&message)]).await, expected);
     });
-    let large =
-        async { assert!(response_body(&client, &[&framed(b"large")]).await == framed(&large_reply())) };
-    let others = async { tokio::join!(futures::future::join_all(small), large) };
+    let large_call = async {
+        let body = response_body(&client, &[&framed(b"large")]).await;
+        assert!(body == framed(&large_reply()));
+    };
+    let other_calls = async { tokio::join!(futures::future::join_all(small_calls), large_call) };
+    let hanging_call = async { call(&client, &[&framed(b"hang")]).await };
+
+    // `biased` starts the hanging call first. All other calls must complete while it is still in progress.
     tokio::select! {
         biased;
-        response = async { call(&client, &[&framed(b"hang")]).await } => panic!("{response:?}"),
-        _ = others => {}
+        response = hanging_call => panic!("{response:?}"),
+        _ = other_calls => {}
     }
     tasks.stop("done");
 }
@@ -163,6 +179,8 @@ async fn connection_ends_when_the_user_certificate_expires() {
     };
     let valid = authority.issue(&request, SystemTime::now()).unwrap();
     let expired = authority.issue(&request, SystemTime::now() - 2 * hour).unwrap();
+
+    // The server's own identity.
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         std::fs::write(directory.path().join(name), text).unwrap();
@@ -175,14 +193,15 @@ async fn connection_ends_when_the_user_certificate_expires() {
     })
     .unwrap();
 
+    // A user's certificate names the grant (credential and permissions) that it was issued under. The server
+    // closes the user's connection when `wait_for_revocation` resolves. This grant is not revoked, so only
+    // the certificate's expiry can cause that.
+    let grant = Some("grant");
     for (certificate, should_end) in [(&valid, false), (&expired, true)] {
         let chain = [CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap()];
         // With a timeout of zero, only a future that is ready at once succeeds.
-        let result = tokio::time::timeout(
-            Duration::ZERO,
-            wait_for_revocation(&identity, Some("grant"), &chain),
-        )
-        .await;
+        let result =
+            tokio::time::timeout(Duration::ZERO, wait_for_revocation(&identity, grant, &chain)).await;
         assert_eq!(result.is_ok(), should_end);
     }
 }

@@ -2,7 +2,7 @@
 //! tonic's buffers.
 //!
 //! It handles only the common case: one uncompressed message in one frame. Everything else goes to the
-//! router, which must serve the same methods and so remains the only place that reports malformed calls.
+//! router, which must therefore serve the same methods. Only the router reports malformed calls.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -33,8 +33,8 @@ pub trait UnaryService: Send + Sync + 'static {
     /// Returns whether calls to `path` should be offered to [`Self::call`].
     fn serves(&self, path: &str) -> bool;
 
-    /// Starts a call, or returns `None` to pass it to the router. `origin` identifies the client, like the
-    /// extensions of a routed request.
+    /// Starts a call, or returns `None` to pass it to the router. `origin` identifies the client: it holds
+    /// the extensions that the server adds to each routed request of the connection.
     fn call(&self, request: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture>;
 }
 
@@ -80,27 +80,34 @@ impl DirectDispatcher {
             && !headers.contains_key("grpc-encoding")
     }
 
-    /// Handles the call directly, or returns the request intact as the error if the router must handle it.
+    /// Handles the call directly if possible. `Err` is not a failure: it returns the request, with its body
+    /// intact, for the router to handle.
     pub(super) async fn try_handle(
         &self,
         request: Request<Incoming>,
     ) -> Result<Response, Box<Request<Body>>> {
         let (mut parts, mut body) = request.into_parts();
         let first_frame = body.frame().await;
-        let data = first_frame
-            .as_ref()
-            .and_then(|frame| frame.as_ref().ok()?.data_ref());
-        let message = data.and_then(whole_message);
-        // Some clients end the stream with a separate empty DATA frame. Skip those. Any other frame is kept in
-        // `extra_frame`, and sends the request to the router.
+        let message = match &first_frame {
+            Some(Ok(frame)) => frame.data_ref().and_then(whole_message),
+            _ => None,
+        };
+
+        // The message must be the whole body. Some clients end the stream with a separate empty DATA frame,
+        // which is skipped. Any other frame is kept in `extra_frame`, and sends the request to the router.
         let mut extra_frame = None;
         while message.is_some() && !body.is_end_stream() {
-            extra_frame = body.frame().await;
-            if !matches!(&extra_frame, Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty)) {
+            let next_frame = body.frame().await;
+            let is_empty_data = match &next_frame {
+                Some(Ok(frame)) => frame.data_ref().is_some_and(Bytes::is_empty),
+                _ => false,
+            };
+            if !is_empty_data {
+                extra_frame = next_frame;
                 break;
             }
-            extra_frame = None;
         }
+
         let direct_call = match message {
             Some(message) if extra_frame.is_none() => self.service.call(&mut parts, &self.origin, message),
             _ => None,
@@ -120,9 +127,12 @@ impl DirectDispatcher {
 
 /// Returns the message in `data` if `data` is exactly one complete, uncompressed gRPC message.
 fn whole_message(data: &Bytes) -> Option<Bytes> {
-    let ([compressed, length @ ..], message) = data.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
-    let is_whole = *compressed == 0 && u32::from_be_bytes(*length) as usize == message.len();
-    is_whole.then(|| data.slice(MESSAGE_PREFIX_BYTES..))
+    let (prefix, message) = data.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
+    let [compression_flag, length @ ..] = *prefix;
+    if compression_flag != 0 || u32::from_be_bytes(length) as usize != message.len() {
+        return None;
+    }
+    Some(data.slice(MESSAGE_PREFIX_BYTES..))
 }
 
 fn success_response(reply: UnaryReply) -> Response {

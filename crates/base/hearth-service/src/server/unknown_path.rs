@@ -18,16 +18,18 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// Returns whether the path has the form `/package.Service/Method`.
 ///
-/// Plain HTTP must not reach such a route: tonic does not check the content type, so a web page could make the browser of
-/// the cluster's owner post a call to a loopback port as `text/plain`.
+/// The server uses this to keep plain HTTP requests away from gRPC routes. tonic does not check the content
+/// type, so a web page could otherwise make a browser post a call to a loopback port as `text/plain`.
 pub(super) fn is_grpc_method(path: &str) -> bool {
     let is_capitalized = |name: &str| name.starts_with(|first: char| first.is_ascii_uppercase());
     let mut segments = path.split('/').skip(1);
     let (Some(service), Some(method), None) = (segments.next(), segments.next(), segments.next()) else {
         return false;
     };
-    let service = service.rsplit_once('.');
-    service.is_some_and(|(_, service)| is_capitalized(service)) && is_capitalized(method)
+    let Some((_package, service_name)) = service.rsplit_once('.') else {
+        return false;
+    };
+    is_capitalized(service_name) && is_capitalized(method)
 }
 
 /// The 404 for a plain HTTP request that no route serves.

@@ -18,7 +18,9 @@ const BODY_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// if the handler never reads it.
 #[derive(Debug)]
 pub(super) struct ReadOnDemand {
+    /// The shared slot. It holds the body until the handler first polls it.
     unread: Arc<Mutex<Option<Body>>>,
+    /// The body after the first poll has taken it out of the slot.
     reading: Option<Body>,
 }
 
@@ -67,6 +69,7 @@ impl hyper::body::Body for ReadOnDemand {
     }
 }
 
+/// Calls `inspect` on the body in `slot`. Returns `None` if the slot is empty.
 fn inspect_body<T>(slot: &Mutex<Option<Body>>, inspect: impl FnOnce(&Body) -> T) -> Option<T> {
     slot.lock()
         .unwrap_or_else(PoisonError::into_inner)
@@ -79,12 +82,15 @@ fn inspect_body<T>(slot: &Mutex<Option<Body>>, inspect: impl FnOnce(&Body) -> T)
 /// Otherwise the stream is reset while the body is still arriving, and curl 7.88 then loses the response,
 /// although RFC 9113 section 8.1 allows the reset and requires the client to keep the response.
 pub(super) async fn drain(unread: Arc<Mutex<Option<Body>>>) {
-    // A streaming handler may still hold the body and read it later.
-    let Some(mut body) =
-        Arc::into_inner(unread).and_then(|slot| slot.into_inner().unwrap_or_else(PoisonError::into_inner))
-    else {
+    // If the slot is still shared, a streaming handler holds the body and may read it later.
+    let Some(slot) = Arc::into_inner(unread) else {
         return;
     };
+    // If the slot is empty, the handler has started to read the body.
+    let Some(mut body) = slot.into_inner().unwrap_or_else(PoisonError::into_inner) else {
+        return;
+    };
+
     let read = async {
         let mut budget = MAX_DRAIN_BYTES;
         while !body.is_end_stream() {

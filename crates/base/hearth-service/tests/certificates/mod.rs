@@ -1,8 +1,8 @@
 //! Tests of client certificate checks. Each rejected certificate has exactly one defect, and every client
 //! trusts the server.
 //!
-//! A process's certificate names its machine, which can be removed from the cluster. A user's certificate names
-//! its grant (the credential and permissions that it was issued under), which can be revoked.
+//! A process's certificate names its machine, which can be removed from the cluster. A user's certificate
+//! names its grant (the credential and permissions that it was issued under), which can be revoked.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -26,6 +26,7 @@ use super::{DOMAIN, write_identity};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
+/// Issues a client certificate that is valid for one hour from `issued_at`.
 fn issue(authority: &Authority, dns_name: &str, issued_at: SystemTime) -> IssuedLeaf {
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
@@ -48,8 +49,8 @@ impl Server {
     async fn start(directory: &Path, authority: &Authority, tasks: &Tasks) -> Self {
         let identity = write_identity(directory, authority, "service/server");
         let ca = identity.files().ca.clone();
-        let handled = Arc::new(AtomicUsize::new(0));
-        let counter = handled.clone();
+        let request_count = Arc::new(AtomicUsize::new(0));
+        let counter = request_count.clone();
         let router = Router::new().fallback(async move || counter.fetch_add(1, Ordering::SeqCst).to_string());
         let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let address = listener.local_addr();
@@ -63,10 +64,11 @@ impl Server {
         Self {
             address,
             ca,
-            request_count: handled,
+            request_count,
         }
     }
 
+    /// Sends a request on `stream`, and returns whether it reached the handler.
     async fn handles_request_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
         let before = self.request_count.load(Ordering::SeqCst);
         // A rejected client may see the error in either the write or the read.
@@ -77,6 +79,7 @@ impl Server {
         self.request_count.load(Ordering::SeqCst) > before
     }
 
+    /// Returns whether a client with this certificate, or without any, is served on a new connection.
     async fn serves(&self, client: Option<&IssuedLeaf>) -> bool {
         self.handles_request_on(self.connect(client).await).await
     }
@@ -142,6 +145,8 @@ async fn no_request_is_served_for_a_revoked_grant_or_a_removed_machine() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let now = SystemTime::now();
+    // Before the server starts, list the machine `removed` and the grant `revoked`. The server looks for both
+    // lists in the directory of its CA certificate.
     let ca = directory.path().join("ca.crt");
     std::fs::write(machines::refused_file(&ca), "removed\n").unwrap();
     std::fs::write(grants::revoked_file(&ca), "revoked\n").unwrap();
@@ -151,7 +156,8 @@ async fn no_request_is_served_for_a_revoked_grant_or_a_removed_machine() {
     let grant_cert = |name| issue(&authority, &grants::dns_name(name), now);
 
     assert!(server.serves(Some(&machine_cert("member"))).await);
-    assert!(server.serves(Some(&grant_cert("held"))).await);
+    assert!(server.serves(Some(&grant_cert("valid"))).await);
+
     // The request arrives together with the end of the handshake. Repeat to check that it never wins a race
     // against the rejection.
     for (case, client) in [
@@ -164,8 +170,9 @@ async fn no_request_is_served_for_a_revoked_grant_or_a_removed_machine() {
     }
 
     // If the revocation list is unreadable, every grant must be treated as revoked.
-    std::fs::write(grants::revoked_file(&ca), [0xff]).unwrap();
-    assert!(!server.serves(Some(&grant_cert("held"))).await);
+    let not_utf8 = [0xff];
+    std::fs::write(grants::revoked_file(&ca), not_utf8).unwrap();
+    assert!(!server.serves(Some(&grant_cert("valid"))).await);
     tasks.stop("test over");
 }
 
@@ -174,12 +181,16 @@ async fn open_connection_closes_on_machine_removal_revocation_and_ca_rotation() 
     let tasks = Tasks::new();
     let now = SystemTime::now();
     let authority = Authority::create(DOMAIN, now).unwrap();
-    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let server = Server::start(directories[0].path(), &authority, &tasks).await;
-    let rotating_server = Server::start(directories[1].path(), &authority, &tasks).await;
+    let directory = tempfile::tempdir().unwrap();
+    let rotating_directory = tempfile::tempdir().unwrap();
+    let server = Server::start(directory.path(), &authority, &tasks).await;
+    // Rotating the CA closes all of a server's connections, so that case has a server of its own.
+    let rotating_server = Server::start(rotating_directory.path(), &authority, &tasks).await;
     let machine_cert = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
     let grant_cert = issue(&authority, &grants::dns_name("revoked"), now);
-    let member = server.connect_keep_alive(&machine_cert("member")).await;
+
+    // Open the connections while all certificates are still accepted.
+    let member_connection = server.connect_keep_alive(&machine_cert("member")).await;
     let connections_to_close = [
         (
             "machine",
@@ -192,10 +203,12 @@ async fn open_connection_closes_on_machine_removal_revocation_and_ca_rotation() 
         ),
     ];
 
+    // Remove the machine, revoke the grant and rotate the CA. The servers notice when they reload their
+    // files.
     std::fs::write(machines::refused_file(&server.ca), "removed\n").unwrap();
     std::fs::write(grants::revoked_file(&server.ca), "revoked\n").unwrap();
     let new_authority = Authority::create(DOMAIN, now).unwrap();
-    write_identity(directories[1].path(), &new_authority, "service/server");
+    write_identity(rotating_directory.path(), &new_authority, "service/server");
     for (case, mut stream) in connections_to_close {
         let is_closed = tokio::time::timeout(4 * RELOAD_CHECK_INTERVAL, stream.read_to_end(&mut Vec::new()))
             .await
@@ -203,6 +216,6 @@ async fn open_connection_closes_on_machine_removal_revocation_and_ca_rotation() 
         assert!(is_closed, "{case}");
     }
     // This connection was idle just as long, which shows that the others were not closed by an idle timeout.
-    assert!(server.handles_request_on(member).await);
+    assert!(server.handles_request_on(member_connection).await);
     tasks.stop("test over");
 }

@@ -8,11 +8,16 @@
 //! | dead values in tables | compacting them together with their tombstones |
 //! | tables that a compaction replaced | the next memtable rotation after their last snapshot is dropped |
 //!
-//! A pass scans each keyspace to measure its live data, and compacts those that are *sparse*: at least a third
-//! of their data is dead. [`ReclaimMode::Now`] treats every keyspace that is not empty as sparse.
+//! A pass scans each keyspace to measure its live data, and compacts those that are *sparse*: at least a
+//! third of their data is dead. [`ReclaimMode::Now`], which an operator requests, treats every keyspace that
+//! is not empty as sparse.
 //!
-//! Here a *compaction* is the rewrite of a whole keyspace, which this module starts. A *merge* is what fjall does
-//! by itself when enough flushed tables have accumulated.
+//! Here a *compaction* is the rewrite of a whole keyspace, which this module starts. A *merge* is what fjall
+//! does by itself when enough flushed tables have accumulated.
+//!
+//! A pass must avoid two hazards. fjall stops if a flush or a merge fills the disk, so each step first checks
+//! the free space. And fjall does not merge during a compaction, so newly flushed tables pile up as a
+//! *backlog*, which throttles writers if it grows too long.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -27,8 +32,8 @@ use crate::{EngineError, ReclaimMode};
 const SLACK_BYTES: u64 = 4 << 20;
 /// Space that an entry takes in a table in addition to its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 16;
-/// Space to leave free in addition to what the memtables need, because a flush to a full disk stops the
-/// engine. It is less than the reserve that Chainfire releases when its disk is full.
+/// Space to leave free in addition to what the memtables need. Chainfire, which stores its state in this
+/// engine, releases a reserve when its disk is full. This must be less, so that a pass can then run.
 const HEADROOM_BYTES: u64 = 6 << 20;
 /// Number of flushed tables at which fjall merges them into the next level. fjall stops if the result does
 /// not fit on the disk.
@@ -38,18 +43,17 @@ const MAX_MERGE_BYTES: u64 = 384 << 20;
 /// Minimum interval between scans of a keyspace, as a multiple of the last scan's duration.
 const SCAN_PAUSE_FACTOR: u32 = 100;
 /// Replaces `SCAN_PAUSE_FACTOR` if the next scan is likely to lead to a compaction.
-const SHORT_PAUSE_FACTOR: u32 = 5;
+const SHORT_SCAN_PAUSE_FACTOR: u32 = 5;
 /// A compaction is considered likely after more than one deletion per this many stored entries.
 const ENTRIES_PER_DELETION: u64 = 8;
 /// A compaction takes about this many times as long as a scan.
-const COMPACTION_FACTOR: f64 = 4.0;
-/// Limit on the flushed memtables that accumulate during a full compaction. fjall throttles writes at 20.
+const COMPACTION_TO_SCAN_TIME_RATIO: f64 = 4.0;
+/// Limit on the backlog, in flushed memtables. fjall throttles writes at 20.
 const MAX_BACKLOG_MEMTABLES: u64 = 16;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A key that `flush` rewrites with its current value (usually none), to add a write without changing any
-/// data.
-const TOUCHED_KEY: &[u8] = b"#flush";
+/// The key that `write_no_op` writes, to add a write to a keyspace without changing any data.
+const NO_OP_KEY: &[u8] = b"#flush";
 
 /// Results of earlier reclaim passes.
 pub(super) struct History {
@@ -62,26 +66,34 @@ pub(super) struct History {
 
 /// The result of scanning one keyspace for live data.
 struct Scan {
+    /// The sequence number of the keyspace's newest write when the scan started. `None` if it had no writes.
     newest_write: Option<SeqNo>,
     /// The keyspace's deletion count when the scan started.
     deletions: u64,
     started: Instant,
     duration: Duration,
-    /// The size of the live data, if the keyspace is sparse enough to compact.
-    sparse_live_bytes: Option<u64>,
+    density: Density,
+}
+
+/// Whether a keyspace has enough dead data to be worth a compaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Density {
+    Dense,
+    Sparse { live_bytes: u64 },
 }
 
 impl Scan {
-    /// Whether the keyspace is due for another scan. A sparse keyspace is rescanned after a short pause,
-    /// because its compaction may have been postponed.
+    /// Whether the keyspace is due for another scan. `deletions` is its current deletion count.
     fn is_outdated(&self, keyspace: &fjall::Keyspace, deletions: u64) -> bool {
-        let has_shrunk =
-            (deletions - self.deletions) * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
-        if self.sparse_live_bytes.is_some() || has_shrunk {
-            return self.started.elapsed() >= self.duration * SHORT_PAUSE_FACTOR;
+        let new_deletions = deletions - self.deletions;
+        let has_shrunk = new_deletions * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
+        // A keyspace that was sparse may still be so, because its compaction may have been postponed.
+        let was_sparse = self.density != Density::Dense;
+        if was_sparse || has_shrunk {
+            return self.started.elapsed() >= self.duration * SHORT_SCAN_PAUSE_FACTOR;
         }
-        self.newest_write != keyspace.tree.get_highest_seqno()
-            && self.started.elapsed() >= self.duration * SCAN_PAUSE_FACTOR
+        let has_new_writes = self.newest_write != keyspace.tree.get_highest_seqno();
+        has_new_writes && self.started.elapsed() >= self.duration * SCAN_PAUSE_FACTOR
     }
 }
 
@@ -119,10 +131,14 @@ impl Disk {
             ReclaimMode::Now => 0.0,
         };
 
-        let eviction_result = self.evict_journals();
+        // If this fails, for example for lack of space, it is repeated at the end.
+        let first_eviction = self.evict_journals();
+
+        // Scan the keyspaces that are due, and compact the sparse ones.
         let handles = self.handles();
         let mut outcome = Ok(());
-        for (name, (_, keyspace)) in handles.iter() {
+        for (name, current) in handles.iter() {
+            let keyspace = &current.handle;
             let deletions = self.lock_writer().deletions.get(name).copied().unwrap_or(0);
             let last_scan = history.scans.get(name);
             let is_due = mode == ReclaimMode::Now
@@ -133,32 +149,48 @@ impl Disk {
 
             let written_before_scan = self.lock_writer().written_bytes;
             let scan = self.scan(keyspace, mode, deletions)?;
-            let during_scan = (self.lock_writer().written_bytes - written_before_scan) as f64;
-            // Estimate how much would be written during the compaction, and skip it if that backlog would
-            // throttle writers.
-            let backlog_bytes = during_scan.max(write_rate * scan.duration.as_secs_f64()) * COMPACTION_FACTOR;
-            let is_busy = backlog_bytes > (MAX_BACKLOG_MEMTABLES * self.inner.memtable_bytes) as f64;
-            let compaction_result = match scan.sparse_live_bytes {
-                Some(live_size) if !is_busy => self.compact(keyspace, live_size, scan.newest_write),
-                Some(_) if mode == ReclaimMode::Now => Err(self.busy_error()),
-                // A background pass leaves a busy keyspace to a later pass.
-                Some(_) | None => Ok(()),
+            let written_during_scan = self.lock_writer().written_bytes - written_before_scan;
+            let is_busy = self.would_throttle_writers(scan.duration, written_during_scan, write_rate);
+            let compaction_result = match scan.density {
+                Density::Dense => Ok(()),
+                Density::Sparse { .. } if is_busy => match mode {
+                    ReclaimMode::Now => Err(self.busy_error()),
+                    // A later pass tries again.
+                    ReclaimMode::Background => Ok(()),
+                },
+                Density::Sparse { live_bytes } => self.compact(keyspace, live_bytes, scan.newest_write),
             };
             // Keep the first error but continue, because a smaller keyspace may still fit on the disk.
             outcome = outcome.and(compaction_result);
             history.scans.insert(name.clone(), scan);
         }
 
-        // Replaced tables are deleted only at a memtable rotation, so force one.
-        if handles
+        // fjall deletes replaced tables only when some memtable is rotated. Force a rotation by flushing the
+        // tiny keyspace that records the generations.
+        let has_replaced_tables = handles
             .values()
-            .any(|(_, keyspace)| keyspace.tree.version_free_list_len() > 0)
-        {
+            .any(|current| current.handle.tree.version_free_list_len() > 0);
+        if has_replaced_tables {
             self.flush(&self.inner.generations, MAX_MERGE_BYTES)?;
         }
-        // The compactions may have freed the space that the first attempt lacked.
-        let retried_eviction = eviction_result.or_else(|_| self.evict_journals());
-        outcome.and(retried_eviction)
+
+        // The compactions may have freed the space that the first eviction lacked.
+        let eviction = first_eviction.or_else(|_| self.evict_journals());
+        outcome.and(eviction)
+    }
+
+    /// Estimates from a keyspace's scan whether compacting it would build up too long a backlog.
+    /// `write_rate` is in bytes per second.
+    fn would_throttle_writers(
+        &self,
+        scan_duration: Duration,
+        written_during_scan: u64,
+        write_rate: f64,
+    ) -> bool {
+        let expected_during_scan = write_rate * scan_duration.as_secs_f64();
+        let bytes_per_scan = (written_during_scan as f64).max(expected_during_scan);
+        let backlog_bytes = bytes_per_scan * COMPACTION_TO_SCAN_TIME_RATIO;
+        backlog_bytes > (MAX_BACKLOG_MEMTABLES * self.inner.memtable_bytes) as f64
     }
 
     fn busy_error(&self) -> EngineError {
@@ -167,18 +199,19 @@ impl Disk {
         }
     }
 
-    /// Fails if continuing a full compaction would stall writers or leave too little space to flush.
+    /// Fails if continuing a compaction would stall writers or leave too little space to flush.
     pub(super) fn check_rewrite_can_continue(&self) -> Result<(), EngineError> {
-        let mut unflushed = 0;
-        for (_, keyspace) in self.handles().values() {
-            let tree = &keyspace.tree;
-            if tree.l0_run_count() as u64 >= MAX_BACKLOG_MEMTABLES {
+        let mut unflushed_bytes = 0;
+        for current in self.handles().values() {
+            let tree = &current.handle.tree;
+            let backlog_memtables = tree.l0_run_count() as u64;
+            if backlog_memtables >= MAX_BACKLOG_MEMTABLES {
                 return Err(self.busy_error());
             }
-            unflushed += tree.active_memtable().size()
+            unflushed_bytes += tree.active_memtable().size()
                 + tree.sealed_memtable_count() as u64 * self.inner.memtable_bytes;
         }
-        self.require_space(unflushed)
+        self.require_space(unflushed_bytes)
     }
 
     /// Frees the sealed journals by flushing every keyspace.
@@ -188,15 +221,17 @@ impl Disk {
         if db.journal_disk_space().map_err(|e| self.error(e))? <= JOURNAL_BYTES {
             return Ok(());
         }
-        // Include the keyspaces of a running import. The writer lock ensures that none is deleted in the
-        // meantime, since opening a deleted keyspace would recreate it.
+
+        // Ask fjall for the list, so that it includes the keyspaces that a running import is filling. Opening
+        // a deleted keyspace would recreate it, so the writer lock keeps them from being deleted meanwhile.
         let writer = self.lock_writer();
         let open = |name: &str| db.keyspace(name, KeyspaceCreateOptions::default);
         let keyspaces: Result<Vec<_>, _> = db.list_keyspace_names().iter().map(|name| open(name)).collect();
         drop(writer);
         let mut keyspaces = keyspaces.map_err(|e| self.error(e))?;
-        // The last flush becomes visible before it frees the journal. One more rotation ensures that the
-        // journal is freed before this returns.
+
+        // `flush` returns as soon as the new table is visible, and fjall frees the journal only after that.
+        // One extra flush at the end ensures that the journal is freed before this function returns.
         keyspaces.push(self.inner.generations.clone());
         keyspaces
             .iter()
@@ -213,25 +248,33 @@ impl Disk {
         let started = Instant::now();
         let newest_write = keyspace.tree.get_highest_seqno();
         let stored = stored_bytes(keyspace);
-        let sparse_live_bytes = match mode {
-            ReclaimMode::Now if stored > 0 => Some(self.live_bytes(keyspace, stored)?.unwrap_or(stored)),
+        let density = match mode {
+            ReclaimMode::Now if stored > 0 => {
+                let live_bytes = self.live_bytes_up_to(keyspace, stored)?.unwrap_or(stored);
+                Density::Sparse { live_bytes }
+            }
             ReclaimMode::Background if stored > SLACK_BYTES => {
                 // A keyspace is sparse if at most two thirds of its data is live.
-                self.live_bytes(keyspace, (stored - SLACK_BYTES) / 3 * 2)?
+                let max_live_bytes = (stored - SLACK_BYTES) / 3 * 2;
+                match self.live_bytes_up_to(keyspace, max_live_bytes)? {
+                    Some(live_bytes) => Density::Sparse { live_bytes },
+                    None => Density::Dense,
+                }
             }
-            _ => None,
+            // Too little is stored to be worth measuring.
+            _ => Density::Dense,
         };
         Ok(Scan {
             newest_write,
             deletions,
             started,
             duration: started.elapsed(),
-            sparse_live_bytes,
+            density,
         })
     }
 
     /// Returns the size of the keyspace's live data, or `None` if it exceeds `limit`.
-    fn live_bytes(&self, keyspace: &fjall::Keyspace, limit: u64) -> Result<Option<u64>, EngineError> {
+    fn live_bytes_up_to(&self, keyspace: &fjall::Keyspace, limit: u64) -> Result<Option<u64>, EngineError> {
         let mut live = 0;
         for entry in keyspace.iter() {
             let (key, value) = entry.into_inner().map_err(|e| self.error(e))?;
@@ -243,36 +286,39 @@ impl Disk {
         Ok(Some(live))
     }
 
-    /// Flushes and fully compacts a keyspace. `scanned_seqno` is the newest write when its scan started.
+    /// Flushes and compacts a keyspace. `scanned_seqno` is the newest write when its scan started.
     fn compact(
         &self,
         keyspace: &fjall::Keyspace,
         live_bytes: u64,
         scanned_seqno: Option<SeqNo>,
     ) -> Result<(), EngineError> {
-        // A merge above the last level keeps the tombstones of the flushed tables.
+        // The flush may trigger a merge. Only a merge into the last level drops tombstones, so the output may
+        // hold all of the flushed tables in addition to the live data.
         let flushed_bytes = MERGE_TRIGGER_TABLES as u64 * self.inner.memtable_bytes;
         self.flush(keyspace, (live_bytes + flushed_bytes).min(MAX_MERGE_BYTES))?;
-        // Skip the compaction while an older snapshot is open. It would retain the dead values, and the
-        // replaced tables next to the new ones.
+
+        // Skip the compaction while a snapshot from before the scan is open. For that snapshot, fjall would
+        // keep the dead values, and would keep the replaced tables next to the new ones.
         let collectable_seqno = self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         if scanned_seqno.is_some_and(|scanned| collectable_seqno < scanned) {
             return Ok(());
         }
+
         self.require_space(live_bytes)?;
         let disk = self.clone();
         self.rewrite(keyspace, move || disk.check_rewrite_can_continue())
     }
 
-    /// Flushes the keyspace's memtable to a table and waits for that to finish. `merge_bytes` bounds the
-    /// output of a merge that the new table may trigger.
+    /// Flushes the keyspace's memtable to a table and waits for that to finish. The new table may trigger a
+    /// merge, whose output is assumed to need at most `max_merge_bytes`.
     ///
-    /// It first adds a no-op write, because a journal is retained until each of its keyspaces has a later
-    /// write in a table, and a compaction may have dropped the last one.
-    fn flush(&self, keyspace: &fjall::Keyspace, merge_bytes: u64) -> Result<(), EngineError> {
+    /// fjall frees a journal only when each keyspace with writes in it has a later write in a table. A
+    /// compaction may have dropped that later write, so this adds a no-op write before it flushes.
+    fn flush(&self, keyspace: &fjall::Keyspace, max_merge_bytes: u64) -> Result<(), EngineError> {
         let triggers_merge = keyspace.l0_table_count() + 1 >= MERGE_TRIGGER_TABLES;
         let merge_output_bytes = if triggers_merge {
-            stored_bytes(keyspace).min(merge_bytes)
+            stored_bytes(keyspace).min(max_merge_bytes)
         } else {
             0
         };
@@ -282,13 +328,14 @@ impl Disk {
         self.wait_for_flush(keyspace)
     }
 
-    /// Writes the current state of [`TOUCHED_KEY`] again. The lock prevents a real write from being undone.
+    /// Writes [`NO_OP_KEY`] again with its current value, or deletes it if it has none, as is usual. The
+    /// writer lock prevents this from undoing a concurrent write to that key.
     fn write_no_op(&self, keyspace: &fjall::Keyspace) -> Result<(), EngineError> {
         let _writer = self.lock_writer();
         let mut batch = self.inner.db.batch();
-        match keyspace.get(TOUCHED_KEY).map_err(|e| self.error(e))? {
-            Some(value) => batch.insert(keyspace, TOUCHED_KEY, value),
-            None => batch.remove(keyspace, TOUCHED_KEY),
+        match keyspace.get(NO_OP_KEY).map_err(|e| self.error(e))? {
+            Some(value) => batch.insert(keyspace, NO_OP_KEY, value),
+            None => batch.remove(keyspace, NO_OP_KEY),
         }
         batch.commit().map_err(|e| self.error(e))
     }
@@ -322,7 +369,7 @@ impl Disk {
     pub(crate) fn data_bytes(&self) -> u64 {
         self.handles()
             .values()
-            .map(|(_, keyspace)| stored_bytes(keyspace))
+            .map(|current| stored_bytes(&current.handle))
             .sum()
     }
 }

@@ -1,8 +1,11 @@
 //! A full compaction that can be cancelled.
 //!
 //! While a full compaction runs, fjall compacts nothing else, and it halts all writers once enough flushed
-//! memtables have accumulated. The only hook into a running compaction is a filter, which sees each live
-//! entry and can return an error.
+//! memtables have accumulated. The compaction must therefore be cancelled before that happens.
+//!
+//! The only hook into a running compaction is a filter, which sees each live entry and can return an error.
+//! fjall creates the filter through a factory that takes no argument of ours. But a full compaction runs on
+//! the calling thread, so `Disk::rewrite` passes its state to the factory in a thread-local variable.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -23,25 +26,27 @@ const CHECK_INTERVAL_BYTES: usize = 256 << 10;
 thread_local! {
     /// The cancellation state for the compaction that this thread is about to run. It is never set on fjall's
     /// own threads.
-    static NEXT: RefCell<Option<Cancellation>> = const { RefCell::new(None) };
+    static PENDING_CANCELLATION: RefCell<Option<Cancellation>> = const { RefCell::new(None) };
 }
 
 /// The state needed to cancel one compaction and remove its output.
 struct Cancellation {
     keyspace: fjall::Keyspace,
+    /// Called periodically. An error cancels the compaction.
     check: Box<dyn FnMut() -> Result<(), EngineError> + Send>,
     /// Passes the reason for the cancellation to `Disk::rewrite`.
     reason_tx: mpsc::SyncSender<EngineError>,
     /// Lower bound on the IDs of the compaction's output tables.
     first_table_id: u64,
+    /// The data copied since the last call of `check`.
     unchecked_bytes: usize,
 }
 
 impl Cancellation {
     /// Deletes the tables written by the cancelled compaction, which fjall would keep until the next start.
     ///
-    /// Other new tables can only come from flushes. With the flush lock held, all of those are in the current
-    /// version and so are not deleted.
+    /// Every table from `first_table_id` on comes from the compaction or from a flush. While the flush lock
+    /// is held, all flushed tables are in the tree's current version. The others are the output.
     fn remove_output(&self) -> io::Result<()> {
         let tree = &self.keyspace.tree;
         let _no_flush = tree.get_flush_lock();
@@ -50,12 +55,14 @@ impl Cancellation {
             .iter_tables()
             .map(|table| table.id())
             .collect();
-        (self.first_table_id..tree.next_table_id())
-            .filter(|id| !live_tables.contains(id))
-            .map(|id| self.keyspace.path().join(format!("tables/{id}")))
+        for id in self.first_table_id..tree.next_table_id() {
+            let path = self.keyspace.path().join(format!("tables/{id}"));
             // An empty table has no file.
-            .filter(|path| path.exists())
-            .try_for_each(fs::remove_file)
+            if !live_tables.contains(&id) && path.exists() {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -88,13 +95,14 @@ impl Factory for CancellationFilterFactory {
         "cancellation"
     }
 
-    /// Called after the keyspace's other compactions have ended, and before the first output table is
-    /// created.
+    /// fjall calls this after the keyspace's other compactions have ended, and before it creates the first
+    /// output table. So no table of another compaction has an ID from `first_table_id` on.
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(CancellationFilter(NEXT.take().map(|cancellation| Cancellation {
-            first_table_id: cancellation.keyspace.tree.next_table_id(),
-            ..cancellation
-        })))
+        let mut pending = PENDING_CANCELLATION.take();
+        if let Some(cancellation) = &mut pending {
+            cancellation.first_table_id = cancellation.keyspace.tree.next_table_id();
+        }
+        Box::new(CancellationFilter(pending))
     }
 }
 
@@ -111,7 +119,7 @@ impl Disk {
         check: impl FnMut() -> Result<(), EngineError> + Send + 'static,
     ) -> Result<(), EngineError> {
         let (reason_tx, reason_rx) = mpsc::sync_channel(1);
-        NEXT.set(Some(Cancellation {
+        PENDING_CANCELLATION.set(Some(Cancellation {
             keyspace: keyspace.clone(),
             check: Box::new(check),
             reason_tx,
@@ -120,8 +128,11 @@ impl Disk {
             unchecked_bytes: 0,
         }));
         let outcome = keyspace.major_compact();
-        NEXT.set(None);
-        outcome.map_err(|error| reason_rx.try_recv().unwrap_or_else(|_| self.error(error)))
+        PENDING_CANCELLATION.set(None);
+        outcome.map_err(|error| match reason_rx.try_recv() {
+            Ok(cancellation_reason) => cancellation_reason,
+            Err(_) => self.error(error),
+        })
     }
 }
 
@@ -136,9 +147,10 @@ mod tests {
         let open = || {
             let disk = Disk::open(dir.path(), &EngineConfig::default()).unwrap();
             disk.create("a").unwrap();
-            let keyspace = disk.handles()["a"].1.clone();
+            let keyspace = disk.handles()["a"].handle.clone();
             (disk, keyspace)
         };
+        // Each value is large enough to cause a check, and 25 checks are enough to exceed the backlog limit.
         let (disk, keyspace) = open();
         for key in 0..25 {
             keyspace.insert([key], vec![key; CHECK_INTERVAL_BYTES]).unwrap();
@@ -147,21 +159,23 @@ mod tests {
         let output = keyspace
             .path()
             .join(format!("tables/{}", keyspace.tree.next_table_id()));
-        let writer = disk.clone();
+        let busy_disk = disk.clone();
         let hot_keyspace = keyspace.clone();
         let partial_output = output.clone();
+
         // Each check flushes one more memtable, like a busy writer, until the backlog cancels the compaction.
         let outcome = disk.rewrite(&keyspace, move || {
             assert!(partial_output.exists());
             assert!(hot_keyspace.tree.l0_run_count() < 20, "fjall slows writers down");
             hot_keyspace.insert("hot", "new").unwrap();
             hot_keyspace.rotate_memtable_and_wait().unwrap();
-            writer.check_rewrite_can_continue()
+            busy_disk.check_rewrite_can_continue()
         });
         assert!(matches!(outcome, Err(EngineError::Busy { .. })), "{outcome:?}");
         assert!(!output.exists());
         drop((disk, keyspace));
 
+        // No data was lost: after a restart, an undisturbed compaction keeps every key.
         let (disk, keyspace) = open();
         disk.rewrite(&keyspace, || Ok(())).unwrap();
         assert_eq!(keyspace.table_count(), 1);

@@ -14,9 +14,11 @@ fn an_import_refuses_a_missing_repeated_or_trailing_frame_and_any_changed_byte()
     source.write(batch)?;
     let mut export = source.snapshot()?.export(&keyspaces);
     let mut frames = Vec::new();
+    // A limit of one byte puts each pair into a frame of its own.
     while let Some(frame) = export.next_chunk(1)? {
         frames.push(frame.to_vec());
     }
+
     let concat_frames = |order: &[usize]| {
         order
             .iter()

@@ -2,8 +2,8 @@
 //! one entry as for fifty.
 //!
 //! A leader holds proposals until its last append is committed, and a follower until it next hears from the
-//! leader. A single writer never waits. A batch is submitted at the next tick at the latest, or when it would
-//! exceed [`crate::HostConfig::max_append_bytes`].
+//! leader. A client that waits for each result has nothing in flight, so it is never delayed. A batch is
+//! submitted at the next tick at the latest, or when it would exceed [`crate::HostConfig::max_append_bytes`].
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -17,6 +17,7 @@ use crate::{AppliedProposal, ProposeError};
 /// Proposals that have not been appended or forwarded yet.
 #[derive(Default)]
 pub(super) struct ProposalBatch {
+    /// Each proposal's data, with the node and sequence number that identify it.
     proposals: Vec<(Origin, Bytes)>,
     bytes: u64,
     /// The only term in which they may be appended.
@@ -40,12 +41,13 @@ impl<F: FileSystem> Group<F> {
     /// Submits the batch, unless earlier proposals are still in flight.
     pub(super) fn submit_batch_if_idle(&mut self, out: &mut Output) {
         let log = &self.node.raft.raft_log;
-        let is_busy = if self.is_leader() {
+        let has_proposals_in_flight = if self.is_leader() {
+            // Some entries of the leader's log are not committed yet.
             log.committed < log.persisted
         } else {
             self.batch.awaits_leader
         };
-        if !is_busy {
+        if !has_proposals_in_flight {
             self.submit_batch(out);
         }
     }
@@ -57,23 +59,27 @@ impl<F: FileSystem> Group<F> {
         }
         let ProposalBatch { proposals, term, .. } = std::mem::take(&mut self.batch);
         let raft = &self.node.raft;
-        // Reject the batch if the term has changed or a leadership transfer is in progress. The proposers
-        // then retry with the next leader.
+        // Reject the batch if the term has changed, a leadership transfer is in progress or no leader is
+        // known. The proposers then retry with the next leader.
         let can_submit = raft.term == term && raft.lead_transferee.is_none();
-        let target = if can_submit { self.known_leader() } else { None };
-        match target {
-            Some(_) if self.is_leader() => self.append(&proposals, out),
-            Some(leader) => {
-                // A term has only one leader, so a follower's batch holds only its own proposals.
-                self.batch.awaits_leader = true;
-                for (origin, data) in proposals {
-                    self.forward(leader, origin.seq, data, out);
-                }
-            }
-            None => {
+        let leader = match self.known_leader() {
+            Some(leader) if can_submit => leader,
+            _ => {
                 for (origin, _) in proposals {
                     self.reject(origin, RefusalReason::NotLeader, out);
                 }
+                return;
+            }
+        };
+
+        if self.is_leader() {
+            self.append(&proposals, out);
+        } else {
+            // Only a term's leader accepts proposals from other nodes. So all of these are this node's own,
+            // and the sequence number is enough to identify each.
+            self.batch.awaits_leader = true;
+            for (origin, data) in proposals {
+                self.forward(leader, origin.seq, data, out);
             }
         }
     }
@@ -81,8 +87,8 @@ impl<F: FileSystem> Group<F> {
     fn append(&mut self, proposals: &[(Origin, Bytes)], out: &mut Output) {
         let entries = proposals.iter().map(|(origin, data)| Entry {
             context: origin.encode().into(),
-            // A forwarded proposal is a slice of a whole frame. Copy it, so that the entry cache does not
-            // keep the frame alive.
+            // A forwarded proposal is a slice of a whole network frame. Copy it, so that the entry cache does
+            // not keep the frame alive.
             data: if self.is_own(*origin) {
                 data.clone()
             } else {
@@ -97,15 +103,27 @@ impl<F: FileSystem> Group<F> {
             ..Message::default()
         };
         let first_index = self.node.raft.raft_log.last_index() + 1;
-        let is_dropped = self.node.raft.step(message).is_err();
-        for ((origin, _), index) in proposals.iter().zip(first_index..) {
-            if is_dropped {
+        if self.node.raft.step(message).is_err() {
+            for (origin, _) in proposals {
                 self.reject(*origin, RefusalReason::Busy, out);
-            } else if self.acknowledges_early()
-                && self.is_own(*origin)
+            }
+        } else if self.planted_bug_acknowledges_early() {
+            self.acknowledge_before_commit(proposals, first_index, out);
+        }
+    }
+
+    /// A deliberate bug, which only tests of the simulator enable: reports this node's proposals as applied
+    /// as soon as they are appended.
+    fn acknowledge_before_commit(
+        &mut self,
+        proposals: &[(Origin, Bytes)],
+        first_index: u64,
+        out: &mut Output,
+    ) {
+        for ((origin, _), index) in proposals.iter().zip(first_index..) {
+            if self.is_own(*origin)
                 && let Some(id) = self.proposals.take(origin.seq)
             {
-                // Only a planted bug, which the simulator must detect, reaches this branch.
                 let applied = AppliedProposal {
                     index,
                     term: self.node.raft.term,

@@ -16,11 +16,13 @@ use crate::{
     Reply, SnapshotSink, SnapshotSource, StateMachine,
 };
 
-/// Identifies the current start of the process.
+/// The number that identifies this start of the process. Every restart has a different one.
 const INCARNATION: u64 = 5;
 const REQUEST: u64 = 7;
 const LEASE_TICKS: u64 = 3;
 const TICK: Duration = Duration::from_secs(1);
+/// The clock reading from which every lease in these tests runs.
+const START: Duration = Duration::from_secs(1);
 
 struct StubMachine;
 
@@ -108,59 +110,65 @@ fn a_lease_expires_on_time_and_needs_a_clock() {
     let mut fixture = Fixture::new();
     let mut group = fixture.leader();
     assert!(
-        !group.holds_lease(Some(TICK)),
+        !group.holds_lease(Some(START)),
         "no majority has confirmed the leader"
     );
-    group.renew_lease(TICK);
-    let end = TICK + TICK * u32::try_from(LEASE_TICKS).unwrap();
+    group.renew_lease(START);
+    let end = START + TICK * u32::try_from(LEASE_TICKS).unwrap();
     assert!(group.holds_lease(Some(end - Duration::from_nanos(1))));
     assert!(!group.holds_lease(Some(end)));
-    assert!(!group.holds_lease(None));
+    let no_clock_reading = None;
+    assert!(!group.holds_lease(no_clock_reading));
     group.end_lease();
-    assert!(!group.holds_lease(Some(TICK)));
+    assert!(!group.holds_lease(Some(START)));
 }
 
 #[test]
 fn a_lease_belongs_to_the_leader_of_one_term() {
     let mut fixture = Fixture::new();
     let mut group = fixture.leader();
-    group.renew_lease(TICK);
-    assert!(group.holds_lease(Some(TICK)));
+    group.renew_lease(START);
+    assert!(group.holds_lease(Some(START)));
     group.node.raft.term += 1;
-    assert!(!group.holds_lease(Some(TICK)), "the lease is of an earlier term");
+    assert!(!group.holds_lease(Some(START)), "the lease is of an earlier term");
 
     group.node.raft.state = StateRole::Follower;
-    group.renew_lease(TICK);
+    group.renew_lease(START);
     group.node.raft.state = StateRole::Leader;
-    assert!(!group.holds_lease(Some(TICK)), "a follower gets no lease");
+    assert!(!group.holds_lease(Some(START)), "a follower gets no lease");
 
-    group.renew_lease(TICK);
-    assert!(group.holds_lease(Some(TICK)));
+    group.renew_lease(START);
+    assert!(group.holds_lease(Some(START)));
     group.node.raft.state = StateRole::Follower;
-    assert!(!group.holds_lease(Some(TICK)), "the leader has stepped down");
+    assert!(!group.holds_lease(Some(START)), "the leader has stepped down");
 }
 
 #[test]
 fn a_leadership_transfer_disables_leases_for_the_term() {
     let mut fixture = Fixture::new();
     let mut group = fixture.leader();
-    group.renew_lease(TICK);
+    group.renew_lease(START);
+
+    // A transfer to node 2 starts, and is then abandoned.
     group.node.raft.lead_transferee = Some(2);
-    assert!(!group.holds_lease(Some(TICK)));
+    assert!(!group.holds_lease(Some(START)));
     group.node.raft.lead_transferee = None;
-    group.renew_lease(TICK);
+    group.renew_lease(START);
     assert!(
-        !group.holds_lease(Some(TICK)),
+        !group.holds_lease(Some(START)),
         "the transfer message may still arrive"
     );
+
+    // Leases work again in the next term.
     group.node.raft.term += 1;
-    group.renew_lease(TICK);
-    assert!(group.holds_lease(Some(TICK)));
+    group.renew_lease(START);
+    assert!(group.holds_lease(Some(START)));
 }
 
 #[test]
 fn a_restarted_member_ignores_elections_for_one_timeout() {
     let mut fixture = Fixture::new();
+    // The last argument of `must_ignore_vote_request` is the number of ticks since the start.
     let timeout = fixture.config.election_ticks as u64;
     let fresh = fixture.follower();
     // The first call created the group in the log, so opening it again counts as a restart.
@@ -171,7 +179,7 @@ fn a_restarted_member_ignores_elections_for_one_timeout() {
         assert!(!fresh.must_ignore_vote_request(&message, timeout));
         assert!(restarted.must_ignore_vote_request(&message, timeout));
         assert!(!restarted.must_ignore_vote_request(&message, timeout + 1));
-        // A context marks the vote request of a leadership transfer.
+        // A vote request with any context belongs to a leadership transfer, and is not ignored.
         message.context = b"handover".to_vec().into();
         assert!(!restarted.must_ignore_vote_request(&message, timeout));
     }
@@ -187,6 +195,7 @@ fn a_refusal_for_an_earlier_incarnation_fails_no_proposal() {
     let term = 1;
     let deadline = 100;
     let seq = group.proposals.add(REQUEST, term, deadline);
+    // Sequence numbers restart with the process, so a refusal from before a restart can have the same one.
     let refuse = |incarnation| Refuse {
         incarnation,
         seq,
@@ -199,10 +208,12 @@ fn a_refusal_for_an_earlier_incarnation_fails_no_proposal() {
     assert!(matches!(out.replies[..], [Reply::Proposed(REQUEST, Err(_))]));
 }
 
+/// Requests `change`. Returns the error with which it is refused, or `None` if it is proposed.
 fn conf_change_error(group: &mut Group<DefaultFileSystem>, change: &ConfChange) -> Option<ConfChangeError> {
     let mut out = Output::default();
     let now = 0;
-    group.conf_change(1, change, now, &mut out);
+    let request_id = 1;
+    group.conf_change(request_id, change, now, &mut out);
     match out.replies.pop() {
         Some(Reply::ConfChanged(_, outcome)) => outcome.err(),
         _ => None,
@@ -243,10 +254,14 @@ fn only_one_valid_membership_change_at_a_time_is_proposed() {
             "{change:?}: {refusal:?}"
         );
     }
+
+    // Node 1 is the leader itself.
     assert_eq!(
         conf_change_error(&mut group, &ConfChange::Remove(1)),
         Some(ConfChangeError::IsLeader)
     );
+
+    // The valid change is proposed, and blocks the next one because it is not applied yet.
     assert_eq!(conf_change_error(&mut group, &valid), None);
     assert_eq!(
         conf_change_error(&mut group, &ConfChange::Remove(2)),

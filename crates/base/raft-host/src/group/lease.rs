@@ -2,7 +2,9 @@
 //! leader serves reads locally.
 //!
 //! ```text
-//!   t0: the leader sends a read-index request -> a majority responds after t0 -> the lease holds until t0 + lease_ticks
+//!   t0: the leader sends a read-index request
+//!         -> a majority responds after t0
+//!         -> the lease holds until t0 + lease_ticks
 //! ```
 //! A member that has responded neither votes for another node nor campaigns for the next `election_ticks`.
 //! Four cases need care:
@@ -23,10 +25,16 @@ use raft_engine::env::FileSystem;
 
 use super::Group;
 
+#[derive(Clone, Copy, Debug)]
+struct LeasePeriod {
+    term: u64,
+    /// The clock reading at which the lease ends.
+    expires_at: Duration,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// The lease's term and expiry time.
-    current: Option<(u64, Duration)>,
+    current: Option<LeasePeriod>,
     /// The last term in which a leadership transfer was started.
     last_transfer_term: u64,
     /// Vote requests are ignored up to and including this tick.
@@ -46,12 +54,12 @@ impl<F: FileSystem> Group<F> {
     pub(super) fn must_ignore_vote_request(&self, message: &Message, now: u64) -> bool {
         let kind = message.get_msg_type();
         let is_vote_request = kind == MessageType::MsgRequestVote || kind == MessageType::MsgRequestPreVote;
-        // A request with a context belongs to a leadership transfer, whose leader has no lease. With leases
-        // disabled, no request is ignored, even before the first tick.
-        self.config.lease_ticks > 0
-            && is_vote_request
-            && message.context.is_empty()
-            && self.in_vote_blackout(now)
+        // `raft` sets a context only on the vote requests of a leadership transfer. Those are safe to answer,
+        // because the old leader gave up its lease when it started the transfer.
+        let is_transfer = !message.context.is_empty();
+        // Without leases `ignore_votes_until` is 0, which would still cover the time before the first tick.
+        let uses_leases = self.config.lease_ticks > 0;
+        uses_leases && is_vote_request && !is_transfer && self.in_vote_blackout(now)
     }
 
     pub(super) fn in_vote_blackout(&self, now: u64) -> bool {
@@ -62,8 +70,10 @@ impl<F: FileSystem> Group<F> {
     pub(super) fn renew_lease(&mut self, requested_at: Duration) {
         let ticks = u32::try_from(self.config.lease_ticks).unwrap_or(0);
         if ticks > 0 && self.is_leader() {
-            let until = requested_at + self.config.tick * ticks;
-            self.lease.current = Some((self.node.raft.term, until));
+            self.lease.current = Some(LeasePeriod {
+                term: self.node.raft.term,
+                expires_at: requested_at + self.config.tick * ticks,
+            });
         }
     }
 
@@ -71,23 +81,25 @@ impl<F: FileSystem> Group<F> {
         self.lease.current = None;
     }
 
-    /// Whether the lease is valid at `clock`, so that no other node can be the leader.
+    /// Whether the lease is valid at `clock`, so that no other node can be the leader. Without a clock
+    /// reading, it is not.
     pub(super) fn holds_lease(&mut self, clock: Option<Duration>) -> bool {
         let raft = &self.node.raft;
         // Remember a transfer even after `raft` abandons it, because its message may still arrive.
         if raft.lead_transferee.is_some() {
             self.lease.last_transfer_term = raft.term;
         }
-        let current = self.lease.current.filter(|(term, _)| *term == raft.term);
-        let (Some((term, until)), Some(clock)) = (current, clock) else {
+        let (Some(period), Some(clock)) = (self.lease.current, clock) else {
             return false;
         };
-        let is_unexpired = clock < until || self.ignores_lease_expiry();
-        self.is_leader() && is_unexpired && term > self.lease.last_transfer_term
+        let is_of_this_term = period.term == raft.term;
+        let is_unexpired = clock < period.expires_at || self.planted_bug_ignores_lease_expiry();
+        let had_transfer = period.term <= self.lease.last_transfer_term;
+        self.is_leader() && is_of_this_term && is_unexpired && !had_transfer
     }
 
     /// True only in a test that plants this bug, to prove that the simulator detects it.
-    fn ignores_lease_expiry(&self) -> bool {
+    fn planted_bug_ignores_lease_expiry(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.config.planted == Some(crate::PlantedBug::EndlessLease);
         #[cfg(not(feature = "planted-bugs"))]

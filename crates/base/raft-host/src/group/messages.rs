@@ -1,4 +1,7 @@
 //! Receives and sends a group's peer messages, including snapshot transfers.
+//!
+//! A message also affects hibernation. A group that has been idle for a while is *asleep*: it gets no ticks,
+//! so it sends no heartbeats and starts no elections (see `sleep.rs`). `now` is always a number of ticks.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, Storage as _};
@@ -25,14 +28,17 @@ impl<F: FileSystem> Group<F> {
             self.last_seen.insert(from, now);
         }
 
-        // Update the hibernation state first. Heartbeats do not count as activity.
+        // Update the hibernation state first.
         match &message.body {
             Some(Body::Sleep(sleep)) => {
-                // The leader asks this idle group to hibernate. `try_sleep` decides at the end of the round.
+                // The leader asks this idle group to hibernate. `try_sleep` decides once all inputs are
+                // handled.
                 self.sleep_request = if self.asleep { None } else { Some((from, *sleep)) };
                 return Ok(());
             }
+            // A late response to the last heartbeat must not wake a leader that has just fallen asleep.
             Some(Body::Raft(raft)) if self.asleep && sleep::is_heartbeat_response(raft.kind) => return Ok(()),
+            // Other heartbeat traffic wakes the group, but does not restart its idle timer.
             Some(Body::Raft(raft)) if sleep::is_heartbeat(raft.kind) => self.resume_ticks(),
             _ => self.wake(now),
         }
@@ -49,7 +55,7 @@ impl<F: FileSystem> Group<F> {
             Some(Body::Ack(ack)) => return self.handle_snapshot_ack(from, &ack, now, out),
             Some(Body::Forward(forward)) => self.handle_forward(from, forward, out),
             Some(Body::Refuse(refuse)) => self.handle_refusal(&refuse, out),
-            // Its only effect is to wake the group, which happened above.
+            // A follower declines to hibernate. That only has to wake the group, which happened above.
             Some(Body::Awake(_)) => {}
             Some(Body::Alive(_) | Body::Sleep(_)) | None => {
                 tracing::debug!(group = self.id, from, "an unknown kind of message is dropped")
@@ -58,19 +64,20 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Handles a node that was removed from the group and added again with an empty log.
+    /// Protects `raft` from stale state about a node that was removed and added again with an empty log.
     ///
-    /// Messages to or from its earlier replica may still be in flight. They refer to entries that were
-    /// committed before the node was added again, so safety does not depend on them. But `raft` would panic
-    /// on such a commit index, and would trust such an acknowledgement for the rest of the term.
+    /// Messages to or from the node's earlier replica may still be in flight. They refer to entries that were
+    /// committed before the node was added again, so safety does not depend on them. But `raft` cannot cope
+    /// with them.
     fn reset_stale_replica_state(&mut self, message: &mut Message) {
         let raft = &mut self.node.raft;
+        let rejects_with_empty_log = message.reject && message.reject_hint == 0;
         match message.get_msg_type() {
+            // This node is the new replica. `raft` would panic on a commit index beyond its empty log.
             MessageType::MsgHeartbeat if raft.raft_log.last_index() == 0 => message.commit = 0,
-            MessageType::MsgAppendResponse
-                if message.reject && message.reject_hint == 0 && message.term == raft.term =>
-            {
-                // The member reports an empty log, so forget what its earlier replica acknowledged.
+            // The sender is the new replica. Forget what its earlier replica acknowledged, which `raft` would
+            // otherwise trust for the rest of the term.
+            MessageType::MsgAppendResponse if rejects_with_empty_log && message.term == raft.term => {
                 if let Some(progress) = raft.mut_prs().get_mut(message.from)
                     && progress.matched > 0
                     && progress.state != ProgressState::Snapshot
@@ -142,6 +149,8 @@ impl<F: FileSystem> Group<F> {
             term: term.map_err(|e| self.fatal("describing a snapshot", &e))?,
             membership: Some(convert::membership_to_record(self.membership())),
         };
+
+        // `raft`'s message, with the metadata but no content, travels in the first chunk as its head.
         message.clear_snapshot();
         let mut head = convert::to_wire(message);
         head.snapshot = Some(meta);
@@ -149,11 +158,13 @@ impl<F: FileSystem> Group<F> {
             .machine
             .snapshot()
             .map_err(|e| self.fatal("taking a snapshot", &e))?;
-        self.next_transfer += 1;
-        // Transfer ids increase across restarts too, because a node that leads again does so in a later term.
-        let transfer = (head.term << 32) | self.next_transfer;
+
+        // The counter restarts with the process. With the term in the upper half, transfer ids still
+        // increase, because a node that leads again after a restart does so in a later term.
+        self.started_snapshot_transfers += 1;
+        let transfer_id = (head.term << 32) | self.started_snapshot_transfers;
         let mut outgoing =
-            OutgoingSnapshot::new(transfer, head, source, self.config.snapshot_chunk_bytes, now)
+            OutgoingSnapshot::new(transfer_id, head, source, self.config.snapshot_chunk_bytes, now)
                 .map_err(|e| self.fatal("reading a snapshot", &e))?;
         let chunks = outgoing
             .fill_window()
@@ -188,8 +199,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Reports a transfer's outcome to `raft`. After a success, the leader retains the entries that the member
-    /// needs to catch up.
+    /// Reports a transfer's outcome to `raft`. After a success, the leader retains the entries that the
+    /// member needs to catch up.
     fn end_snapshot_transfer(&mut self, to: NodeId, state: TransferState, now: u64) {
         let transfer = self.outgoing_snapshots.remove(&to);
         let finished = state == TransferState::Finished;
@@ -217,9 +228,10 @@ impl<F: FileSystem> Group<F> {
         }
         let peers: Vec<NodeId> = self.outgoing_snapshots.keys().copied().collect();
         for peer in peers {
-            let Some((state, chunks)) = self.outgoing_snapshots.get_mut(&peer).map(|o| o.tick(now)) else {
+            let Some(outgoing) = self.outgoing_snapshots.get_mut(&peer) else {
                 continue;
             };
+            let (state, chunks) = outgoing.tick(now);
             if state == TransferState::Failed {
                 tracing::warn!(group = self.id, peer, "a snapshot could not be sent");
                 self.end_snapshot_transfer(peer, state, now);
@@ -238,6 +250,7 @@ impl<F: FileSystem> Group<F> {
         now: u64,
         out: &mut Output,
     ) -> Result<(), Fatal> {
+        // The state machine has only one sink, and a snapshot that is waiting to be installed still holds it.
         let sink_in_use = self.pending_snapshot.is_some();
         let machine = self.machine.as_mut();
         let result =
@@ -247,6 +260,8 @@ impl<F: FileSystem> Group<F> {
         if let Some(ack) = ack {
             out.messages.push(self.message(from, Body::Ack(ack)));
         }
+
+        // `received` is set only after the last chunk.
         let Some(received) = received else {
             return Ok(());
         };
@@ -254,10 +269,10 @@ impl<F: FileSystem> Group<F> {
             Ok((message, membership)) => {
                 let index = message.get_snapshot().get_metadata().index;
                 self.step(message);
-                // Drop the snapshot if `raft` ignored it, as it does when the log has caught up in the
-                // meantime.
-                let pending = self.node.raft.raft_log.unstable_snapshot().as_ref();
-                if pending.is_some_and(|s| s.get_metadata().index == index) {
+                // Keep the content only if `raft` wants it installed. `raft` ignores a snapshot if the log
+                // has caught up in the meantime.
+                let to_install = self.node.raft.raft_log.unstable_snapshot().as_ref();
+                if to_install.is_some_and(|snapshot| snapshot.get_metadata().index == index) {
                     self.pending_snapshot = Some((received, membership));
                 }
             }

@@ -1,13 +1,14 @@
 //! One Raft group on this node: a `raft::RawNode` with its log, state machine, pending requests and snapshot
 //! transfers.
 //!
-//! `now` and all deadlines are in ticks. The methods that check for a planted bug return true only in tests
-//! of the simulator, which enable a deliberate bug to prove that it is detected.
+//! The host, which runs all groups of a node, works in *rounds*: each call of [`crate::Host::round`] handles
+//! all inputs that arrived since the previous call. `now` and all deadlines are in ticks.
 //!
-//! A *round* is one call of [`crate::Host::round`], which handles all inputs that arrived since the previous call.
+//! The log shrinks in two ways. It is compacted whenever it holds too many entries. The service can also
+//! request a periodic *trim* ([`crate::Input::TrimLog`]), which drops old entries however few they are.
 //!
-//! The log shrinks in two ways. It is compacted whenever it holds too many entries. The service can also request
-//! a *trim* ([`crate::Input::TrimLog`]), which frees the space of old entries however few they are.
+//! The `planted_bug_*` methods return true only in tests of the simulator, which enable a deliberate bug to
+//! prove that it is detected.
 
 mod batching;
 mod deferred;
@@ -45,7 +46,7 @@ const CATCH_UP_TIMEOUT_TICKS: u64 = 600;
 /// Number of consecutive log trims that retain the entries which an unresponsive follower lacks. This is long
 /// enough for a reboot.
 const LAGGING_GRACE_TRIMS: u32 = 6;
-/// Maximum size of the committed entries applied in one pass.
+/// Maximum size of the committed entries that one `raft::Ready` hands over to be applied.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
 /// Which log entries a group treats as committed when it is opened.
@@ -62,7 +63,7 @@ struct PendingConfChange {
     deadline: u64,
 }
 
-struct PendingTransfer {
+struct PendingLeaderTransfer {
     request: RequestId,
     target: NodeId,
     deadline: u64,
@@ -70,6 +71,7 @@ struct PendingTransfer {
 
 /// The progress of a member that received a snapshot and still needs the entries after it.
 struct CatchUp {
+    /// The last index that the member is known to have.
     matched: u64,
     /// The tick at which `matched` last advanced.
     last_progress_at: u64,
@@ -80,21 +82,27 @@ pub(crate) struct Group<F: FileSystem> {
     config: HostConfig,
     node: RawNode<GroupLog<F>>,
     machine: Box<dyn StateMachine>,
+    /// The last index that was applied to `machine`.
     applied: u64,
-    /// A committed removal that the leader may not apply yet, and the committed entries after it.
+    /// The committed removal of a voter that the leader may not apply yet, followed by the committed entries
+    /// after it; see `deferred.rs`.
     deferred: Vec<raft::eraftpb::Entry>,
     /// `applied` at the last [`crate::Input::TrimLog`].
-    applied_at_trim: u64,
+    applied_at_last_trim: u64,
     /// Number of consecutive trims at which a follower lacked old entries.
     lagging_trims: u32,
+    /// The leader, term and role as last published.
     leader: LeaderInfo,
+    /// This node's proposals that have no outcome yet.
     proposals: Proposals,
+    /// Proposals that have not been appended or forwarded yet.
     batch: batching::ProposalBatch,
+    /// Detects duplicates among the proposals that followers forward.
     forwarded: ForwardDeduplicator,
     reads: Reads,
     /// Pending membership changes by sequence number.
     conf_changes: BTreeMap<u64, PendingConfChange>,
-    leader_transfers: Vec<PendingTransfer>,
+    leader_transfers: Vec<PendingLeaderTransfer>,
     outgoing_snapshots: BTreeMap<NodeId, OutgoingSnapshot>,
     snapshot_receiver: SnapshotReceiver,
     /// The tick of the last message from each member.
@@ -103,9 +111,9 @@ pub(crate) struct Group<F: FileSystem> {
     /// A snapshot that was passed to `raft` and is waiting to be installed.
     pending_snapshot: Option<(ReceivedSnapshot, Membership)>,
     /// Counts outgoing snapshots, to give each a new transfer id.
-    next_transfer: u64,
+    started_snapshot_transfers: u64,
     lease: lease::Lease,
-    /// Whether the group is hibernating; see `sleep.rs`.
+    /// Whether the group is hibernating, which means that it is idle and gets no ticks; see `sleep.rs`.
     asleep: bool,
     /// The tick of the last request or non-heartbeat message.
     last_activity_at: u64,
@@ -127,7 +135,8 @@ impl<F: FileSystem> Group<F> {
         let mut machine_index = group.machine.applied_index();
         recover_snapshot_install(config, log, &mut group_log, machine_index)?;
 
-        // A new group's log starts after index 1, while its empty state machine reports index 0.
+        // A new group's log starts after index 1, while its empty state machine reports index 0. No entry is
+        // missing in that case, so start at the log's beginning.
         if machine_index < group_log.truncated_index() && group_log.is_uncompacted() {
             machine_index = group_log.truncated_index();
         }
@@ -153,7 +162,7 @@ impl<F: FileSystem> Group<F> {
             machine: group.machine,
             applied: machine_index,
             deferred: Vec::new(),
-            applied_at_trim: 0,
+            applied_at_last_trim: 0,
             lagging_trims: 0,
             leader: LeaderInfo::default(),
             proposals: Proposals::default(),
@@ -167,7 +176,7 @@ impl<F: FileSystem> Group<F> {
             last_seen: BTreeMap::new(),
             catching_up: BTreeMap::new(),
             pending_snapshot: None,
-            next_transfer: 0,
+            started_snapshot_transfers: 0,
             lease: lease::Lease::default(),
             asleep: false,
             last_activity_at: 0,
@@ -175,6 +184,7 @@ impl<F: FileSystem> Group<F> {
             ready: None,
         };
         if existed {
+            // Before the restart, this node may have confirmed a leader's lease, which a vote could break.
             group.start_vote_blackout();
         }
         group.set_deterministic_timeout();
@@ -182,7 +192,8 @@ impl<F: FileSystem> Group<F> {
     }
 
     /// Replaces the election timeout that `raft` draws from the thread's RNG with a hash of seed, node, group
-    /// and term, so that simulated runs are reproducible.
+    /// and term, so that simulated runs are reproducible. `raft` draws again when its term or role changes,
+    /// so call this after everything that may change them.
     fn set_deterministic_timeout(&mut self) {
         let mut hash = self.config.seed ^ self.config.node.rotate_left(17) ^ self.id.rotate_left(41);
         hash = hash.wrapping_add(self.node.raft.term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
@@ -198,20 +209,23 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn tick(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
-        // Submit before the retransmission below, so that a proposal is never both batched and in a message.
+        // Submit the batch before `resend_forwarded` runs. Otherwise that could send a proposal which is
+        // still in the batch.
         self.submit_batch(out);
         self.node.tick();
         self.set_deterministic_timeout();
-        // A node that cannot campaign (a learner or a removed member) would otherwise never forget a dead
-        // leader.
+
+        // A follower forgets a dead leader when it starts to campaign. A learner or a removed member never
+        // campaigns, so it must forget the leader here.
         let raft = &mut self.node.raft;
         if !raft.promotable() && raft.election_elapsed > 2 * self.config.election_ticks {
             raft.leader_id = raft::INVALID_ID;
         }
-        // Retry unconfirmed reads. A new leader silently drops reads until it has committed in its term, and
-        // messages may be lost.
-        self.reads
-            .retry(now.saturating_sub(self.config.election_ticks as u64 / 2));
+
+        // Retry reads that are unconfirmed after half an election timeout. A new leader silently drops reads
+        // until it has committed in its term, and messages may be lost.
+        let retry_after_ticks = self.config.election_ticks as u64 / 2;
+        self.reads.retry(now.saturating_sub(retry_after_ticks));
 
         self.expire_reads_and_proposals(now, out);
         self.resend_forwarded(now, out);
@@ -247,7 +261,7 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Publishes a change of leader, term or role. A new leader or term invalidates every read context.
+    /// Publishes a change of leader, term or role, and completes the leadership transfers that it fulfils.
     fn update_leader(&mut self, out: &mut Output) {
         let raft = &self.node.raft;
         let current = LeaderInfo {
@@ -263,8 +277,9 @@ impl<F: FileSystem> Group<F> {
         if current == self.leader {
             return;
         }
+        // A new leader or term invalidates the read-index requests in flight, so they must be sent again.
         let is_new_leadership = current.leader != self.leader.leader || current.term != self.leader.term;
-        if is_new_leadership && !self.reuses_read_context() {
+        if is_new_leadership && !self.planted_bug_reuses_read_context() {
             self.reads.reset();
         }
         self.leader = current;
@@ -310,7 +325,8 @@ impl<F: FileSystem> Group<F> {
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
-        // Members that are catching up may lower the index, so check again that enough is left to compact.
+        // Members that are catching up may lower the index, so check again that enough entries can be
+        // dropped.
         let compact_index = compact_index.min(self.catch_up_retention_index(log.used_bytes(), now));
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
@@ -337,38 +353,46 @@ impl<F: FileSystem> Group<F> {
         Ok(true)
     }
 
-    /// Returns the index up to which a trim may compact: the applied index at the previous call, lowered to
-    /// retain the entries that a follower lacks. An unresponsive follower counts for at most `LAGGING_GRACE_TRIMS`
-    /// trims.
+    /// Records a trim, and returns the index up to which it may compact.
+    ///
+    /// A trim drops the entries that were already applied at the previous trim, except those that a follower
+    /// still lacks. For an unresponsive follower, they are retained only for `LAGGING_GRACE_TRIMS` trims, and
+    /// only while the log is within `hold_log_bytes`.
     pub(crate) fn next_trim_index(&mut self, log_bytes: u64, now: u64) -> u64 {
-        let applied_at_last_trim = std::mem::replace(&mut self.applied_at_trim, self.applied);
-        let trim_index = applied_at_last_trim.min(self.catch_up_retention_index(log_bytes, now));
-        let mut lagging = self.status(now).progress;
+        let applied_at_last_trim = std::mem::replace(&mut self.applied_at_last_trim, self.applied);
+        let mut trim_index = applied_at_last_trim.min(self.catch_up_retention_index(log_bytes, now));
+
+        let mut lagging = self.follower_progress(now);
         lagging.retain(|follower| follower.matched < trim_index);
         self.lagging_trims = if lagging.is_empty() {
             0
         } else {
             self.lagging_trims.saturating_add(1)
         };
+
         let in_grace_period =
             self.lagging_trims <= LAGGING_GRACE_TRIMS && log_bytes <= self.config.hold_log_bytes;
-        let protected = lagging
-            .iter()
-            .filter(|follower| follower.active || in_grace_period);
-        protected
-            .map(|follower| follower.matched)
-            .min()
-            .unwrap_or(trim_index)
+        for follower in lagging {
+            if follower.active || in_grace_period {
+                trim_index = trim_index.min(follower.matched);
+            }
+        }
+        trim_index
     }
 
-    /// Returns the index after which all entries are retained for members that are catching up, or `u64::MAX`
-    /// if there are none. Otherwise the log could be compacted past a large snapshot while it is being sent,
-    /// and the member would need new snapshots forever.
+    /// Returns the index after which all entries must be retained for members that are catching up, or
+    /// `u64::MAX` if there are none.
+    ///
+    /// Without this limit, the log could be compacted past a large snapshot while it is being sent. The
+    /// member would then need another snapshot, and might never catch up.
     fn catch_up_retention_index(&mut self, log_bytes: u64, now: u64) -> u64 {
         if !self.is_leader() || log_bytes > self.config.hold_log_bytes {
             self.catching_up.clear();
             return u64::MAX;
         }
+
+        // Stop tracking members that were removed, have caught up, or have stalled. A member has caught up
+        // when it needs only entries that every compaction keeps.
         let caught_up_index = self.applied.saturating_sub(self.config.keep_entries);
         let members = self.node.raft.prs();
         self.catching_up.retain(|id, member| {
@@ -379,35 +403,46 @@ impl<F: FileSystem> Group<F> {
                 member.matched = progress.matched;
                 member.last_progress_at = now;
             }
-            member.matched < caught_up_index
-                && now.saturating_sub(member.last_progress_at) < CATCH_UP_TIMEOUT_TICKS
+            let is_behind = member.matched < caught_up_index;
+            let is_advancing = now.saturating_sub(member.last_progress_at) < CATCH_UP_TIMEOUT_TICKS;
+            is_behind && is_advancing
         });
-        let transfers = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
-        let matched = self.catching_up.values().map(|member| member.matched);
-        transfers.chain(matched).min().unwrap_or(u64::MAX)
+
+        let snapshot_indices = self.outgoing_snapshots.values().map(OutgoingSnapshot::index);
+        let matched_indices = self.catching_up.values().map(|member| member.matched);
+        snapshot_indices.chain(matched_indices).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the progress of the other members, ordered by id. It is empty unless this node is the leader.
+    fn follower_progress(&self, now: u64) -> Vec<PeerProgress> {
+        if !self.is_leader() {
+            return Vec::new();
+        }
+        let mut followers = Vec::new();
+        for (id, progress) in self.node.raft.prs().iter() {
+            if *id == self.config.node {
+                continue;
+            }
+            let was_seen_recently = self
+                .last_seen
+                .get(id)
+                .is_some_and(|seen_at| now.saturating_sub(*seen_at) <= self.config.election_ticks as u64);
+            followers.push(PeerProgress {
+                id: *id,
+                matched: progress.matched,
+                // A hibernating group exchanges no messages, but it hibernates only while all members are
+                // alive.
+                active: self.asleep || was_seen_recently,
+                snapshot: self.outgoing_snapshots.contains_key(id),
+            });
+        }
+        followers.sort_by_key(|follower| follower.id);
+        followers
     }
 
     /// Returns the group's status. The host fills in the host-wide log statistics.
     pub(crate) fn status(&self, now: u64) -> Status {
         let raft = &self.node.raft;
-        let is_leader = raft.state == StateRole::Leader;
-        let mut progress: Vec<PeerProgress> = raft
-            .prs()
-            .iter()
-            .filter(|(id, _)| is_leader && **id != self.config.node)
-            .map(|(id, p)| PeerProgress {
-                id: *id,
-                matched: p.matched,
-                // A group hibernates only while all its members' nodes are alive.
-                active: self.asleep
-                    || self
-                        .last_seen
-                        .get(id)
-                        .is_some_and(|at| now.saturating_sub(*at) <= self.config.election_ticks as u64),
-                snapshot: self.outgoing_snapshots.contains_key(id),
-            })
-            .collect();
-        progress.sort_by_key(|p| p.id);
         Status {
             group: self.id,
             node: self.config.node,
@@ -419,7 +454,7 @@ impl<F: FileSystem> Group<F> {
             last_index: raft.raft_log.last_index(),
             log_bytes: 0,
             membership: self.membership().clone(),
-            progress,
+            progress: self.follower_progress(now),
             syncs: 0,
             fsyncs: Vec::new(),
             sync_buckets: Vec::new(),
@@ -427,21 +462,22 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Whether the group may be removed from this node: it has ended, it has no known leader, or it is a
-    /// hibernating follower and so cannot tell whether it still has one.
+    /// Whether the group may be removed from this node. A group with a leader is still in use, unless it has
+    /// ended. A hibernating follower is removable too, because it cannot tell whether its leader still
+    /// exists.
     pub(crate) fn is_removable(&self) -> bool {
         self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.is_leader())
     }
 
-    /// Whether another group on this node has taken over this group's state.
+    /// Whether the group has *ended*: another group on this node has taken over its state.
     pub(crate) fn has_ended(&self) -> bool {
         self.machine.has_ended()
     }
 
     /// Deletes the state machine's data and fails all pending requests.
     pub(crate) fn remove(mut self) -> Result<Vec<Reply>, Fatal> {
-        // An ended group applies nothing more on any member. Otherwise the other members may still apply a
-        // pending proposal.
+        // No member applies any further entry of an ended group, so its pending proposals are certainly lost.
+        // In any other group, the remaining members may still apply them.
         let proposal_error = if self.has_ended() {
             ProposeError::Dropped
         } else {
@@ -451,7 +487,7 @@ impl<F: FileSystem> Group<F> {
             .remove()
             .map_err(|e| self.fatal("removing the state", &e))?;
         let mut replies = Vec::new();
-        // Every request has expired by the last possible tick.
+        // Expiring requests as of tick `u64::MAX` takes all of them.
         for request in self.proposals.take_expired(u64::MAX) {
             replies.push(Reply::Proposed(request, Err(proposal_error.clone())));
         }
@@ -512,21 +548,21 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    fn reuses_read_context(&self) -> bool {
+    fn planted_bug_reuses_read_context(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.config.planted == Some(crate::PlantedBug::ReuseReadContext);
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
 
-    fn forgets_hard_state(&self) -> bool {
+    fn planted_bug_forgets_hard_state(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.config.planted == Some(crate::PlantedBug::ForgetHardState);
         #[cfg(not(feature = "planted-bugs"))]
         false
     }
 
-    fn acknowledges_early(&self) -> bool {
+    fn planted_bug_acknowledges_early(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.config.planted == Some(crate::PlantedBug::AckBeforeCommit);
         #[cfg(not(feature = "planted-bugs"))]
@@ -559,22 +595,21 @@ fn recover_snapshot_install<F: FileSystem>(
     group_log: &mut GroupLog<F>,
     machine_index: u64,
 ) -> Result<(), OpenError> {
-    if let Some(installing) = group_log.installing() {
-        let is_restored = machine_index >= installing.index;
-        let mut batch = log.new_batch();
-        let result = if is_restored {
-            group_log.finish_install(&mut batch)
-        } else {
-            group_log.abort_install(&mut batch)
-        };
-        result
-            .and_then(|()| log.commit(batch).map_err(|e| e.reason))
-            .map_err(|reason| OpenError::Io {
-                dir: config.log_dir.clone(),
-                reason,
-            })?;
+    let Some(installing) = group_log.installing() else {
+        return Ok(());
+    };
+    let is_restored = machine_index >= installing.index;
+    let io_error = |reason: String| OpenError::Io {
+        dir: config.log_dir.clone(),
+        reason,
+    };
+    let mut batch = log.new_batch();
+    if is_restored {
+        group_log.finish_install(&mut batch).map_err(io_error)?;
+    } else {
+        group_log.abort_install(&mut batch).map_err(io_error)?;
     }
-    Ok(())
+    log.commit(batch).map_err(|fatal| io_error(fatal.reason))
 }
 
 fn raft_config(config: &HostConfig, applied: u64) -> raft::Config {

@@ -2,12 +2,17 @@
 //! requires.
 //!
 //! ```text
-//!   begin_ready:  send leader messages -> install snapshot -> apply committed entries -> add new entries to the batch
-//!   (the host: one append and one fsync for all groups)
-//!   finish_ready: send follower messages -> send messages released by the fsync -> apply newly committed entries
+//!   begin_ready:  send leader messages -> install snapshot -> apply committed entries
+//!                 -> add new entries to the batch
+//!   (the caller: one append and one fsync for all groups)
+//!   finish_ready: send follower messages -> send messages released by the fsync
+//!                 -> apply newly committed entries
 //! ```
 //! A leader's appends are sent in parallel with its own fsync. All of a follower's messages wait for the
 //! fsync.
+//!
+//! The context of an entry or a read holds its [`Origin`]: the node that made the request, a number for that
+//! start of its process (the incarnation), and a sequence number. The node finds the waiting caller by it.
 
 use prost::Message as _;
 use raft::StateRole;
@@ -59,13 +64,15 @@ impl<F: FileSystem> Group<F> {
             return Ok(false);
         }
         let mut ready = self.node.ready();
-        // This must precede the read states, so that those from another leader or term are invalidated.
+
+        // Record the reads that the leader has confirmed. Update the leader first, because that invalidates
+        // the reads which were requested from another leader or in another term.
         self.update_leader(out);
         for state in ready.take_read_states() {
-            if let Some(origin) = Origin::decode(&state.request_ctx)
-                && self.is_own(origin)
-                && let Some(requested_at) = self.reads.confirm(origin.seq, state.index)
+            if let Some(seq) = self.own_seq(&state.request_ctx)
+                && let Some(requested_at) = self.reads.confirm(seq, state.index)
             {
+                // A majority has confirmed the leader, so for a while no other can be elected.
                 self.renew_lease(requested_at);
             }
         }
@@ -78,7 +85,7 @@ impl<F: FileSystem> Group<F> {
         self.complete_reads(out);
 
         // True only in a test that plants this bug for the simulator to find.
-        let skip_hard_state = self.forgets_hard_state();
+        let skip_hard_state = self.planted_bug_forgets_hard_state();
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
         let appended = self
@@ -101,18 +108,21 @@ impl<F: FileSystem> Group<F> {
         self.apply(log, light_ready.take_committed_entries(), out)?;
         self.node.advance_apply_to(self.applied);
         self.set_deterministic_timeout();
+
+        // Stop if `raft` failed to read from the log at any point.
         match self.node.store().read_error() {
             Some(reason) => Err(Fatal { reason }),
             None => Ok(()),
         }
     }
 
+    /// Replaces the state machine and the log with `pending_snapshot`, which `raft` has accepted at `index`.
     fn install_snapshot(&mut self, log: &mut Log<F>, index: u64, out: &mut Output) -> Result<(), Fatal> {
         let Some((received, membership)) = self.pending_snapshot.take() else {
             return Err(self.fatal("installing a snapshot", &"its content is missing"));
         };
-        let meta = received.head.snapshot.as_ref().filter(|m| m.index == index);
-        let Some(meta) = meta else {
+        let description = received.head.snapshot.as_ref();
+        let Some(meta) = description.filter(|meta| meta.index == index) else {
             return Err(self.fatal("installing a snapshot", &"another one was announced"));
         };
         let position = SnapshotPosition {
@@ -120,21 +130,26 @@ impl<F: FileSystem> Group<F> {
             term: meta.term,
             membership: Some(convert::membership_to_record(&membership)),
         };
+
         // Persist the intent, restore the state machine, then reset the log. If a crash interrupts this,
         // `Group::open` finishes or aborts the installation.
         let mut batch = log.new_batch();
         let begin_result = self.node.mut_store().begin_install(&mut batch, position);
         begin_result.map_err(|e| self.fatal("installing a snapshot", &e))?;
         log.commit(batch)?;
+
         self.machine
             .restore(index, received.sink)
             .map_err(|e| self.fatal("restoring a snapshot", &e))?;
+
         let before = self.membership().clone();
         let mut batch = log.new_batch();
         let finish_result = self.node.mut_store().finish_install(&mut batch);
         finish_result.map_err(|e| self.fatal("installing a snapshot", &e))?;
         log.commit(batch)?;
+
         self.applied = index;
+        // The snapshot may or may not contain this node's pending proposals from earlier terms.
         for id in self.proposals.on_snapshot_installed(meta.term) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
         }
@@ -152,7 +167,8 @@ impl<F: FileSystem> Group<F> {
     ) -> Result<(), Fatal> {
         let mut normal_entries: Vec<Entry> = Vec::new();
         for entry in entries {
-            // The removal of a voter may have to wait (see `deferred.rs`), and all later entries wait with it.
+            // The removal of a voter may have to wait (see `deferred.rs`), and all later entries wait with
+            // it.
             if !self.deferred.is_empty() {
                 self.deferred.push(entry);
                 continue;
@@ -192,8 +208,9 @@ impl<F: FileSystem> Group<F> {
         let responses = self.apply_to_machine(&committed)?;
         for (entry, response) in normal_entries.iter().zip(responses) {
             self.fail_superseded_proposals(entry.term, out);
-            let origin = Origin::decode(&entry.context).filter(|o| self.is_own(*o));
-            if let Some(id) = origin.and_then(|o| self.proposals.take(o.seq)) {
+            if let Some(seq) = self.own_seq(&entry.context)
+                && let Some(id) = self.proposals.take(seq)
+            {
                 let applied = AppliedProposal {
                     index: entry.index,
                     term: entry.term,
@@ -209,18 +226,21 @@ impl<F: FileSystem> Group<F> {
     fn apply_conf_change(&mut self, log: &mut Log<F>, entry: &Entry, out: &mut Output) -> Result<(), Fatal> {
         let record = ConfChangeRecord::decode(entry.data.as_ref())
             .map_err(|e| self.fatal("reading a membership change", &e))?;
-        let (change, added) = to_raft_conf_change(&record);
-        let waiter = Origin::decode(&entry.context)
-            .filter(|o| self.is_own(*o))
-            .and_then(|o| self.conf_changes.remove(&o.seq));
+        let (change, peer_addresses) = to_raft_conf_change(&record);
+        // The caller that is waiting for this change, if it was requested on this node.
+        let waiter = self
+            .own_seq(&entry.context)
+            .and_then(|seq| self.conf_changes.remove(&seq));
+
         let outcome = match self.node.apply_conf_change(&change) {
             // Every member rejects the change in the same way, so the membership stays consistent.
             Err(e) => Err(ConfChangeError::Invalid(e.to_string())),
             Ok(state) => {
+                // The lease was confirmed by a majority of the old members.
                 self.end_lease();
                 self.step_down_if_removed();
                 let before = self.membership().clone();
-                let after = before.updated(&state, &added);
+                let after = before.updated(&state, &peer_addresses);
                 let mut batch = log.new_batch();
                 let stored = self
                     .node
@@ -232,6 +252,7 @@ impl<F: FileSystem> Group<F> {
                 Ok(after)
             }
         };
+
         // The state machine gets the entry even if the change was rejected, so that its index has no gap.
         let membership = self.membership().clone();
         let payload = Payload::Membership(&membership);
@@ -255,7 +276,8 @@ impl<F: FileSystem> Group<F> {
         };
         let voters: Vec<NodeId> = self.membership().voters().collect();
         match &record.changes[..] {
-            // An empty change leaves the joint configuration. Entering it removes no voter.
+            // An empty change ends a joint configuration, which drops the voters that are only in the old
+            // half.
             [] => {
                 let outgoing = self.membership().outgoing.iter().copied();
                 outgoing.filter(|id| !voters.contains(id)).collect()
@@ -263,12 +285,15 @@ impl<F: FileSystem> Group<F> {
             [only] if only.kind == ConfChangeType::RemoveNode as i32 && voters.contains(&only.node) => {
                 vec![only.node]
             }
+            // Several changes begin a joint configuration, in which all old voters still vote. Any other
+            // single change removes no voter.
             _ => Vec::new(),
         }
     }
 
     /// Steps down if this leader has just applied its own removal, which an earlier leader proposed. `raft`
-    /// would let it continue without a progress entry of its own, and panic at the next acknowledgement.
+    /// would let it keep leading although it no longer tracks its own progress, and would panic at the next
+    /// acknowledgement.
     fn step_down_if_removed(&mut self) {
         let raft = &mut self.node.raft;
         if raft.state == StateRole::Leader && raft.prs().get(self.config.node).is_none() {
@@ -300,11 +325,18 @@ impl<F: FileSystem> Group<F> {
         self.node.mut_store().set_applied(index);
     }
 
-    /// Fails the pending proposals from terms before `term` with `Dropped`, so that their callers can retry.
+    /// Called when an entry of `term` is applied. Pending proposals from earlier terms can then never be
+    /// applied, so they fail with `Dropped` and their callers can retry.
     fn fail_superseded_proposals(&mut self, term: u64, out: &mut Output) {
         for id in self.proposals.on_entry_applied(term) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
         }
+    }
+
+    /// Returns the sequence number in an encoded [`Origin`], if the request is this process's own.
+    fn own_seq(&self, context: &[u8]) -> Option<u64> {
+        let origin = Origin::decode(context)?;
+        self.is_own(origin).then_some(origin.seq)
     }
 
     /// Whether the request was made on this node, since the process last started.
@@ -333,15 +365,18 @@ fn to_raft_conf_change(record: &ConfChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
         single
     });
     change.set_changes(singles.collect::<Vec<_>>().into());
-    let peers = MembershipRecord::decode(record.context.as_slice()).unwrap_or_default();
-    let peers = peers.members.into_iter().map(|m| Peer {
-        id: m.id,
-        address: m.address,
+
+    // `raft` knows only node ids, so the proposer put the addresses into the context.
+    let addresses = MembershipRecord::decode(record.context.as_slice()).unwrap_or_default();
+    let peers = addresses.members.into_iter().map(|member| Peer {
+        id: member.id,
+        address: member.address,
     });
     (change, peers.collect())
 }
 
-/// Adds a new membership, and the address changes that it implies, to the output.
+/// Adds a new membership, and the address changes that it implies, to the output. The address `None` marks a
+/// member that was removed.
 fn publish_membership(group: GroupId, before: &Membership, after: Membership, out: &mut Output) {
     for member in &after.members {
         if before.get(member.id) != Some(member) {

@@ -1,4 +1,8 @@
 //! Handles client requests to a group: proposals, reads, leadership transfers and membership changes.
+//!
+//! The caller names a request by its [`RequestId`]. Between nodes and in the log, it is identified by its
+//! [`Origin`]: the node, a sequence number, and the *incarnation*, which differs for each start of the node's
+//! process. `now` and all deadlines are in ticks.
 
 use std::time::Duration;
 
@@ -7,7 +11,7 @@ use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_engine::env::FileSystem;
 
-use super::{Group, PendingConfChange, PendingTransfer};
+use super::{Group, PendingConfChange, PendingLeaderTransfer};
 use crate::proposals::{ForwardAction, Origin, RefusalReason, refusal_error};
 use crate::round::{Output, Reply, RequestId};
 use crate::wire::{Body, Forward, MemberRecord, MembershipRecord, PeerMessage, Refuse};
@@ -15,21 +19,7 @@ use crate::{ConfChange, ConfChangeError, NodeId, Peer, ProposeError, TransferErr
 
 impl<F: FileSystem> Group<F> {
     pub(crate) fn propose(&mut self, id: RequestId, data: Bytes, now: u64, out: &mut Output) {
-        let limit = self.config.max_proposal_bytes;
-        let leader = self.known_leader();
-        let rejection = if data.len() > limit {
-            Some(ProposeError::TooBig {
-                bytes: data.len(),
-                limit,
-            })
-        } else if self.proposals.len() >= self.config.max_pending {
-            Some(ProposeError::Busy)
-        } else if leader.is_none() {
-            Some(ProposeError::NotLeader { leader })
-        } else {
-            None
-        };
-        if let Some(error) = rejection {
+        if let Err(error) = self.check_proposal(data.len()) {
             out.replies.push(Reply::Proposed(id, Err(error)));
             return;
         }
@@ -38,11 +28,26 @@ impl<F: FileSystem> Group<F> {
             .proposals
             .add(id, term, now + self.config.request_timeout_ticks);
         if !self.is_leader() {
+            // The proposal will be forwarded to the leader, and that message may be lost.
             let resend_ticks = (self.config.election_ticks as u64).div_ceil(2);
             self.proposals.resend_after(seq, data.clone(), now, resend_ticks);
         }
         let origin = self.own_origin(seq);
         self.add_to_batch(origin, data, out);
+    }
+
+    fn check_proposal(&self, bytes: usize) -> Result<(), ProposeError> {
+        let limit = self.config.max_proposal_bytes;
+        if bytes > limit {
+            return Err(ProposeError::TooBig { bytes, limit });
+        }
+        if self.proposals.len() >= self.config.max_pending {
+            return Err(ProposeError::Busy);
+        }
+        if self.known_leader().is_none() {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
+        Ok(())
     }
 
     /// Returns the identity of this process's request number `seq`.
@@ -85,8 +90,9 @@ impl<F: FileSystem> Group<F> {
             incarnation: forward.incarnation,
             seq: forward.seq,
         };
-        let leader_term = self.is_leader().then_some(self.node.raft.term);
-        match self.forwarded.decide(origin, forward.term, leader_term) {
+        let led_term = self.is_leader().then_some(self.node.raft.term);
+        match self.forwarded.decide(origin, forward.term, led_term) {
+            // It is a duplicate, or this node cannot know whether it was appended.
             ForwardAction::Ignore => {}
             ForwardAction::Refuse => self.send_refusal(origin, RefusalReason::NotLeader, out),
             // The wire format has no reason for "too big", so that is reported as `Busy`.
@@ -109,7 +115,8 @@ impl<F: FileSystem> Group<F> {
 
     /// Handles the leader's refusal of a proposal from this node.
     pub(super) fn handle_refusal(&mut self, refuse: &Refuse, out: &mut Output) {
-        // Sequence numbers restart with the process, so a refusal from before a restart would hit another proposal.
+        // Sequence numbers restart with the process, so a refusal from before a restart would hit another
+        // proposal.
         if refuse.incarnation != self.config.incarnation {
             return;
         }
@@ -123,8 +130,8 @@ impl<F: FileSystem> Group<F> {
         self.reads.add(id, now + self.config.request_timeout_ticks);
     }
 
-    /// Requests one read index for all waiting reads under a new context, or confirms them locally if this
-    /// leader holds a lease. `clock` must have been read after all inputs of the round arrived.
+    /// Asks the leader for one read index that covers all waiting reads. A leader that holds a lease confirms
+    /// them itself. For the lease to cover a read, `clock` must have been read after that read arrived.
     pub(crate) fn issue_reads(&mut self, now: u64, clock: Option<Duration>) {
         if self.known_leader().is_none() {
             return;
@@ -134,10 +141,14 @@ impl<F: FileSystem> Group<F> {
             return;
         }
         if self.holds_lease(clock) {
-            return self.reads.confirm_locally(self.node.raft.raft_log.committed);
+            self.reads.confirm_locally(self.node.raft.raft_log.committed);
+            return;
         }
-        let clock = clock.unwrap_or_default();
-        let Some(seq) = self.reads.issue(now, clock, self.reuses_read_context()) else {
+        // The confirmation renews the lease from `sent_at`. Without a clock reading, zero is the safe choice.
+        let sent_at = clock.unwrap_or_default();
+        let reuse_context = self.planted_bug_reuses_read_context();
+        let Some(seq) = self.reads.issue(now, sent_at, reuse_context) else {
+            // No read is waiting.
             return;
         };
         let origin = self.own_origin(seq);
@@ -162,10 +173,12 @@ impl<F: FileSystem> Group<F> {
             out.replies.push(Reply::Transferred(id, Ok(())));
             return;
         }
+
+        // Append the batched proposals first, because none are accepted during the transfer.
         self.submit_batch(out);
         self.node.transfer_leader(to);
-        // `raft` abandons the transfer after one election timeout.
-        self.leader_transfers.push(PendingTransfer {
+        // `raft` abandons the transfer after one election timeout, so after two it has certainly failed.
+        self.leader_transfers.push(PendingLeaderTransfer {
             request: id,
             target: to,
             deadline: now + 2 * self.config.election_ticks as u64,
@@ -191,15 +204,18 @@ impl<F: FileSystem> Group<F> {
                 leader: self.known_leader(),
             });
         }
-        if self.node.raft.has_pending_conf() || !self.membership().outgoing.is_empty() {
+        let is_in_joint_configuration = !self.membership().outgoing.is_empty();
+        if self.node.raft.has_pending_conf() || is_in_joint_configuration {
             return Err(ConfChangeError::Pending);
         }
-        let mut singles = Vec::new();
+
+        let mut raft_changes = Vec::new();
         let mut peers = Vec::new();
-        self.check_change(change, &mut singles, &mut peers)?;
+        self.translate_change(change, &mut raft_changes, &mut peers)?;
         let mut message = ConfChangeV2::default();
-        message.set_changes(singles.into());
-        // `raft` knows only node ids, so the addresses travel in the change's context. `learner` is unused there.
+        message.set_changes(raft_changes.into());
+        // `raft` knows only node ids, so the addresses travel in the change's context. The reader of that
+        // record ignores `learner`.
         let record = MembershipRecord {
             members: peers
                 .into_iter()
@@ -212,8 +228,9 @@ impl<F: FileSystem> Group<F> {
             ..MembershipRecord::default()
         };
         message.context = record.encode_to_vec().into();
-        // Take the sequence number from the same counter as commands, so that an entry's origin identifies
-        // exactly one request.
+
+        // Changes and commands must share one sequence, so that an entry's origin identifies exactly one
+        // request. Register the change as a proposal only to draw a number, and unregister it at once.
         let seq = self.proposals.add(id, self.node.raft.term, deadline);
         self.proposals.take(seq);
         let origin = self.own_origin(seq);
@@ -230,12 +247,12 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Validates `change`, and appends its individual changes to `singles` and the addresses that it carries
-    /// to `peers`.
-    fn check_change(
+    /// Validates `change` and translates it for `raft`. Appends the result to `raft_changes`, and the nodes
+    /// whose addresses it sets to `peers`.
+    fn translate_change(
         &self,
         change: &ConfChange,
-        singles: &mut Vec<ConfChangeSingle>,
+        raft_changes: &mut Vec<ConfChangeSingle>,
         peers: &mut Vec<Peer>,
     ) -> Result<(), ConfChangeError> {
         let members = self.membership();
@@ -246,13 +263,8 @@ impl<F: FileSystem> Group<F> {
                     return invalid(format!("node {} is a member already, or its id is 0", peer.id));
                 }
                 peers.push(peer.clone());
-                let learner = matches!(change, ConfChange::AddLearner(_));
-                let kind = if learner {
-                    ConfChangeType::AddLearnerNode
-                } else {
-                    ConfChangeType::AddNode
-                };
-                (kind, peer.id)
+                let is_learner = matches!(change, ConfChange::AddLearner(_));
+                (add_member_kind(is_learner), peer.id)
             }
             ConfChange::Update(peer) => {
                 let Some(member) = members.get(peer.id) else {
@@ -261,12 +273,7 @@ impl<F: FileSystem> Group<F> {
                 peers.push(peer.clone());
                 // Adding a member again in its current role is a no-op for `raft`, but the entry carries the
                 // new address.
-                let kind = if member.learner {
-                    ConfChangeType::AddLearnerNode
-                } else {
-                    ConfChangeType::AddNode
-                };
-                (kind, peer.id)
+                (add_member_kind(member.learner), peer.id)
             }
             ConfChange::Promote(id) => {
                 if !members.get(*id).is_some_and(|m| m.learner) {
@@ -291,9 +298,9 @@ impl<F: FileSystem> Group<F> {
                     if matches!(inner, ConfChange::Joint(_)) {
                         return invalid("joint changes do not nest".to_owned());
                     }
-                    self.check_change(inner, singles, peers)?;
+                    self.translate_change(inner, raft_changes, peers)?;
                 }
-                if singles.is_empty() {
+                if raft_changes.is_empty() {
                     return invalid("a joint change without changes".to_owned());
                 }
                 return Ok(());
@@ -302,7 +309,7 @@ impl<F: FileSystem> Group<F> {
         let mut single = ConfChangeSingle::default();
         single.set_change_type(kind);
         single.node_id = id;
-        singles.push(single);
+        raft_changes.push(single);
         Ok(())
     }
 
@@ -313,5 +320,13 @@ impl<F: FileSystem> Group<F> {
             to,
             body: Some(body),
         }
+    }
+}
+
+fn add_member_kind(is_learner: bool) -> ConfChangeType {
+    if is_learner {
+        ConfChangeType::AddLearnerNode
+    } else {
+        ConfChangeType::AddNode
     }
 }

@@ -1,10 +1,11 @@
 //! Hibernation: an idle group sleeps, and then needs neither messages nor ticks.
 //!
-//! ```text
-//!   leader   --idle, all members caught up and alive--> sends `Sleep`, sleeps
-//!   follower --`Sleep` received, same log, nothing pending--> sleeps; otherwise replies `Awake`, which wakes the leader
-//!   asleep   --any request, any message except a heartbeat response, a member's node died or restarted--> awake
-//! ```
+//! - A leader that is idle, and whose members are all caught up and alive, sends `Sleep` and sleeps.
+//! - A follower that receives `Sleep` sleeps if it has the same log and nothing pending. Otherwise it replies
+//!   with `Awake`, which wakes the leader.
+//! - A sleeping group wakes on any request, on any message except a heartbeat response, and when a member's
+//!   node dies or restarts. Nodes detect that through heartbeats of their own ([`NodeLiveness`]).
+//!
 //! Sleeping only stops the group's ticks. Raft's safety does not depend on them, and reads are confirmed as
 //! usual. A follower that misses the `Sleep` message times out, and its vote request wakes the others.
 
@@ -33,14 +34,16 @@ impl<F: FileSystem> Group<F> {
         self.asleep
     }
 
-    /// False for a leader that is the only member and has nothing pending: it has no heartbeat to send and no timeout to run.
+    /// Whether a tick can have any effect. It has none on an idle leader that is the group's only member,
+    /// because that has no heartbeat to send and no timeout to run.
     pub(crate) fn needs_ticks(&self, now: u64) -> bool {
         let is_sole_leader = self.is_leader()
             && matches!(&self.membership().members[..], [only] if only.id == self.config.node);
-        !is_sole_leader
-            || !self.is_idle_at(self.applied)
-            || self.snapshot_receiver.is_receiving()
-            || self.in_vote_blackout(now)
+        if !is_sole_leader {
+            return true;
+        }
+        // After a restart, ticks also count down the period in which vote requests are ignored.
+        !self.is_idle_at(self.applied) || self.snapshot_receiver.is_receiving() || self.in_vote_blackout(now)
     }
 
     /// Wakes the group without restarting its idle timer.
@@ -59,8 +62,8 @@ impl<F: FileSystem> Group<F> {
         nodes.iter().any(|node| self.membership().get(*node).is_some())
     }
 
-    /// Puts the group to sleep if it is idle. Called at the end of a round; `ticked` says whether the round
-    /// included a tick.
+    /// Puts the group to sleep if it is idle. The host calls this after each batch of inputs; `ticked` says
+    /// whether that batch included a tick.
     pub(crate) fn try_sleep(&mut self, nodes: &NodeLiveness, now: u64, ticked: bool, out: &mut Output) {
         let Some(idle_ticks) = self.config.sleep_ticks else {
             return;
@@ -84,22 +87,27 @@ impl<F: FileSystem> Group<F> {
             return;
         }
         let index = self.node.raft.raft_log.last_index();
-        let local_id = self.config.node;
-        let members = self.node.raft.prs().iter();
-        let mut others = Vec::new();
-        let mut all_caught_up = true;
-        for (id, progress) in members.filter(|(id, _)| **id != local_id) {
-            all_caught_up &= progress.matched == index && progress.recent_active && nodes.is_alive(*id);
-            others.push(*id);
+        let mut followers = Vec::new();
+        for (id, progress) in self.node.raft.prs().iter() {
+            if *id == self.config.node {
+                continue;
+            }
+            let is_caught_up = progress.matched == index;
+            let is_alive = progress.recent_active && nodes.is_alive(*id);
+            if !is_caught_up || !is_alive {
+                return;
+            }
+            followers.push(*id);
         }
-        if !all_caught_up || !self.is_idle_at(index) {
+        if !self.is_idle_at(index) {
             return;
         }
+
         let sleep = Sleep {
             term: self.node.raft.term,
             index,
         };
-        for to in others {
+        for to in followers {
             out.messages.push(self.message(to, Body::Sleep(sleep)));
         }
         self.asleep = true;
@@ -119,13 +127,14 @@ impl<F: FileSystem> Group<F> {
             || !self.conf_changes.is_empty()
             || !self.leader_transfers.is_empty();
         let has_pending_requests = self.proposals.len() > 0 || !self.reads.is_empty();
-        // A removed member stays in `catching_up` until the next compaction, so ignore it here.
-        let catching_up = self
+        // `catching_up` holds members that got a snapshot and need the entries after it. A removed member
+        // stays in it until the next compaction, so only current members count.
+        let is_member_catching_up = self
             .catching_up
             .keys()
             .any(|id| self.membership().get(*id).is_some());
         let has_snapshot_work =
-            !self.outgoing_snapshots.is_empty() || catching_up || self.pending_snapshot.is_some();
+            !self.outgoing_snapshots.is_empty() || is_member_catching_up || self.pending_snapshot.is_some();
         is_fully_applied && !is_reconfiguring && !has_pending_requests && !has_snapshot_work
     }
 }

@@ -4,7 +4,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-/// Sends a request over loopback, and tells the server that the connection is from `remote`.
+/// Sends a request over loopback, and tells the server that the connection is from `remote`. Returns the
+/// response, or the error with which the server refused the connection.
 async fn exchange(remote: &str, plaintext_loopback: bool) -> Result<String, String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -48,9 +49,10 @@ async fn exchange(remote: &str, plaintext_loopback: bool) -> Result<String, Stri
 
 #[tokio::test]
 async fn plain_text_needs_a_loopback_address_and_the_option() {
+    let is_enabled = true;
     for remote in ["127.0.0.1:9", "[::1]:9", "[::ffff:127.0.0.1]:9"] {
         assert!(
-            exchange(remote, true).await.unwrap().ends_with("served"),
+            exchange(remote, is_enabled).await.unwrap().ends_with("served"),
             "{remote}"
         );
     }
