@@ -1,4 +1,6 @@
 //! Runs one or more Raft groups on a node. One thread owns their state, and one log holds their entries.
+//! This runner is called the host. It works in rounds: each round handles all inputs that have arrived since
+//! the previous round.
 //!
 //! # What it is
 //! The `raft` crate provides the consensus algorithm. This crate provides everything around it: the log on
@@ -10,7 +12,7 @@
 //! # What it deliberately does not know
 //! - Sockets and files: the caller injects a [`Transport`] and raft-engine's `FileSystem`.
 //! - Time and randomness: time arrives as [`Input::Tick`], and the caller supplies [`HostConfig::seed`] and
-//!   [`HostConfig::incarnation`].
+//!   [`HostConfig::incarnation`], a random number that identifies one start of the process.
 //! - What a command means.
 //! - Authentication: the transport must verify that a message's `from` is its real sender.
 //!

@@ -18,7 +18,8 @@ pub struct Member {
     pub id: NodeId,
     /// The address of the member's transport.
     pub address: String,
-    /// A learner receives the log but does not vote or count towards a quorum.
+    /// A learner receives the log but does not vote or count towards a quorum. During a joint change, this is
+    /// also set for a member that votes only in the outgoing configuration.
     pub learner: bool,
 }
 
@@ -64,9 +65,8 @@ impl Membership {
 
     /// Converts to the `raft` crate's representation.
     pub(crate) fn conf_state(&self) -> ConfState {
-        // A node that votes only in the outgoing configuration is about to become a learner (`learners_next`)
-        // or to be removed. Until the joint change ends, it is neither a voter nor a learner of the incoming
-        // configuration.
+        // A member that votes only in the outgoing configuration has `learner` set here. For `raft` it is not
+        // a learner until the joint change ends, so it is left out of `learners`.
         let is_leaving = |id: &NodeId| self.learners_next.contains(id) || self.outgoing.contains(id);
         let learners = self.members.iter().filter(|m| m.learner).map(|m| m.id);
         ConfState {
@@ -81,35 +81,39 @@ impl Membership {
 
     /// Returns the membership that `state` describes. Addresses come from `added`, or else from `self`.
     pub(crate) fn updated(&self, state: &ConfState, added: &[Peer]) -> Membership {
-        // Pairs of (id, is learner). Every member that does not vote in the incoming configuration counts as
-        // a learner.
-        let mut ids: Vec<(NodeId, bool)> = state.voters.iter().map(|id| (*id, false)).collect();
-        for id in state
+        let address_of = |id: NodeId| {
+            let added_address = added.iter().find(|peer| peer.id == id).map(|peer| &peer.address);
+            let known_address = self.get(id).map(|member| &member.address);
+            added_address.or(known_address).cloned().unwrap_or_default()
+        };
+
+        let mut members = Vec::new();
+        for &id in &state.voters {
+            members.push(Member {
+                id,
+                address: address_of(id),
+                learner: false,
+            });
+        }
+        // Every other member counts as a learner, even if it still votes in the outgoing configuration.
+        let others = state
             .learners
             .iter()
             .chain(&state.learners_next)
-            .chain(&state.voters_outgoing)
-        {
-            if !ids.iter().any(|(listed_id, _)| listed_id == id) {
-                ids.push((*id, true));
+            .chain(&state.voters_outgoing);
+        for &id in others {
+            if !members.iter().any(|member| member.id == id) {
+                members.push(Member {
+                    id,
+                    address: address_of(id),
+                    learner: true,
+                });
             }
         }
-        ids.sort_unstable();
-        let address = |id: NodeId| {
-            let added_address = added.iter().find(|p| p.id == id).map(|p| p.address.clone());
-            added_address
-                .or_else(|| self.get(id).map(|m| m.address.clone()))
-                .unwrap_or_default()
-        };
+        members.sort_by_key(|member| member.id);
+
         Membership {
-            members: ids
-                .into_iter()
-                .map(|(id, learner)| Member {
-                    id,
-                    address: address(id),
-                    learner,
-                })
-                .collect(),
+            members,
             outgoing: state.voters_outgoing.clone(),
             learners_next: state.learners_next.clone(),
             auto_leave: state.auto_leave,

@@ -1,5 +1,5 @@
-//! Node liveness. Hibernating groups send no Raft heartbeats, so each node sends one heartbeat for all its
-//! groups.
+//! Node liveness. An idle group hibernates, which means that it sends no Raft heartbeats. To still notice a
+//! failed member, each node sends one heartbeat for all its groups. All times are in ticks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ const PEER_REFRESH_HEARTBEATS: u64 = 8;
 
 struct PeerLiveness {
     last_heartbeat_at: u64,
+    /// The random number that identifies the peer's process. It changes when the peer restarts.
     incarnation: u64,
     /// Cleared when `NodeLiveness::tick` reports the node as dead, so that it is reported only once.
     alive: bool,
@@ -38,10 +39,12 @@ pub(crate) struct NodeLiveness {
 
 impl NodeLiveness {
     pub(crate) fn new(config: &HostConfig) -> NodeLiveness {
+        let is_hibernation_enabled = config.sleep_ticks.is_some();
+        let heartbeat_ticks = config.heartbeat_ticks.max(1) as u64;
         NodeLiveness {
             local_id: config.node,
             incarnation: config.incarnation,
-            heartbeat_ticks: config.sleep_ticks.map(|_| config.heartbeat_ticks.max(1) as u64),
+            heartbeat_ticks: is_hibernation_enabled.then_some(heartbeat_ticks),
             timeout_ticks: config.election_ticks as u64,
             peers: BTreeSet::new(),
             liveness: BTreeMap::new(),
@@ -61,31 +64,41 @@ impl NodeLiveness {
             return BTreeSet::new();
         };
         if now.is_multiple_of(period) {
-            if self.peers.is_empty() || (now / period).is_multiple_of(PEER_REFRESH_HEARTBEATS) {
-                let members = groups.values().flat_map(|group| &group.membership().members);
-                self.peers = members
-                    .map(|member| member.id)
-                    .filter(|id| *id != self.local_id)
-                    .collect();
+            let heartbeat_number = now / period;
+            if self.peers.is_empty() || heartbeat_number.is_multiple_of(PEER_REFRESH_HEARTBEATS) {
+                self.refresh_peers(groups);
             }
-            let heartbeat = Alive {
-                incarnation: self.incarnation,
-            };
-            out.messages.extend(self.peers.iter().map(|to| PeerMessage {
-                group: RESERVED_GROUP,
-                from: self.local_id,
-                to: *to,
-                body: Some(Body::Alive(heartbeat)),
-            }));
+            self.send_heartbeats(out);
         }
-        let mut changed = std::mem::take(&mut self.restarted);
+
+        let mut dead_or_restarted = std::mem::take(&mut self.restarted);
         for (id, node) in &mut self.liveness {
             if node.alive && now.saturating_sub(node.last_heartbeat_at) > self.timeout_ticks {
                 node.alive = false;
-                changed.insert(*id);
+                dead_or_restarted.insert(*id);
             }
         }
-        changed
+        dead_or_restarted
+    }
+
+    fn refresh_peers<F: FileSystem>(&mut self, groups: &BTreeMap<GroupId, Box<Group<F>>>) {
+        let members = groups.values().flat_map(|group| &group.membership().members);
+        self.peers = members
+            .map(|member| member.id)
+            .filter(|id| *id != self.local_id)
+            .collect();
+    }
+
+    fn send_heartbeats(&self, out: &mut Output) {
+        let heartbeat = Alive {
+            incarnation: self.incarnation,
+        };
+        out.messages.extend(self.peers.iter().map(|to| PeerMessage {
+            group: RESERVED_GROUP,
+            from: self.local_id,
+            to: *to,
+            body: Some(Body::Alive(heartbeat)),
+        }));
     }
 
     pub(crate) fn record_heartbeat(&mut self, message: &PeerMessage, now: u64) {

@@ -57,7 +57,9 @@ pub fn inspect<F: FileSystem>(
         if !log.has_group(group) {
             return Ok(None);
         }
-        Ok(Some(log.open_group(group, &Membership::default())?.summary()))
+        // The group exists, so the initial membership is not used.
+        let group_log = log.open_group(group, &Membership::default())?;
+        Ok(Some(group_log.summary()))
     })
 }
 
@@ -70,8 +72,8 @@ fn run_on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Creates a log in `dir` for a group with the members `initial`. All members must use the same list, and
-/// their state machines must hold the same state at applied index 0 or 1.
+/// Creates a log in `dir` for a group with the members `initial`. All members must use the same list. Their
+/// state machines must hold the same state, at applied index 0 or at index 1, where a new log starts.
 pub fn bootstrap<F: FileSystem>(
     dir: &Path,
     config: &LogConfig,
@@ -112,15 +114,18 @@ fn apply_everything<F: FileSystem>(
         return Err(OfflineError::NoGroup(id));
     }
     let mut group = Group::open(config, &mut log, group, ReplayMode::Everything)?;
+    // No ticks pass offline.
+    let now = 0;
     for _ in 0..MAX_ROUNDS {
         // The output is discarded: there are no peers to send to and no callers to reply to.
         let mut out = Output::default();
         let mut batch = log.new_batch();
-        if !group.begin_ready(&mut log, &mut batch, 0, &mut out)? {
+        let has_work = group.begin_ready(&mut log, &mut batch, now, &mut out)?;
+        if !has_work {
             break;
         }
         log.commit(batch)?;
-        group.finish_ready(&mut log, 0, &mut out)?;
+        group.finish_ready(&mut log, now, &mut out)?;
     }
     let (applied, last) = group.applied_and_last_index();
     if applied != last {

@@ -40,14 +40,18 @@ pub trait PeerLink {
 
 /// Delivers the messages in `queue` until it closes. Connects only when there is a message to send.
 pub async fn deliver(link: impl PeerLink, mut queue: mpsc::Receiver<PeerMessage>, raft: HostHandle) {
+    // The text of the current outage's last error, or `None` if there is no outage.
     let mut last_error = None;
     while let Some(first) = queue.recv().await {
         let peer = first.to;
-        let Err(error) = run_stream(&link, first, &mut queue, &mut last_error).await else {
-            return;
+        let error = match run_stream(&link, first, &mut queue, &mut last_error).await {
+            Ok(()) => return, // The queue has closed.
+            Err(error) => error,
         };
-        let previous = last_error.replace(error.to_string());
-        link.report_failure(&error, previous != last_error);
+        let error_text = error.to_string();
+        let is_new = last_error.as_ref() != Some(&error_text);
+        last_error = Some(error_text);
+        link.report_failure(&error, is_new);
         raft.report_unreachable(peer);
         tokio::time::sleep(RECONNECT_DELAY).await;
         // Drop the messages that queued up in the meantime. They are stale, and Raft retransmits.
@@ -55,7 +59,8 @@ pub async fn deliver(link: impl PeerLink, mut queue: mpsc::Receiver<PeerMessage>
     }
 }
 
-/// Runs one stream. Returns `Ok` when the queue has closed.
+/// Runs one stream, starting with `message`. Returns `Ok` when the queue has closed. Clears `last_error` once
+/// the stream is known to work.
 async fn run_stream<L: PeerLink>(
     link: &L,
     mut message: PeerMessage,
@@ -64,20 +69,24 @@ async fn run_stream<L: PeerLink>(
 ) -> Result<(), L::Error> {
     link.handshake().await?;
     let (frames, receiver) = mpsc::channel(FRAME_QUEUE_CAPACITY);
-    let feed = async {
-        for count in 0.. {
-            let frame = link.frame(encode_batch(&message, queue), count == 0);
-            // Once more frames were accepted than the queue can hold, the connection is known to work.
-            if frames.send(frame).await.is_ok() && count >= FRAME_QUEUE_CAPACITY {
+    let feed_frames = async {
+        for frame_index in 0.. {
+            let is_first = frame_index == 0;
+            let frame = link.frame(encode_batch(&message, queue), is_first);
+            let is_accepted = frames.send(frame).await.is_ok();
+            // The channel buffers the first frames even without a connection. If it accepts more frames than
+            // it can hold, the stream has taken some, so the outage is over.
+            if is_accepted && frame_index >= FRAME_QUEUE_CAPACITY {
                 *last_error = None;
             }
             let Some(next) = queue.recv().await else { break };
             message = next;
         }
     };
+    // The stream ends only with an error, and `feed_frames` ends only when the queue closes.
     tokio::select! {
         error = link.stream(receiver) => Err(error),
-        () = feed => Ok(()),
+        () = feed_frames => Ok(()),
     }
 }
 

@@ -7,15 +7,18 @@ use bytes::Bytes;
 use crate::round::RequestId;
 use crate::{NodeId, ProposeError};
 
-/// Maximum number of sequence numbers that a leader retains per origin. Older ones are treated as duplicates.
+/// Maximum number of sequence numbers that a leader retains per proposing process. A number below the
+/// retained range is treated as a duplicate.
 const MAX_SEEN_PER_ORIGIN: usize = 65_536;
 
 /// Identifies a proposal. It is stored in the proposal's log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
-    /// A random number for each start of the node's process, because `seq` restarts with it.
+    /// A random number that identifies one start of the node's process. It is needed because `seq` starts
+    /// again at 1 after a restart.
     pub(crate) incarnation: u64,
+    /// The proposal's sequence number in that process.
     pub(crate) seq: u64,
 }
 
@@ -30,9 +33,10 @@ impl Origin {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Origin> {
         let (node, rest) = bytes.split_first_chunk::<8>()?;
         let (incarnation, rest) = rest.split_first_chunk::<8>()?;
-        let (seq, []) = rest.split_first_chunk::<8>()? else {
+        let (seq, rest) = rest.split_first_chunk::<8>()?;
+        if !rest.is_empty() {
             return None;
-        };
+        }
         Some(Origin {
             node: u64::from_le_bytes(*node),
             incarnation: u64::from_le_bytes(*incarnation),
@@ -43,10 +47,14 @@ impl Origin {
 
 struct PendingProposal {
     request: RequestId,
+    /// The tick at which the proposal times out.
     deadline: u64,
-    /// The only term in which the proposal can enter the log. `None` once an installed snapshot may contain
-    /// it; a later term then no longer proves that it was dropped.
+    /// The only term in which the proposal can enter the log.
+    ///
+    /// `None` after a snapshot was installed that may contain the proposal. This node never sees the entries
+    /// inside a snapshot, so it can no longer conclude from a later term that the proposal was dropped.
     term: Option<u64>,
+    /// Set if the proposal was forwarded to the leader.
     resend: Option<Resend>,
 }
 
@@ -66,7 +74,9 @@ struct Resend {
 /// pending will never be applied.
 #[derive(Default)]
 pub(crate) struct Proposals {
-    next_seq: u64,
+    /// The sequence number of the newest proposal.
+    last_seq: u64,
+    /// Keyed by sequence number.
     pending: BTreeMap<u64, PendingProposal>,
     /// The highest term of any applied entry.
     applied_term: u64,
@@ -79,15 +89,15 @@ impl Proposals {
 
     /// Registers a proposal made in `term` and returns its sequence number.
     pub(crate) fn add(&mut self, request: RequestId, term: u64, deadline: u64) -> u64 {
-        self.next_seq += 1;
+        self.last_seq += 1;
         let proposal = PendingProposal {
             request,
             deadline,
             term: Some(term),
             resend: None,
         };
-        self.pending.insert(self.next_seq, proposal);
-        self.next_seq
+        self.pending.insert(self.last_seq, proposal);
+        self.last_seq
     }
 
     /// Schedules a forwarded proposal to be sent again after `backoff_ticks` ticks without an outcome.
@@ -102,8 +112,8 @@ impl Proposals {
         }
     }
 
-    /// Returns the proposals to retransmit now. Only proposals of `term` qualify, because the leader of a
-    /// later term could not detect a duplicate.
+    /// Returns the sequence number and data of each proposal to retransmit now. Only proposals of `term`
+    /// qualify, because the leader of a later term could not detect a duplicate.
     pub(crate) fn due_for_resend(&mut self, term: u64, now: u64) -> Vec<(u64, Bytes)> {
         let mut due = Vec::new();
         for (seq, proposal) in &mut self.pending {
@@ -120,7 +130,7 @@ impl Proposals {
     }
 
     pub(crate) fn take(&mut self, seq: u64) -> Option<RequestId> {
-        self.pending.remove(&seq).map(|w| w.request)
+        self.pending.remove(&seq).map(|proposal| proposal.request)
     }
 
     /// Records that an entry of `term` was applied. Returns the proposals of earlier terms, which will never
@@ -130,24 +140,25 @@ impl Proposals {
             return Vec::new();
         }
         self.applied_term = term;
-        self.remove_by_term(|proposal_term| proposal_term < term)
+        self.take_older_than(term)
     }
 
     /// Records that a snapshot whose last entry is of `term` was installed. Returns the proposals of earlier
     /// terms, whose outcome can no longer be determined.
     pub(crate) fn on_snapshot_installed(&mut self, term: u64) -> Vec<RequestId> {
         self.applied_term = self.applied_term.max(term);
-        let removed = self.remove_by_term(|proposal_term| proposal_term < term);
-        self.pending
-            .values_mut()
-            .for_each(|proposal| proposal.term = None);
+        let removed = self.take_older_than(term);
+        // The snapshot may contain any of the remaining proposals; see `PendingProposal::term`.
+        for proposal in self.pending.values_mut() {
+            proposal.term = None;
+        }
         removed
     }
 
-    fn remove_by_term(&mut self, should_remove: impl Fn(u64) -> bool) -> Vec<RequestId> {
-        let removed = self
-            .pending
-            .extract_if(.., |_, proposal| proposal.term.is_some_and(&should_remove));
+    /// Removes the proposals that are bound to a term before `term`.
+    fn take_older_than(&mut self, term: u64) -> Vec<RequestId> {
+        let is_older = |proposal: &PendingProposal| proposal.term.is_some_and(|bound_term| bound_term < term);
+        let removed = self.pending.extract_if(.., |_, proposal| is_older(proposal));
         removed.map(|(_, proposal)| proposal.request).collect()
     }
 
@@ -167,7 +178,8 @@ impl Proposals {
 /// The forwarded proposals that this node has seen in the last term that it led.
 #[derive(Default)]
 pub(crate) struct ForwardDeduplicator {
-    term: u64,
+    /// The last term that this node led, or 0 if it has led none since it started.
+    last_led_term: u64,
     /// The sequence numbers seen from each node and incarnation.
     seen: BTreeMap<(NodeId, u64), BTreeSet<u64>>,
 }
@@ -184,29 +196,41 @@ pub(crate) enum ForwardAction {
 }
 
 impl ForwardDeduplicator {
-    /// Decides how to handle a proposal that was forwarded for `term`. `leader_term` is the term that this node
-    /// currently leads, if any. Once a proposal has been accepted or refused, its duplicates are ignored.
-    pub(crate) fn decide(&mut self, origin: Origin, term: u64, leader_term: Option<u64>) -> ForwardAction {
+    /// Decides how to handle a proposal that was forwarded for `proposal_term`. `leader_term` is the term
+    /// that this node currently leads, if any. Once a proposal has been accepted or refused, its duplicates
+    /// are ignored.
+    pub(crate) fn decide(
+        &mut self,
+        origin: Origin,
+        proposal_term: u64,
+        leader_term: Option<u64>,
+    ) -> ForwardAction {
         if let Some(current_term) = leader_term
-            && current_term != self.term
+            && current_term != self.last_led_term
         {
-            self.term = current_term;
+            self.last_led_term = current_term;
             self.seen.clear();
         }
-        // Only the last term that this node led is tracked. `self.term` is 0 if it has led none since it started.
-        if term != self.term || term == 0 {
+
+        // For any other term, this node has no record of whether the proposal was appended.
+        let is_tracked_term = proposal_term == self.last_led_term && proposal_term != 0;
+        if !is_tracked_term {
             return ForwardAction::Ignore;
         }
+
         let seen = self.seen.entry((origin.node, origin.incarnation)).or_default();
-        let is_evicted =
-            seen.len() >= MAX_SEEN_PER_ORIGIN && seen.first().is_some_and(|first| origin.seq < *first);
-        if is_evicted || !seen.insert(origin.seq) {
+        let may_be_evicted =
+            seen.len() >= MAX_SEEN_PER_ORIGIN && seen.first().is_some_and(|oldest| origin.seq < *oldest);
+        if may_be_evicted || seen.contains(&origin.seq) {
             return ForwardAction::Ignore;
         }
+        seen.insert(origin.seq);
         if seen.len() > MAX_SEEN_PER_ORIGIN {
             seen.pop_first();
         }
-        if leader_term == Some(term) {
+
+        let is_still_leader = leader_term == Some(proposal_term);
+        if is_still_leader {
             ForwardAction::Accept
         } else {
             ForwardAction::Refuse
@@ -238,6 +262,9 @@ mod tests {
     const REQUEST: RequestId = 7;
     const OTHER_REQUEST: RequestId = 8;
     const DEADLINE: u64 = 100;
+    /// Values for the `leader_term` of `ForwardDeduplicator::decide`.
+    const LEADING: Option<u64> = Some(TERM);
+    const NOT_LEADING: Option<u64> = None;
 
     fn origin(seq: u64) -> Origin {
         Origin {
@@ -250,39 +277,55 @@ mod tests {
     #[test]
     fn a_forwarded_proposal_is_accepted_once_and_only_by_the_leader_of_its_term() {
         let mut deduplicator = ForwardDeduplicator::default();
-        // The last two arguments are the proposal's term and the term that this node leads, if any.
-        assert_eq!(deduplicator.decide(origin(1), 0, None), ForwardAction::Ignore);
+        // A node that has never led knows no proposal's outcome.
         assert_eq!(
-            deduplicator.decide(origin(1), TERM, Some(TERM)),
+            deduplicator.decide(origin(1), 0, NOT_LEADING),
+            ForwardAction::Ignore
+        );
+
+        // The leader accepts a proposal once, and only for its own term.
+        assert_eq!(
+            deduplicator.decide(origin(1), TERM, LEADING),
             ForwardAction::Accept
         );
         assert_eq!(
-            deduplicator.decide(origin(1), TERM, Some(TERM)),
+            deduplicator.decide(origin(1), TERM, LEADING),
             ForwardAction::Ignore
         );
         for term in [TERM - 1, TERM + 1] {
             assert_eq!(
-                deduplicator.decide(origin(2), term, Some(TERM)),
+                deduplicator.decide(origin(2), term, LEADING),
                 ForwardAction::Ignore
             );
         }
+
+        // The same sequence number from another process is a different proposal.
         let restarted = Origin {
             incarnation: 2,
             ..origin(1)
         };
         let other_node = Origin { node: 3, ..origin(1) };
         assert_eq!(
-            deduplicator.decide(restarted, TERM, Some(TERM)),
+            deduplicator.decide(restarted, TERM, LEADING),
             ForwardAction::Accept
         );
         assert_eq!(
-            deduplicator.decide(other_node, TERM, Some(TERM)),
+            deduplicator.decide(other_node, TERM, LEADING),
             ForwardAction::Accept
         );
 
-        // A refusal promises that the proposal is never applied, so a deposed leader must not refuse one that it accepted.
-        assert_eq!(deduplicator.decide(origin(1), TERM, None), ForwardAction::Ignore);
-        assert_eq!(deduplicator.decide(origin(2), TERM, None), ForwardAction::Refuse);
+        // A refusal promises that the proposal is never applied. A deposed leader therefore refuses only
+        // proposal 2, and not proposal 1, which it has accepted.
+        assert_eq!(
+            deduplicator.decide(origin(1), TERM, NOT_LEADING),
+            ForwardAction::Ignore
+        );
+        assert_eq!(
+            deduplicator.decide(origin(2), TERM, NOT_LEADING),
+            ForwardAction::Refuse
+        );
+
+        // When the node leads a later term, it ignores the proposals of the earlier term.
         assert_eq!(
             deduplicator.decide(origin(1), TERM, Some(TERM + 1)),
             ForwardAction::Ignore
@@ -294,13 +337,14 @@ mod tests {
         let mut deduplicator = ForwardDeduplicator::default();
         for seq in 1..=MAX_SEEN_PER_ORIGIN as u64 + 1 {
             assert_eq!(
-                deduplicator.decide(origin(seq), TERM, Some(TERM)),
+                deduplicator.decide(origin(seq), TERM, LEADING),
                 ForwardAction::Accept
             );
         }
+        // Number 1 has been evicted, and number 2 is the oldest that is retained.
         for seq in [1, 2] {
             assert_eq!(
-                deduplicator.decide(origin(seq), TERM, Some(TERM)),
+                deduplicator.decide(origin(seq), TERM, LEADING),
                 ForwardAction::Ignore
             );
         }

@@ -31,7 +31,8 @@ struct ReadIndexRequest {
 
 #[derive(Default)]
 pub(crate) struct Reads {
-    next_context: u64,
+    /// The context of the newest request.
+    last_context: u64,
     /// Reads for which no request has been sent yet.
     waiting: Vec<Read>,
     /// Unconfirmed requests, keyed by context.
@@ -50,20 +51,22 @@ impl Reads {
     }
 
     /// Moves all waiting reads into a new request and returns its context, or `None` if no read is waiting.
-    /// `reuse_context` is set only by a test that plants this bug for the simulator to find.
+    ///
+    /// `reuse_context` gives the request the same context as the previous request. It is a deliberate bug,
+    /// which a test turns on to prove that the simulator detects stale reads.
     pub(crate) fn issue(&mut self, now: u64, clock: Duration, reuse_context: bool) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
         }
         if !reuse_context {
-            self.next_context += 1;
+            self.last_context += 1;
         }
         let reads = std::mem::take(&mut self.waiting);
-        let index_request = self.in_flight.entry(self.next_context).or_default();
+        let index_request = self.in_flight.entry(self.last_context).or_default();
         index_request.reads.extend(reads);
         index_request.sent_at_tick = now;
         index_request.sent_at_clock = clock;
-        Some(self.next_context)
+        Some(self.last_context)
     }
 
     /// Records that the leader confirmed `context` at `index`, and returns the clock reading at which the
@@ -94,19 +97,14 @@ impl Reads {
         }
     }
 
-    /// Invalidates the requests that were sent before tick `before`. Their reads are requested again under a
-    /// new context.
-    pub(crate) fn retry(&mut self, before: u64) {
-        let stale: Vec<u64> = self
+    /// Invalidates the requests that were sent before the tick `sent_before`. Their reads are requested again
+    /// under a new context.
+    pub(crate) fn retry(&mut self, sent_before: u64) {
+        let stale = self
             .in_flight
-            .iter()
-            .filter(|(_, index_request)| index_request.sent_at_tick < before)
-            .map(|(context, _)| *context)
-            .collect();
-        for context in stale {
-            if let Some(index_request) = self.in_flight.remove(&context) {
-                self.waiting.extend(index_request.reads);
-            }
+            .extract_if(.., |_, index_request| index_request.sent_at_tick < sent_before);
+        for (_, index_request) in stale {
+            self.waiting.extend(index_request.reads);
         }
     }
 
@@ -123,22 +121,21 @@ impl Reads {
         completed
     }
 
+    /// Removes and returns the reads whose deadline has passed, whichever stage they are in.
     pub(crate) fn take_expired(&mut self, now: u64) -> Vec<RequestId> {
         let mut timed_out = Vec::new();
-        let mut sweep = |reads: &mut Vec<Read>| {
-            reads.retain(|r| {
-                let keep = r.deadline > now;
-                if !keep {
-                    timed_out.push(r.request);
-                }
-                keep
-            });
+        let mut take_expired_from = |reads: &mut Vec<Read>| {
+            let expired = reads.extract_if(.., |read| read.deadline <= now);
+            timed_out.extend(expired.map(|read| read.request));
         };
-        sweep(&mut self.waiting);
-        self.in_flight
-            .values_mut()
-            .for_each(|index_request| sweep(&mut index_request.reads));
-        self.confirmed.values_mut().for_each(&mut sweep);
+        take_expired_from(&mut self.waiting);
+        for index_request in self.in_flight.values_mut() {
+            take_expired_from(&mut index_request.reads);
+        }
+        for reads in self.confirmed.values_mut() {
+            take_expired_from(reads);
+        }
+
         self.in_flight
             .retain(|_, index_request| !index_request.reads.is_empty());
         self.confirmed.retain(|_, reads| !reads.is_empty());
@@ -152,13 +149,16 @@ mod tests {
 
     const DEADLINE: u64 = 100;
 
+    /// Issues a request at tick 0 and returns its context.
     fn issue(reads: &mut Reads) -> u64 {
-        reads.issue(0, Duration::ZERO, false).unwrap()
+        let reuse_context = false;
+        reads.issue(0, Duration::ZERO, reuse_context).unwrap()
     }
 
     #[test]
     fn a_read_waits_for_its_own_confirmation_and_for_its_index() {
         let mut reads = Reads::default();
+        // Reads 1 and 2 are in separate requests. Only the first is confirmed, at index 10.
         reads.add(1, DEADLINE);
         let first = issue(&mut reads);
         reads.add(2, DEADLINE);
@@ -167,6 +167,7 @@ mod tests {
         assert!(reads.take_completed(9).is_empty());
         assert_eq!(reads.take_completed(10), [(1, 10)]);
 
+        // Read 3 is confirmed locally at index 11, and completes before read 2 is confirmed.
         reads.add(3, DEADLINE);
         reads.confirm_locally(11);
         assert!(reads.take_completed(10).is_empty());
@@ -177,8 +178,9 @@ mod tests {
 
     #[test]
     fn a_late_confirmation_of_an_invalidated_context_completes_no_read() {
-        let causes: [fn(&mut Reads); 2] = [Reads::reset, |reads| reads.retry(1)];
-        for invalidate_contexts in causes {
+        let on_leader_change: fn(&mut Reads) = Reads::reset;
+        let on_timeout: fn(&mut Reads) = |reads| reads.retry(1);
+        for invalidate_contexts in [on_leader_change, on_timeout] {
             let mut reads = Reads::default();
             reads.add(1, DEADLINE);
             let old = issue(&mut reads);

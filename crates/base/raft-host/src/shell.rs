@@ -1,9 +1,10 @@
 //! Runs a [`Host`] on a dedicated thread, and provides [`HostHandle`] to communicate with it.
 //!
-//! The thread stops ticking when a tick finds that no group needs the next one. Any input or new group starts the ticks again.
-//!
 //! A *round* is one call of [`Host::round`] with the queued inputs. A *barrier* is a read-index request that
 //! concurrent readers share ([`HostHandle::read_barrier`]).
+//!
+//! The thread feeds the host a tick at a fixed interval. To save CPU time, it stops the ticks while every
+//! group is idle and has no other member. Any input or new group starts the ticks again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -48,8 +49,9 @@ where
     let ids: Vec<GroupId> = groups.iter().map(|g| g.id).collect();
     let host = Host::open(config, file_system, groups)?;
     let sync_latency = host.sync_latency();
+
     let (sender, receiver) = sync_channel(queue_capacity);
-    let (failed, failed_watch) = watch::channel(None);
+    let (failed_sender, failed_receiver) = watch::channel(None);
     let watches = Arc::new(RwLock::new(HashMap::new()));
     let host_state = Arc::new(HostState::default());
     let mut host_thread = HostThread {
@@ -65,8 +67,8 @@ where
         },
         next_request_id: next_request_id.clone(),
         watches: watches.clone(),
-        failed,
-        after_round: Vec::new(),
+        failed: failed_sender,
+        trim_waiters: Vec::new(),
         clock_origin: uses_leases.then(Instant::now),
     };
     for id in ids {
@@ -76,6 +78,7 @@ where
         .name("raft-host".to_owned())
         .spawn(move || host_thread.run(tick))
         .map_err(|e| OpenError::Config(format!("no thread for the host: {e}")))?;
+
     let inner = Inner {
         sender,
         next_request_id,
@@ -83,7 +86,7 @@ where
         watches,
         host_state,
         sync_latency,
-        failed: failed_watch,
+        failed: failed_receiver,
     };
     Ok(HostHandle {
         inner: Arc::new(inner),
@@ -92,9 +95,11 @@ where
 
 /// A message from a handle to the host thread.
 enum Request {
+    /// An input for the next round. Inputs that get a reply come with a waiter.
     Input(Input, Option<Waiter>),
     Status(GroupId, oneshot::Sender<Option<Status>>),
     AddGroup(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
+    /// The reply says whether the group was removed.
     RemoveGroup(GroupId, oneshot::Sender<bool>),
     TrimLog(oneshot::Sender<()>),
     /// Wakes the thread because readers are waiting for a barrier.
@@ -118,6 +123,7 @@ enum Waiter {
     Transfer(oneshot::Sender<Result<(), TransferError>>),
 }
 
+/// The state that all clones of a [`HostHandle`] share.
 struct Inner {
     sync_latency: Arc<crate::log::SyncLatency>,
     sender: SyncSender<Request>,
@@ -279,7 +285,7 @@ impl HostHandle {
         led_groups.iter().map(|(group, term)| (*group, *term)).collect()
     }
 
-    /// Returns the number of groups that were hibernating after the last round.
+    /// Returns the number of groups that were hibernating (idle, without heartbeats) after the last round.
     pub fn sleeping_groups(&self) -> usize {
         self.inner.host_state.sleeping_groups.load(Ordering::Relaxed)
     }
@@ -290,8 +296,7 @@ impl HostHandle {
         self.inner.host_state.late_ticks.load(Ordering::Relaxed)
     }
 
-    /// Whether the host wakes up for ticks. It does not while all its groups are idle and have no other
-    /// member.
+    /// Whether the host wakes up for ticks. The ticks stop while every group is idle and has no other member.
     pub fn is_ticking(&self) -> bool {
         !self.inner.host_state.ticks_stopped.load(Ordering::Relaxed)
     }
@@ -341,6 +346,7 @@ impl HostHandle {
     pub async fn trim_log(&self) {
         let (tx, rx) = oneshot::channel();
         let _ = self.send(Request::TrimLog(tx));
+        // The host signals completion by dropping the sender.
         let _ = rx.await;
     }
 
@@ -396,9 +402,9 @@ struct HostThread<F: FileSystem, T> {
     next_request_id: Arc<AtomicU64>,
     watches: Watches,
     failed: watch::Sender<Option<Fatal>>,
-    /// Senders that are dropped at the end of the round, which wakes their callers.
-    after_round: Vec<oneshot::Sender<()>>,
-    /// The origin of the lease clock, or `None` if leases are disabled.
+    /// The callers of [`HostHandle::trim_log`] in this round. Dropping a sender wakes its caller.
+    trim_waiters: Vec<oneshot::Sender<()>>,
+    /// The zero point of the clock by which leader leases expire, or `None` if leases are disabled.
     clock_origin: Option<Instant>,
 }
 
@@ -407,20 +413,13 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         for (node, address) in self.host.addresses() {
             self.dispatcher.transport.peer_changed(node, Some(&address));
         }
+        // `None` while the ticks are stopped.
         let mut next_tick = Some(Instant::now() + tick);
         loop {
             let RoundInputs { inputs, stop } = self.collect_inputs(&mut next_tick, tick);
+            // `collect_inputs` puts a tick last.
             let ticked = matches!(inputs.last(), Some(Input::Tick));
-            let mut before_sync = |output: &mut Output| self.dispatcher.deliver(std::mem::take(output));
-            // The underlying libraries can panic (raft-engine does so on a failed fsync). A panic must stop
-            // the host like any other fatal error, so that callers are not left waiting.
-            let result = catch_unwind(AssertUnwindSafe(|| self.host.round(inputs, &mut before_sync)));
-            let result = result.unwrap_or_else(|panic| {
-                Err(Fatal {
-                    reason: panic_text(&*panic),
-                })
-            });
-            match result {
+            match self.run_round(inputs) {
                 Ok(output) => self.dispatcher.deliver(output),
                 Err(fatal) => {
                     tracing::error!(what = %fatal.reason, "the raft host stops");
@@ -429,7 +428,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
                 }
             }
 
-            self.after_round.clear();
+            self.trim_waiters.clear();
             if ticked && !self.host.needs_ticks() {
                 next_tick = None;
             }
@@ -443,6 +442,20 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             if stop {
                 return;
             }
+        }
+    }
+
+    /// Runs one round. Output that need not wait for the log's fsync is delivered before that fsync, and the
+    /// rest is returned.
+    fn run_round(&mut self, inputs: Vec<Input>) -> Result<Output, Fatal> {
+        let mut before_sync = |output: &mut Output| self.dispatcher.deliver(std::mem::take(output));
+        // The underlying libraries can panic (raft-engine does so on a failed fsync). A panic must stop the
+        // host like any other fatal error, so that callers are not left waiting.
+        match catch_unwind(AssertUnwindSafe(|| self.host.round(inputs, &mut before_sync))) {
+            Ok(result) => result,
+            Err(panic) => Err(Fatal {
+                reason: panic_text(&*panic),
+            }),
         }
     }
 
@@ -470,7 +483,8 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         Ok(())
     }
 
-    /// Returns whether the group was removed. A fatal error during removal is reported by the next round.
+    /// Returns whether the group was removed. A group that still has a leader is not removed. A fatal error
+    /// during removal is reported by the next round.
     fn remove_group(&mut self, id: GroupId) -> bool {
         let Ok(Some(replies)) = self.host.remove_group(id) else {
             return false;
@@ -500,8 +514,10 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         let mut group_added = false;
         let wait = if self.dispatcher.barriers.any_due() {
             Duration::ZERO
+        } else if let Some(tick_at) = *next_tick {
+            tick_at.saturating_duration_since(Instant::now())
         } else {
-            next_tick.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
+            Duration::MAX
         };
         let mut request = match self.receiver.recv_timeout(wait) {
             Ok(request) => Some(request),
@@ -509,6 +525,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             Err(RecvTimeoutError::Disconnected) => return RoundInputs { inputs, stop: true },
         };
 
+        // Drain the queue. A failed reply is ignored, because it means that the caller has stopped waiting.
         while let Some(current) = request {
             match current {
                 Request::Input(input, waiter) => {
@@ -524,7 +541,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
                 }
                 Request::RemoveGroup(group, reply) => drop(reply.send(self.remove_group(group))),
                 Request::TrimLog(done) => {
-                    self.after_round.push(done);
+                    self.trim_waiters.push(done);
                     inputs.push(Input::TrimLog);
                 }
                 Request::Wake => {}
@@ -543,28 +560,34 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         let is_tick_due = due_tick.is_some();
         self.add_barrier_requests(&mut inputs, is_tick_due);
 
-        // The clock is read after all requests have arrived, as leases require. The tick comes last.
+        // The clock is read only now, after all requests have arrived. With an earlier reading, a request
+        // could be served under a leader lease that had already expired when the request arrived.
         let now = Instant::now();
-        if group_added || !inputs.is_empty() {
-            next_tick.get_or_insert(now + tick);
+        let has_new_work = group_added || !inputs.is_empty();
+        if has_new_work && next_tick.is_none() {
+            *next_tick = Some(now + tick);
         }
         if let Some(origin) = self.clock_origin {
             inputs.push(Input::Clock(now - origin));
         }
-        if let Some(due) = due_tick {
+
+        // The tick must be the last input.
+        if let Some(due_at) = due_tick {
             inputs.push(Input::Tick);
             let host_state = &self.dispatcher.host_state;
-            if now > due + tick && host_state.leads_any_group() {
+            let is_late = now > due_at + tick;
+            if is_late && host_state.leads_any_group() {
                 host_state.late_ticks.fetch_add(1, Ordering::Relaxed);
             }
             // Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed, because a burst of ticks
             // would trigger elections although all peers are healthy.
-            *next_tick = Some((due + tick).max(now));
+            *next_tick = Some((due_at + tick).max(now));
         }
         RoundInputs { inputs, stop }
     }
 
-    /// Requests one read index for each group's waiting readers.
+    /// Requests one read index for each group's waiting readers. Readers normally wait until the group's
+    /// previous request has completed, but not beyond the next tick.
     fn add_barrier_requests(&mut self, inputs: &mut Vec<Input>, is_tick_due: bool) {
         for (group, readers) in self.dispatcher.barriers.take_due(is_tick_due) {
             let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
@@ -606,12 +629,15 @@ impl<T: Transport> OutputDispatcher<T> {
 
     fn deliver(&mut self, output: Output) {
         let has_no_messages = output.messages.is_empty();
+
+        // Reads skip the barrier while this node is a group's only member. A message, a new membership or a
+        // new leader may end that, so the shortcut is turned off before any of this output becomes visible.
         let sending = output.messages.iter().map(|message| message.group);
         let reconfigured = output.memberships.iter().map(|(group, _)| *group);
         let elected = output.leaders.iter().map(|(group, _)| *group);
-        // Disable the single-member read shortcut before any of this output becomes visible.
         self.barriers
             .clear_single_member(sending.chain(reconfigured).chain(elected));
+
         for (node, address) in &output.addresses {
             self.transport.peer_changed(*node, address.as_deref());
         }
@@ -643,7 +669,8 @@ impl<T: Transport> OutputDispatcher<T> {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Read(tx)), Reply::Read(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Barrier(group, readers)), Reply::Read(_, result)) => {
-                    // Later reads may skip the barrier if this node is alone in the group and is contacting no peer.
+                    // Later reads may skip the barrier if this node is alone in the group. While it is still
+                    // sending messages to a peer, the shortcut stays off.
                     let is_sole_member =
                         result.is_ok() && has_no_messages && self.leads_as_sole_member(group);
                     self.barriers.complete_request(group, is_sole_member);

@@ -5,8 +5,9 @@
 //! acknowledges cumulatively and buffers out-of-order chunks within the window. Without progress, the sender
 //! retransmits the window and eventually gives up.
 //!
-//! A receiver runs one transfer at a time and streams its content into a [`SnapshotSink`]. A newer transfer
-//! (from a later leader, or a retry) replaces it, and a stalled transfer is dropped.
+//! A receiver runs one transfer at a time and streams its content into a [`SnapshotSink`]. Transfer ids
+//! increase, also from one leader to the next. A transfer with a higher id replaces the current transfer, and
+//! a stalled transfer is dropped. All times are in ticks.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,8 +21,10 @@ use crate::{HostConfig, NodeId};
 const WINDOW_CHUNKS: u64 = 8;
 /// Ticks without progress before the window is sent again.
 const RESEND_TICKS: u64 = 3;
-/// Ticks without progress before the transfer is abandoned.
-const TIMEOUT_TICKS: u64 = 100;
+/// Ticks without progress before the sender abandons the transfer.
+const SEND_TIMEOUT_TICKS: u64 = 100;
+/// Ticks without progress before the receiver drops the transfer.
+const RECEIVE_TIMEOUT_TICKS: u64 = 2 * SEND_TIMEOUT_TICKS;
 
 /// A snapshot being sent to one member.
 pub(crate) struct OutgoingSnapshot {
@@ -30,16 +33,17 @@ pub(crate) struct OutgoingSnapshot {
     head: RaftMessage,
     source: Box<dyn SnapshotSource>,
     chunk_bytes: usize,
-    /// Unacknowledged chunks. The first has sequence number `acked`.
+    /// Unacknowledged chunks. The first has sequence number `acked_chunks`.
     window: VecDeque<SnapshotChunk>,
-    acked: u64,
+    acked_chunks: u64,
     next_seq: u64,
     total_crc: crc32fast::Hasher,
     /// The next chunk's data, read ahead so that the last chunk can be marked as such.
     lookahead: Option<Bytes>,
     finished_reading: bool,
     last_progress_at: u64,
-    sent_at: u64,
+    /// The start of the retransmission timer. Every acknowledged chunk and every retransmission restarts it.
+    resend_timer_started_at: u64,
 }
 
 /// The state of an outgoing transfer.
@@ -54,7 +58,7 @@ pub(crate) enum TransferState {
 
 impl OutgoingSnapshot {
     pub(crate) fn new(
-        transfer: u64,
+        transfer_id: u64,
         head: RaftMessage,
         mut source: Box<dyn SnapshotSource>,
         chunk_bytes: usize,
@@ -62,18 +66,18 @@ impl OutgoingSnapshot {
     ) -> Result<OutgoingSnapshot, MachineError> {
         let lookahead = source.next_chunk(chunk_bytes)?;
         Ok(OutgoingSnapshot {
-            transfer_id: transfer,
+            transfer_id,
             head,
             source,
             chunk_bytes,
             window: VecDeque::new(),
-            acked: 0,
+            acked_chunks: 0,
             next_seq: 0,
             total_crc: crc32fast::Hasher::new(),
             lookahead,
             finished_reading: false,
             last_progress_at: now,
-            sent_at: now,
+            resend_timer_started_at: now,
         })
     }
 
@@ -81,6 +85,7 @@ impl OutgoingSnapshot {
     pub(crate) fn fill_window(&mut self) -> Result<Vec<SnapshotChunk>, MachineError> {
         let mut new_chunks = Vec::new();
         while !self.finished_reading && (self.window.len() as u64) < WINDOW_CHUNKS {
+            // An empty snapshot has no lookahead, and is sent as one empty chunk.
             let data = self.lookahead.take().unwrap_or_default();
             self.lookahead = self.source.next_chunk(self.chunk_bytes)?;
             self.finished_reading = self.lookahead.is_none();
@@ -117,10 +122,11 @@ impl OutgoingSnapshot {
         if ack.failed {
             return TransferState::Failed;
         }
-        while self.acked < ack.next && self.window.pop_front().is_some() {
-            self.acked += 1;
+        // `ack.next` is the first chunk that the receiver lacks. Drop the chunks before it from the window.
+        while self.acked_chunks < ack.next && self.window.pop_front().is_some() {
+            self.acked_chunks += 1;
             self.last_progress_at = now;
-            self.sent_at = now;
+            self.resend_timer_started_at = now;
         }
         if self.finished_reading && self.window.is_empty() {
             TransferState::Finished
@@ -131,13 +137,13 @@ impl OutgoingSnapshot {
 
     /// Returns the transfer's state and the chunks to retransmit.
     pub(crate) fn tick(&mut self, now: u64) -> (TransferState, Vec<SnapshotChunk>) {
-        if now.saturating_sub(self.last_progress_at) >= TIMEOUT_TICKS {
+        if now.saturating_sub(self.last_progress_at) >= SEND_TIMEOUT_TICKS {
             return (TransferState::Failed, Vec::new());
         }
-        if now.saturating_sub(self.sent_at) < RESEND_TICKS {
+        if now.saturating_sub(self.resend_timer_started_at) < RESEND_TICKS {
             return (TransferState::Running, Vec::new());
         }
-        self.sent_at = now;
+        self.resend_timer_started_at = now;
         (TransferState::Running, self.window.iter().cloned().collect())
     }
 }
@@ -187,11 +193,10 @@ impl IncomingSnapshot {
             }
             self.sink.feed(&chunk.data)?;
             if chunk.last {
-                return Ok(if self.sink.can_restore()? {
-                    ReceiveState::Complete
-                } else {
-                    ReceiveState::Refused
-                });
+                if !self.sink.can_restore()? {
+                    return Ok(ReceiveState::Refused);
+                }
+                return Ok(ReceiveState::Complete);
             }
             next_chunk = self.out_of_order.remove(&self.next_seq);
         }
@@ -208,13 +213,26 @@ pub(crate) struct ReceivedSnapshot {
 /// The acknowledgement to send for a chunk and, if the chunk completed it, the snapshot.
 type ChunkResult = (Option<SnapshotAck>, Option<ReceivedSnapshot>);
 
+/// The result for a chunk that is dropped without a response.
+const IGNORED: ChunkResult = (None, None);
+
+/// The result for a chunk that gets a response but does not complete a snapshot.
+fn respond(ack: SnapshotAck) -> ChunkResult {
+    (Some(ack), None)
+}
+
+/// A sender's last transfer that was received completely.
+struct CompletedTransfer {
+    id: u64,
+    chunk_count: u64,
+}
+
 /// Receives the snapshots for one group.
 #[derive(Default)]
 pub(crate) struct SnapshotReceiver {
     current: Option<IncomingSnapshot>,
-    /// The id and chunk count of each sender's last complete transfer, so that duplicates of its chunks can
-    /// be acknowledged again.
-    completed: BTreeMap<NodeId, (u64, u64)>,
+    /// Kept for each sender, so that duplicates of a finished transfer's chunks can be acknowledged again.
+    completed: BTreeMap<NodeId, CompletedTransfer>,
 }
 
 impl SnapshotReceiver {
@@ -222,8 +240,10 @@ impl SnapshotReceiver {
         self.current.is_some()
     }
 
-    /// Handles one chunk. If `sink_in_use` is set, the state machine's only sink is in use and no new transfer
-    /// starts; the sender will retransmit.
+    /// Handles one chunk.
+    ///
+    /// `sink_in_use` means that a complete snapshot is still waiting to be installed. The state machine has
+    /// only one sink, so no new transfer starts until then; the sender will retransmit.
     pub(crate) fn handle_chunk(
         &mut self,
         from: NodeId,
@@ -236,22 +256,28 @@ impl SnapshotReceiver {
         let transfer = chunk.transfer;
         if crc32fast::hash(&chunk.data) != chunk.crc {
             // The chunk was corrupted in transit. The sender will retransmit it.
-            return Ok((None, None));
+            return Ok(IGNORED);
         }
 
-        // The chunk belongs to a finished transfer, whose last acknowledgement may have been lost.
-        if let Some((completed_id, chunk_count)) = self.completed.get(&from)
-            && transfer <= *completed_id
-        {
-            let repeated_ack = (transfer == *completed_id).then(|| ack(transfer, *chunk_count));
-            return Ok((repeated_ack, None));
+        if let Some(completed) = self.completed.get(&from) {
+            if transfer == completed.id {
+                // The transfer's last acknowledgement may have been lost, so repeat it.
+                return Ok(respond(ack(transfer, completed.chunk_count)));
+            }
+            if transfer < completed.id {
+                return Ok(IGNORED);
+            }
         }
 
         // The first chunk of a newer transfer replaces the current transfer.
+        let is_newer_transfer = self
+            .current
+            .as_ref()
+            .is_none_or(|current| current.transfer_id < transfer);
         if chunk.seq == 0
-            && let Some(head) = chunk.head.clone()
+            && is_newer_transfer
             && !sink_in_use
-            && self.current.as_ref().is_none_or(|i| i.transfer_id < transfer)
+            && let Some(head) = chunk.head.clone()
         {
             // Drop the old sink before the state machine creates a new one.
             self.current = None;
@@ -267,18 +293,16 @@ impl SnapshotReceiver {
                 last_progress_at: now,
             });
         }
+
         // Take the chunk's transfer out of `current`. It is put back below unless it has ended.
-        let Some(mut incoming) = self
-            .current
-            .take_if(|i| i.transfer_id == transfer && i.from == from)
-        else {
-            // A chunk beyond the first window means that the start of the transfer was acknowledged, before a
-            // restart or before the transfer was dropped. The transfer cannot complete, so reject it instead
-            // of letting the sender time out.
+        let Some(mut incoming) = self.take_current(from, transfer) else {
+            // The transfer is unknown. Within the first window, its first chunk may simply not have arrived
+            // yet. Beyond that window, this node acknowledged the start and has since lost the transfer, by a
+            // restart or by dropping it. The transfer cannot complete, so the sender is told at once.
             if chunk.seq >= WINDOW_CHUNKS {
-                return Ok((Some(refusal(transfer)), None));
+                return Ok(respond(refusal(transfer)));
             }
-            return Ok((None, None));
+            return Ok(IGNORED);
         };
 
         // Buffer a chunk that is early, and ignore a duplicate.
@@ -288,7 +312,7 @@ impl SnapshotReceiver {
                 incoming.out_of_order.insert(chunk.seq, chunk);
             }
             self.current = Some(incoming);
-            return Ok((Some(repeated_ack), None));
+            return Ok(respond(repeated_ack));
         }
 
         incoming.last_progress_at = now;
@@ -297,11 +321,15 @@ impl SnapshotReceiver {
         Ok(match state {
             ReceiveState::InProgress => {
                 self.current = Some(incoming);
-                (Some(next_ack), None)
+                respond(next_ack)
             }
-            ReceiveState::Refused => (Some(refusal(transfer)), None),
+            ReceiveState::Refused => respond(refusal(transfer)),
             ReceiveState::Complete => {
-                self.completed.insert(from, (transfer, incoming.next_seq));
+                let completed = CompletedTransfer {
+                    id: transfer,
+                    chunk_count: incoming.next_seq,
+                };
+                self.completed.insert(from, completed);
                 let received = ReceivedSnapshot {
                     head: incoming.head,
                     sink: incoming.sink,
@@ -311,15 +339,24 @@ impl SnapshotReceiver {
         })
     }
 
+    /// Removes and returns the current transfer, if it is the transfer `transfer_id` of the sender `from`.
+    fn take_current(&mut self, from: NodeId, transfer_id: u64) -> Option<IncomingSnapshot> {
+        self.current
+            .take_if(|current| current.transfer_id == transfer_id && current.from == from)
+    }
+
     /// Drops a transfer whose sender has stopped sending.
     pub(crate) fn tick(&mut self, now: u64) {
-        let is_stale = |i: &mut IncomingSnapshot| now.saturating_sub(i.last_progress_at) >= 2 * TIMEOUT_TICKS;
-        if let Some(dropped) = self.current.take_if(is_stale) {
+        let Some(current) = &self.current else {
+            return;
+        };
+        if now.saturating_sub(current.last_progress_at) >= RECEIVE_TIMEOUT_TICKS {
             tracing::info!(
-                from = dropped.from,
-                bytes = dropped.bytes,
+                from = current.from,
+                bytes = current.bytes,
                 "an unfinished snapshot is dropped"
             );
+            self.current = None;
         }
     }
 }
@@ -344,8 +381,29 @@ mod tests {
     use super::*;
     use crate::{Committed, Membership};
 
-    /// Stands for a refusal in the result of `Receiver::deliver`.
-    const REFUSED: u64 = 99;
+    const SENDER: NodeId = 1;
+    const OTHER_SENDER: NodeId = 2;
+    const TRANSFER: u64 = 5;
+    const OLDER_TRANSFER: u64 = 4;
+    const NEWER_TRANSFER: u64 = 6;
+    const CHUNK_BYTES: usize = 10;
+    /// The tick at which all chunks and acknowledgements arrive.
+    const NOW: u64 = 0;
+
+    /// The receiver's response to one chunk.
+    #[derive(Debug, PartialEq)]
+    enum Response {
+        /// Nothing was sent back.
+        Silence,
+        /// An acknowledgement with the sequence number of the next expected chunk.
+        Expects(u64),
+        Refused,
+        /// The last acknowledgement, with the content of the snapshot.
+        Complete {
+            next: u64,
+            content: String,
+        },
+    }
 
     /// A state machine that only counts the sinks that it creates.
     #[derive(Default)]
@@ -408,7 +466,7 @@ mod tests {
             ..RaftMessage::default()
         };
         let source = Box::new(ChunkSource(vec!["three", "two", "one"]));
-        let mut outgoing = OutgoingSnapshot::new(transfer, head, source, 10, 0).unwrap();
+        let mut outgoing = OutgoingSnapshot::new(transfer, head, source, CHUNK_BYTES, NOW).unwrap();
         outgoing.fill_window().unwrap()
     }
 
@@ -429,56 +487,74 @@ mod tests {
             }
         }
 
-        /// Delivers a chunk. Returns the next sequence number that is expected (or `REFUSED`) and, once it is
-        /// complete, the snapshot's content.
-        fn deliver(&mut self, from: NodeId, chunk: &SnapshotChunk) -> (Option<u64>, Option<String>) {
+        fn deliver(&mut self, from: NodeId, chunk: &SnapshotChunk) -> Response {
             let machine = &mut self.machine;
             let result =
                 self.inner
-                    .handle_chunk(from, chunk.clone(), &self.config, machine, self.sink_in_use, 0);
+                    .handle_chunk(from, chunk.clone(), &self.config, machine, self.sink_in_use, NOW);
             let (ack, received) = result.unwrap();
-            let text = received.map(|r| {
-                let sink: Box<dyn std::any::Any> = r.sink;
-                String::from_utf8(sink.downcast::<Sink>().unwrap().0).unwrap()
-            });
-            (ack.map(|a| if a.failed { REFUSED } else { a.next }), text)
+            if let Some(received) = received {
+                let ack = ack.unwrap();
+                assert!(!ack.failed);
+                let sink: Box<dyn std::any::Any> = received.sink;
+                let content = String::from_utf8(sink.downcast::<Sink>().unwrap().0).unwrap();
+                return Response::Complete {
+                    next: ack.next,
+                    content,
+                };
+            }
+            match ack {
+                None => Response::Silence,
+                Some(ack) if ack.failed => Response::Refused,
+                Some(ack) => Response::Expects(ack.next),
+            }
         }
     }
 
     #[test]
     fn reordered_and_duplicated_chunks_are_reassembled() {
         let mut receiver = Receiver::new();
-        let sent = chunks(5);
+        let sent = chunks(TRANSFER);
         assert_eq!(
-            receiver.deliver(1, &sent[1]),
-            (None, None),
+            receiver.deliver(SENDER, &sent[1]),
+            Response::Silence,
             "no transfer has started"
         );
         receiver.sink_in_use = true;
-        assert_eq!(receiver.deliver(1, &sent[0]), (None, None), "the sink is in use");
-        receiver.sink_in_use = false;
-        assert_eq!(receiver.deliver(1, &sent[0]), (Some(1), None));
         assert_eq!(
-            receiver.deliver(1, &sent[2]),
-            (Some(1), None),
+            receiver.deliver(SENDER, &sent[0]),
+            Response::Silence,
+            "the sink is in use"
+        );
+        receiver.sink_in_use = false;
+
+        assert_eq!(receiver.deliver(SENDER, &sent[0]), Response::Expects(1));
+        assert_eq!(
+            receiver.deliver(SENDER, &sent[2]),
+            Response::Expects(1),
             "chunk 1 is missing"
         );
         let mut damaged = sent[1].clone();
         damaged.data = Bytes::from("twa");
-        assert_eq!(receiver.deliver(1, &damaged), (None, None));
+        assert_eq!(receiver.deliver(SENDER, &damaged), Response::Silence);
         assert_eq!(
-            receiver.deliver(1, &sent[0]),
-            (Some(1), None),
+            receiver.deliver(SENDER, &sent[0]),
+            Response::Expects(1),
             "a duplicate chunk"
         );
+
+        let complete = Response::Complete {
+            next: 3,
+            content: "onetwothree".to_owned(),
+        };
         assert_eq!(
-            receiver.deliver(1, &sent[1]),
-            (Some(3), Some("onetwothree".to_owned())),
+            receiver.deliver(SENDER, &sent[1]),
+            complete,
             "the last chunk was buffered"
         );
         assert_eq!(
-            receiver.deliver(1, &sent[2]),
-            (Some(3), None),
+            receiver.deliver(SENDER, &sent[2]),
+            Response::Expects(3),
             "a duplicate is acknowledged but not written"
         );
         assert_eq!(receiver.machine.sinks, 1);
@@ -487,27 +563,29 @@ mod tests {
     #[test]
     fn a_newer_transfer_replaces_the_older_and_a_stale_one_is_dropped() {
         let mut receiver = Receiver::new();
-        let old = chunks(5);
-        let new = chunks(6);
-        assert_eq!(receiver.deliver(1, &old[0]), (Some(1), None));
-        assert_eq!(receiver.deliver(2, &new[0]), (Some(1), None));
-        assert_eq!(receiver.deliver(1, &old[1]), (None, None));
-        assert_eq!(receiver.deliver(1, &old[0]), (None, None));
-        receiver.inner.tick(2 * TIMEOUT_TICKS - 1);
-        assert_eq!(receiver.deliver(2, &new[1]), (Some(2), None));
-        receiver.inner.tick(2 * TIMEOUT_TICKS);
+        let old = chunks(TRANSFER);
+        let new = chunks(NEWER_TRANSFER);
+        assert_eq!(receiver.deliver(SENDER, &old[0]), Response::Expects(1));
+        assert_eq!(receiver.deliver(OTHER_SENDER, &new[0]), Response::Expects(1));
+        assert_eq!(receiver.deliver(SENDER, &old[1]), Response::Silence);
+        assert_eq!(receiver.deliver(SENDER, &old[0]), Response::Silence);
+
+        // The newer transfer lasts until the timeout.
+        receiver.inner.tick(RECEIVE_TIMEOUT_TICKS - 1);
+        assert_eq!(receiver.deliver(OTHER_SENDER, &new[1]), Response::Expects(2));
+        receiver.inner.tick(RECEIVE_TIMEOUT_TICKS);
         assert_eq!(
-            receiver.deliver(2, &new[2]),
-            (None, None),
+            receiver.deliver(OTHER_SENDER, &new[2]),
+            Response::Silence,
             "the transfer was dropped"
         );
-        let late = SnapshotChunk {
+        let beyond_first_window = SnapshotChunk {
             seq: WINDOW_CHUNKS,
             ..new[2].clone()
         };
         assert_eq!(
-            receiver.deliver(2, &late),
-            (Some(REFUSED), None),
+            receiver.deliver(OTHER_SENDER, &beyond_first_window),
+            Response::Refused,
             "the sender must restart the transfer"
         );
         assert_eq!(receiver.machine.sinks, 2);
@@ -516,42 +594,50 @@ mod tests {
     #[test]
     fn a_bad_total_checksum_or_an_oversized_snapshot_is_refused() {
         let mut receiver = Receiver::new();
-        let mut sent = chunks(5);
+        let mut sent = chunks(TRANSFER);
         sent[2].total_crc ^= 1;
-        receiver.deliver(1, &sent[0]);
-        receiver.deliver(1, &sent[1]);
-        assert_eq!(receiver.deliver(1, &sent[2]), (Some(REFUSED), None));
+        receiver.deliver(SENDER, &sent[0]);
+        receiver.deliver(SENDER, &sent[1]);
+        assert_eq!(receiver.deliver(SENDER, &sent[2]), Response::Refused);
+
+        // The first two chunks have three bytes each, so the second exceeds the limit.
         receiver.config.max_snapshot_bytes = Some(4);
-        let sent = chunks(6);
-        assert_eq!(receiver.deliver(1, &sent[0]), (Some(1), None));
-        assert_eq!(receiver.deliver(1, &sent[1]), (Some(REFUSED), None));
+        let sent = chunks(NEWER_TRANSFER);
+        assert_eq!(receiver.deliver(SENDER, &sent[0]), Response::Expects(1));
+        assert_eq!(receiver.deliver(SENDER, &sent[1]), Response::Refused);
     }
 
     #[test]
     fn chunks_of_another_sender_or_an_older_transfer_are_not_mixed_in() {
         let mut receiver = Receiver::new();
-        let old = chunks(5);
-        let new = chunks(6);
-        assert_eq!(receiver.deliver(1, &new[0]), (Some(1), None));
-        assert_eq!(receiver.deliver(2, &new[1]), (None, None));
-        assert_eq!(receiver.deliver(1, &old[1]), (None, None));
-        assert_eq!(receiver.deliver(1, &new[1]), (Some(2), None));
-        assert!(receiver.deliver(1, &new[2]).1.is_some());
-        assert_eq!(receiver.deliver(1, &old[0]), (None, None));
+        let old = chunks(TRANSFER);
+        let new = chunks(NEWER_TRANSFER);
+        assert_eq!(receiver.deliver(SENDER, &new[0]), Response::Expects(1));
+        assert_eq!(receiver.deliver(OTHER_SENDER, &new[1]), Response::Silence);
+        assert_eq!(receiver.deliver(SENDER, &old[1]), Response::Silence);
+        assert_eq!(receiver.deliver(SENDER, &new[1]), Response::Expects(2));
+        let last_response = receiver.deliver(SENDER, &new[2]);
+        assert!(matches!(last_response, Response::Complete { .. }));
+        assert_eq!(receiver.deliver(SENDER, &old[0]), Response::Silence);
         assert_eq!(receiver.machine.sinks, 1);
     }
 
     #[test]
     fn a_transfer_finishes_only_when_its_own_last_chunk_is_acknowledged() {
         let source = Box::new(ChunkSource(vec!["two", "one"]));
-        let mut outgoing = OutgoingSnapshot::new(5, RaftMessage::default(), source, 10, 0).unwrap();
-        assert_eq!(outgoing.handle_ack(&ack(5, 0), 0), TransferState::Running);
+        let mut outgoing =
+            OutgoingSnapshot::new(TRANSFER, RaftMessage::default(), source, CHUNK_BYTES, NOW).unwrap();
+        assert_eq!(
+            outgoing.handle_ack(&ack(TRANSFER, 0), NOW),
+            TransferState::Running
+        );
         assert_eq!(outgoing.fill_window().unwrap().len(), 2);
-        // This is transfer 5, so responses to transfer 4 are ignored.
-        assert_eq!(outgoing.handle_ack(&ack(4, 2), 0), TransferState::Running);
-        assert_eq!(outgoing.handle_ack(&refusal(4), 0), TransferState::Running);
-        assert_eq!(outgoing.handle_ack(&ack(5, 1), 0), TransferState::Running);
-        assert_eq!(outgoing.handle_ack(&refusal(5), 0), TransferState::Failed);
-        assert_eq!(outgoing.handle_ack(&ack(5, 2), 0), TransferState::Finished);
+
+        let mut state_after = |response: SnapshotAck| outgoing.handle_ack(&response, NOW);
+        assert_eq!(state_after(ack(OLDER_TRANSFER, 2)), TransferState::Running);
+        assert_eq!(state_after(refusal(OLDER_TRANSFER)), TransferState::Running);
+        assert_eq!(state_after(ack(TRANSFER, 1)), TransferState::Running);
+        assert_eq!(state_after(refusal(TRANSFER)), TransferState::Failed);
+        assert_eq!(state_after(ack(TRANSFER, 2)), TransferState::Finished);
     }
 }

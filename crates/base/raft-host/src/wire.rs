@@ -1,6 +1,9 @@
 //! Messages between members. These are our own prost types, because the `raft` crate's protobuf 2.28 must not
 //! parse network input. [`crate::HostHandle::step`] validates and converts them.
 //!
+//! An idle group *hibernates*: its leader sends no Raft heartbeats, and its followers expect none. A node's
+//! *incarnation* is a random number that changes with every start of its process.
+//!
 //! When changing this file, only add fields, with new tag numbers. The previous release must still be able to
 //! read every message.
 

@@ -1,4 +1,5 @@
-//! Tests of the threaded host, with real files and an in-process transport.
+//! Tests of the threaded host, with real files and an in-process transport. Unless a test says otherwise,
+//! every host runs the one Raft group `GROUP`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 #[path = "threads/removal.rs"]
@@ -111,6 +112,7 @@ impl SnapshotSource for LinesSource {
     }
 }
 
+/// The running hosts. A message to a node that is not listed is lost.
 type Routes = Arc<Mutex<HashMap<NodeId, HostHandle>>>;
 
 /// Delivers messages directly to the receiving host's queue.
@@ -127,10 +129,12 @@ impl Transport for LocalTransport {
     fn peer_changed(&mut self, _node: NodeId, _address: Option<&str>) {}
 }
 
+/// Returns settings with small limits, so that tests soon reach compaction and multi-chunk snapshots.
 fn config(node: NodeId, dir: &Path) -> HostConfig {
     HostConfig {
         node,
         log_dir: dir.join(format!("log-{node}")),
+        // Identifies the process; any number will do.
         incarnation: 7 * node,
         seed: 1,
         // This gives an election timeout of at least half a second, because test machines are busy.
@@ -155,6 +159,15 @@ fn peer(id: NodeId) -> Peer {
     }
 }
 
+/// `initial` lists the group's first voters. It is empty for a node that joins a running group.
+fn group_config(initial: &[Peer], machine: &LineMachine) -> GroupConfig {
+    GroupConfig {
+        id: GROUP,
+        initial: initial.to_vec(),
+        machine: Box::new(machine.clone()),
+    }
+}
+
 fn start(node: NodeId, dir: &Path, initial: &[Peer], lines: &LineMachine, routes: &Routes) -> HostHandle {
     start_with_config(config(node, dir), initial, lines, routes)
 }
@@ -166,11 +179,7 @@ fn start_with_config(
     routes: &Routes,
 ) -> HostHandle {
     let node = config.node;
-    let group = GroupConfig {
-        id: GROUP,
-        initial: initial.to_vec(),
-        machine: Box::new(lines.clone()),
-    };
+    let group = group_config(initial, lines);
     let file_system = Arc::new(DefaultFileSystem);
     let handle = raft_host::start(config, file_system, LocalTransport(routes.clone()), vec![group]).unwrap();
     routes.lock().unwrap().insert(node, handle.clone());
@@ -182,9 +191,14 @@ async fn stop(handle: HostHandle, routes: &Routes, node: NodeId) {
     routes.lock().unwrap().remove(&node);
     let mut failed = handle.failed();
     handle.shutdown();
+    // The channel closes when the host thread stops, which is slightly before the log is closed.
     while failed.changed().await.is_ok() {}
-    // The watch channel closes slightly before the log does.
     tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+/// Returns the leader as `host` knows it now.
+fn known_leader(host: &HostHandle) -> Option<NodeId> {
+    host.leader(GROUP).unwrap().borrow().leader
 }
 
 async fn wait_for_leader(host: &HostHandle) -> NodeId {
@@ -197,13 +211,13 @@ async fn wait_for_leader(host: &HostHandle) -> NodeId {
 /// guarantee that the proposal was not applied.
 async fn propose(host: &HostHandle, text: String) -> AppliedProposal {
     let host = host.clone();
-    wait::until_async("a leader accepts the proposal", TIMEOUT, async move || match host
-        .propose(GROUP, text.clone().into())
-        .await
-    {
-        Ok(applied) => Some(applied),
-        Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
-        Err(error) => panic!("{error}"),
+    wait::until_async("a leader accepts the proposal", TIMEOUT, async move || {
+        let result = host.propose(GROUP, text.clone().into()).await;
+        match result {
+            Ok(applied) => Some(applied),
+            Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
+            Err(error) => panic!("{error}"),
+        }
     })
     .await
 }
@@ -224,6 +238,7 @@ fn start_cluster() -> TestCluster {
     start_cluster_with_sleep_ticks(None)
 }
 
+/// With `sleep_ticks`, the group sleeps (sends no Raft heartbeats) once it has been idle for that many ticks.
 fn start_cluster_with_sleep_ticks(sleep_ticks: Option<u64>) -> TestCluster {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
@@ -250,10 +265,12 @@ fn start_cluster_with_sleep_ticks(sleep_ticks: Option<u64>) -> TestCluster {
 async fn every_member_accepts_proposals_and_reads() {
     let cluster = start_cluster();
     let leader = wait_for_leader(&cluster.hosts[&1]).await;
+
+    // Each node proposes one line, so the response to node `id` is a line count of `id`.
     let mut index = 0;
     for id in 1..=3 {
         wait_until("a leader is known", async || {
-            cluster.hosts[&id].leader(GROUP).unwrap().borrow().leader == Some(leader)
+            known_leader(&cluster.hosts[&id]) == Some(leader)
         })
         .await;
         let applied = propose(&cluster.hosts[&id], format!("from {id}")).await;
@@ -266,10 +283,13 @@ async fn every_member_accepts_proposals_and_reads() {
         index = applied.index;
         assert_eq!(cluster.machines[&id].lines().len() as u64, id);
     }
+
+    // After a linearizable read, every node has all three lines.
     for id in 1..=3 {
         assert!(cluster.hosts[&id].read_index(GROUP).await.unwrap() >= index);
         assert_eq!(cluster.machines[&id].lines(), ["from 1", "from 2", "from 3"]);
     }
+
     let status = cluster.hosts[&leader].status(GROUP).await.unwrap();
     assert_eq!(status.leader.leader, Some(leader));
     assert!(status.applied >= index && !status.fsyncs.is_empty());
@@ -316,16 +336,11 @@ async fn idle_groups_sleep_until_there_is_activity() {
 
     // A sleeping leader sends no Raft heartbeats, but its failure is still detected.
     let stopped_leader = wait_for_leader(&cluster.hosts[&follower]).await;
-    stop(
-        cluster.hosts.remove(&stopped_leader).unwrap(),
-        &cluster.routes,
-        stopped_leader,
-    )
-    .await;
+    let leader_host = cluster.hosts.remove(&stopped_leader).unwrap();
+    stop(leader_host, &cluster.routes, stopped_leader).await;
     let survivor = cluster.hosts.keys().copied().next().unwrap();
     wait_until("another leader is elected", async || {
-        let known_leader = cluster.hosts[&survivor].leader(GROUP).unwrap().borrow().leader;
-        known_leader.is_some_and(|id| id != stopped_leader)
+        known_leader(&cluster.hosts[&survivor]).is_some_and(|id| id != stopped_leader)
     })
     .await;
     propose(&cluster.hosts[&survivor], "after".to_owned()).await;
@@ -358,11 +373,7 @@ async fn a_lost_forward_is_sent_again_and_applied_once() {
     let dir = tempfile::tempdir().unwrap();
     let routes = Routes::default();
     let hosts = [1, 2, 3].map(|node| {
-        let group = GroupConfig {
-            id: GROUP,
-            initial: [1, 2, 3].map(peer).into(),
-            machine: Box::new(LineMachine::default()),
-        };
+        let group = group_config(&[1, 2, 3].map(peer), &LineMachine::default());
         let transport = LossyTransport {
             inner: LocalTransport(routes.clone()),
             has_dropped: false,
@@ -373,29 +384,28 @@ async fn a_lost_forward_is_sent_again_and_applied_once() {
         host
     });
     // Each host proposes twice. The response counts the lines, so it would reveal a duplicate.
-    for (count, host) in (1..).zip(hosts.iter().chain(&hosts)) {
-        assert_eq!(
-            propose(host, "line".to_owned()).await.response,
-            format!("{count}")
-        );
+    let mut expected_lines = 0;
+    for _ in 0..2 {
+        for host in &hosts {
+            let applied = propose(host, "line".to_owned()).await;
+            expected_lines += 1;
+            assert_eq!(applied.response, expected_lines.to_string());
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_proposals_share_a_sync() {
     let cluster = start_cluster();
-    let host = cluster.hosts[&wait_for_leader(&cluster.hosts[&1]).await].clone();
-    let proposals = (0..2000).map(|n| {
-        let host = host.clone();
-        async move { propose(&host, n.to_string()).await }
-    });
-    let proposals: Vec<_> = proposals.map(Box::pin).collect();
+    let leader = wait_for_leader(&cluster.hosts[&1]).await;
+    let host = cluster.hosts[&leader].clone();
     let status_before = host.status(GROUP).await.unwrap();
-    let mut set = tokio::task::JoinSet::new();
-    for proposal in proposals {
-        set.spawn(proposal);
+    let mut proposals = tokio::task::JoinSet::new();
+    for n in 0..2000 {
+        let host = host.clone();
+        proposals.spawn(async move { propose(&host, n.to_string()).await });
     }
-    let applied = set.join_all().await;
+    let applied = proposals.join_all().await;
     assert_eq!(applied.len(), 2000);
     let status_after = host.status(GROUP).await.unwrap();
     assert!(status_after.applied - status_before.applied >= 2000);
@@ -421,6 +431,7 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
     let status = host.status(GROUP).await.unwrap();
     assert!(status.first_index > 100, "the log is compacted: {status:?}");
 
+    // The leader cannot be removed, and a node that is not a member cannot be promoted.
     assert_eq!(
         host.conf_change(GROUP, ConfChange::Remove(new_leader)).await,
         Err(ConfChangeError::IsLeader)
@@ -465,32 +476,39 @@ async fn check_leadership_transfer(cluster: &TestCluster, first_leader: NodeId, 
             .await,
         Err(TransferError::NotLeader { .. })
     ));
+    let non_member = 9;
     assert_eq!(
-        cluster.hosts[&first_leader].transfer_leader(GROUP, 9).await,
-        Err(TransferError::NotVoter(9))
+        cluster.hosts[&first_leader]
+            .transfer_leader(GROUP, non_member)
+            .await,
+        Err(TransferError::NotVoter(non_member))
     );
     cluster.hosts[&first_leader]
         .transfer_leader(GROUP, new_leader)
         .await
         .unwrap();
     wait_until("the new leader has taken over", async || {
-        cluster.hosts[&new_leader].leader(GROUP).unwrap().borrow().leader == Some(new_leader)
+        known_leader(&cluster.hosts[&new_leader]) == Some(new_leader)
     })
     .await;
 }
 
-/// The leader `host` changes the address of node 4, `joined`. That leaves the voters as they are.
-async fn check_address_change(host: &HostHandle, joined: &HostHandle, voters_before: usize) {
+/// Changes the address of node 4 through the `leader`, and checks that the voters stay as they are. `joined`
+/// is node 4's host.
+async fn check_address_change(leader: &HostHandle, joined: &HostHandle, voters_before: usize) {
     let moved = Peer {
         id: 4,
         address: "elsewhere".to_owned(),
     };
-    let members = host.conf_change(GROUP, ConfChange::Update(moved)).await.unwrap();
+    let members = leader
+        .conf_change(GROUP, ConfChange::Update(moved))
+        .await
+        .unwrap();
     assert_eq!(members.get(4).unwrap().address.as_str(), "elsewhere");
     assert_eq!(members.voters().count(), voters_before);
     let update_of_non_member = ConfChange::Update(peer(UNKNOWN_NODE));
     assert!(matches!(
-        host.conf_change(GROUP, update_of_non_member).await,
+        leader.conf_change(GROUP, update_of_non_member).await,
         Err(ConfChangeError::Invalid(_))
     ));
     wait_until("the new member knows its own address", async || {
@@ -510,18 +528,16 @@ async fn a_removed_group_is_deleted_and_can_be_added_again() {
     let leader = wait_for_leader(&cluster.hosts[&1]).await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let host = &cluster.hosts[&follower];
-    wait_until("a leader is known", async || {
-        host.leader(GROUP).unwrap().borrow().leader == Some(leader)
-    })
-    .await;
+    wait_until("a leader is known", async || known_leader(host) == Some(leader)).await;
     propose(host, "one".to_owned()).await;
     assert!(
         !host.remove_group(GROUP).await,
         "a group with a leader is not removed"
     );
 
-    let change = |change| cluster.hosts[&leader].conf_change(GROUP, change);
-    change(ConfChange::Remove(follower)).await.unwrap();
+    // A node that is no longer a member loses its leader, and can then delete the group with its state.
+    let change_members = |change| cluster.hosts[&leader].conf_change(GROUP, change);
+    change_members(ConfChange::Remove(follower)).await.unwrap();
     wait_until("the leaderless group is removed", async || {
         host.remove_group(GROUP).await
     })
@@ -529,13 +545,11 @@ async fn a_removed_group_is_deleted_and_can_be_added_again() {
     assert!(host.status(GROUP).await.is_none() && cluster.machines[&follower].lines().is_empty());
 
     // The node joins again with an empty log.
-    let group_config = GroupConfig {
-        id: GROUP,
-        initial: Vec::new(),
-        machine: Box::new(cluster.machines[&follower].clone()),
-    };
-    host.add_group(group_config).await.unwrap();
-    change(ConfChange::AddLearner(peer(follower))).await.unwrap();
+    let empty_group = group_config(&[], &cluster.machines[&follower]);
+    host.add_group(empty_group).await.unwrap();
+    change_members(ConfChange::AddLearner(peer(follower)))
+        .await
+        .unwrap();
     wait_until("the re-added member has caught up", async || {
         cluster.machines[&follower].lines() == ["one"]
     })
@@ -552,6 +566,7 @@ async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
     for n in 0..30 {
         propose(&host, n.to_string()).await;
     }
+
     let second_start = raft_host::start(
         config(1, dir.path()),
         Arc::new(DefaultFileSystem),
@@ -563,6 +578,7 @@ async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
         "{second_start:?}"
     );
     stop(host, &routes, 1).await;
+
     // Restart with an empty state machine, so that the whole log is replayed.
     let lines = LineMachine::default();
     let host = start(1, dir.path(), &[peer(1)], &lines, &routes);
@@ -576,6 +592,8 @@ async fn a_restarted_host_replays_its_log_and_a_locked_directory_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_barriers_see_every_acknowledged_write() {
     let cluster = Arc::new(start_cluster());
+    // Thirty concurrent tasks each write through one node and then read through the next node. Concurrent
+    // calls of `read_barrier` share one read-index request.
     let mut readers = tokio::task::JoinSet::new();
     for reader in 0..30 {
         let cluster = cluster.clone();
@@ -606,11 +624,11 @@ async fn a_sole_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
     };
     let host = start_with_config(settings, &[peer(1)], &LineMachine::default(), &routes);
     propose(&host, "first".to_owned()).await;
-    // The first read confirms that the node is alone, and the second takes the shortcut for that case.
+    // The first read confirms that the node is the only member. From then on, reads skip the confirmation.
     for _ in 0..2 {
         host.read_barrier(GROUP).await.unwrap();
     }
-    // Node 2 is never started.
+    // Node 2 is never started, so there is no majority to confirm a read.
     host.conf_change(GROUP, ConfChange::AddVoter(peer(2)))
         .await
         .unwrap();
@@ -635,15 +653,18 @@ async fn a_sole_member_stops_ticking_until_it_has_a_peer() {
     host.propose(GROUP, "first".into()).await.unwrap();
     host.read_barrier(GROUP).await.unwrap();
     wait_until_ticks_stop(&host).await;
+
     host.conf_change(GROUP, ConfChange::AddLearner(peer(2)))
         .await
         .unwrap();
-    // After this call the first append has been dropped, so only a heartbeat can reach the learner.
+    // `status` returns only after the host has sent its first append to node 2. That append is lost, because
+    // node 2 is not running yet. Only a heartbeat, which needs ticks, can then reach the learner.
     host.status(GROUP).await.unwrap();
     let lines = LineMachine::default();
     let learner = start(2, dir.path(), &[], &lines, &routes);
     wait_until("the learner has caught up", async || lines.lines() == ["first"]).await;
     assert!(host.is_ticking() && learner.is_ticking());
+
     stop(learner, &routes, 2).await;
     host.conf_change(GROUP, ConfChange::Remove(2)).await.unwrap();
     wait_until_ticks_stop(&host).await;
@@ -681,12 +702,9 @@ async fn write_closed_log(dir: &Path) {
     stop(host, &routes, 1).await;
 }
 
+/// Starts node 1 again on the log that `write_closed_log` left in `dir`.
 fn open(dir: &Path, lines: LineMachine) -> Result<HostHandle, OpenError> {
-    let group = GroupConfig {
-        id: GROUP,
-        initial: vec![peer(1)],
-        machine: Box::new(lines),
-    };
+    let group = group_config(&[peer(1)], &lines);
     raft_host::start(
         config(1, dir),
         Arc::new(DefaultFileSystem),
@@ -699,6 +717,8 @@ fn open(dir: &Path, lines: LineMachine) -> Result<HostHandle, OpenError> {
 async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     write_closed_log(dir.path()).await;
+
+    // Flip one bit in the middle of the newest log file.
     let log_dir = dir.path().join("log-1");
     let mut files: Vec<_> = std::fs::read_dir(&log_dir)
         .unwrap()
@@ -710,6 +730,7 @@ async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(path, bytes).unwrap();
+
     // The first attempt may truncate the damaged tail. The second must still refuse the log.
     for attempt in 0..2 {
         let error = open(dir.path(), LineMachine::default()).unwrap_err();
@@ -761,9 +782,10 @@ async fn malformed_messages_of_a_peer_change_nothing() {
             to: UNKNOWN_NODE,
             body: body.clone(),
         });
+        let unknown_sender = 55;
         host.step(PeerMessage {
             group: UNKNOWN_GROUP,
-            from: 55,
+            from: unknown_sender,
             to: victim,
             body,
         });
@@ -829,7 +851,9 @@ impl Transport for AckDroppingTransport {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     let cluster = start_cluster();
-    let host = cluster.hosts[&wait_for_leader(&cluster.hosts[&1]).await].clone();
+    let leader = wait_for_leader(&cluster.hosts[&1]).await;
+    let host = cluster.hosts[&leader].clone();
+    // The log is compacted during these proposals, so a new member needs a snapshot.
     for n in 0..200 {
         propose(&host, format!("line {n}")).await;
     }
@@ -837,11 +861,7 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     // Add a learner whose snapshot transfer stalls.
     let lines = LineMachine::default();
     let deliver_acks = Arc::new(AtomicBool::new(false));
-    let group = GroupConfig {
-        id: GROUP,
-        initial: Vec::new(),
-        machine: Box::new(lines.clone()),
-    };
+    let group = group_config(&[], &lines);
     let transport = AckDroppingTransport {
         inner: LocalTransport(cluster.routes.clone()),
         deliver_acks: deliver_acks.clone(),
@@ -863,6 +883,7 @@ async fn the_log_is_retained_for_a_member_that_receives_a_snapshot() {
     };
     wait_until("the snapshot transfer has started", transfer_started).await;
 
+    // Without the stalled transfer, these proposals would compact the log several times.
     let applied_at_start = host.status(GROUP).await.unwrap().applied;
     for n in 200..500 {
         propose(&host, format!("line {n}")).await;
@@ -890,11 +911,7 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
 
     let dir = tempfile::tempdir().unwrap();
     let open = || {
-        let group = GroupConfig {
-            id: GROUP,
-            initial: vec![peer(1)],
-            machine: Box::<LineMachine>::default(),
-        };
+        let group = group_config(&[peer(1)], &LineMachine::default());
         Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
     };
     // Runs a round, and returns whether it sent messages before the sync and after it.
@@ -905,7 +922,7 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
             .unwrap();
         (!early.is_empty(), !late.messages.is_empty())
     };
-    // Set up a sole voter with a learner. After a restart, it wins a new term and appends in the same round.
+    // Set up a sole voter with a learner, node 2.
     let mut host = open();
     round(&mut host, vec![Input::Campaign { group: GROUP }]);
     let change = ConfChange::AddLearner(peer(2));
@@ -919,6 +936,7 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
     );
     drop(host);
 
+    // After a restart, the voter wins a new term and appends in the same round.
     let mut host = open();
     round(&mut host, Vec::new());
     let propose = |id| Input::Propose {
@@ -930,8 +948,9 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
         round(&mut host, vec![Input::Campaign { group: GROUP }, propose(2)]);
     assert!(!sent_before_sync, "the new term is not durable yet");
     assert!(sent_after_sync);
+
+    // The learner acknowledges everything, so that the leader sends the next entry at once.
     let status = host.status(GROUP).unwrap();
-    // The learner acknowledges everything.
     let body = RaftMessage {
         kind: MessageType::MsgAppendResponse as i32,
         term: status.leader.term,
@@ -945,6 +964,7 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
         body: Some(Body::Raft(body)),
     };
     round(&mut host, vec![Input::Peer(Box::new(message))]);
+    // The term is durable now, so the append need not wait for the sync.
     let (sent_before_sync, _) = round(&mut host, vec![propose(3)]);
     assert!(sent_before_sync);
 }
@@ -959,7 +979,8 @@ async fn a_log_of_few_large_entries_is_trimmed() {
         ..config(1, dir.path())
     };
     let host = start_with_config(config.clone(), &[peer(1)], &lines, &routes);
-    // A trim drops the entries that were applied before the previous trim, but only if the log is large.
+    // A trim drops the entries that were applied before the previous trim, but only if the log is larger than
+    // `purge_bytes`.
     let trim = async || {
         host.trim_log().await;
         host.status(GROUP).await.unwrap()
@@ -967,6 +988,8 @@ async fn a_log_of_few_large_entries_is_trimmed() {
     propose(&host, "small".to_owned()).await;
     let first_index = trim().await.first_index;
     assert_eq!(trim().await.first_index, first_index, "a small log is kept");
+
+    // The log grows large. The first trim drops only the small entry, and the second drops the large entries.
     let first_large_index = propose(&host, "x".repeat(7_000)).await.index;
     for _ in 0..100 {
         propose(&host, "x".repeat(7_000)).await;
@@ -978,6 +1001,8 @@ async fn a_log_of_few_large_entries_is_trimmed() {
     );
     let status = trim().await;
     assert!(status.log_bytes <= config.log.purge_bytes, "{status:?}");
+
+    // The host restarts on the trimmed log.
     stop(host, &routes, 1).await;
     let host = start_with_config(config, &[peer(1)], &lines, &routes);
     // One small line, 101 large ones, and this one.
@@ -986,10 +1011,13 @@ async fn a_log_of_few_large_entries_is_trimmed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn applied_proposals_survive_a_power_cut() {
+    // `begin` runs this test again under `strace`, and checks that all files are durable at every
+    // `acknowledge`. Only that second run gets a scenario.
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
-    // The mark is only a lower bound, and the lock does not survive a reboot.
+    // Neither file needs to be durable. `MARK` is only a lower bound for the end of the log, and the lock
+    // does not survive a reboot anyway.
     scenario.ignore("MARK");
     scenario.ignore("LOCK");
     // In this test the rewrite file holds only its header, which raft-engine rewrites if it is torn.
@@ -998,6 +1026,7 @@ async fn applied_proposals_survive_a_power_cut() {
     let host = start(1, scenario.dir(), &[peer(1)], &LineMachine::default(), &routes);
     // These proposals fill several log files.
     for _ in 0..4 {
+        // Pseudo-random text, so that the log's compression does not shrink it much.
         let noise = (0..10_000_u32).map(|n| format!("{:x}", n.wrapping_mul(0x9e37_79b9)));
         propose(&host, noise.collect()).await;
         scenario.acknowledge("propose");

@@ -54,8 +54,8 @@ pub fn size<T>(standard: T, full: T) -> T {
     if is_full() { full } else { standard }
 }
 
-/// Chooses and prints the seed for a randomised test: the `SEED` environment variable if it is set, a random
-/// seed under `./test --full`, and `fixed` otherwise.
+/// Chooses and prints the seed for a randomised test. The `SEED` environment variable takes precedence.
+/// Without it, the seed is random under `./test --full`, and `fixed` at the other levels.
 ///
 /// # Panics
 /// Panics if `SEED` is not a number.
@@ -67,7 +67,8 @@ pub fn seed(fixed: u64) -> u64 {
             assert!(seed.is_some(), "SEED is `{text}`; use a number");
             seed.unwrap_or(fixed)
         }
-        Err(_) => size(fixed, RandomState::new().hash_one(fixed)),
+        Err(_) if is_full() => RandomState::new().hash_one(fixed),
+        Err(_) => fixed,
     };
     println!("SEED={seed}");
     seed

@@ -3,8 +3,8 @@
 //!
 //! This crate does not know about any service, and only tests and benchmarks depend on it.
 //!
-//! Entry points: [`wait::until`], [`free_port`], [`reserve_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
-//! [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`].
+//! Entry points: [`wait::until`], [`free_port`], [`reserve_port`], [`size`], [`seed`], [`requires_full`],
+//! [`skip`], [`unsupported`], [`S3Server`], [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`].
 //!
 //! Invariants:
 //! - a port is never leased twice at the same time, and a lease leaves no files behind;

@@ -52,6 +52,10 @@ impl S3Server {
             .iter()
             .map(|_| free_port())
             .collect::<io::Result<Vec<_>>>()?;
+        let port_arguments = PORT_OPTIONS
+            .iter()
+            .zip(&ports)
+            .map(|(option, lease)| format!("-{option}={}", lease.port()));
         let log = directory.join("weed.log");
         let spawned = Command::new("weed")
             .args([
@@ -73,12 +77,7 @@ impl S3Server {
                 "-volume.minFreeSpace=100MiB",
             ])
             .args(["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"])
-            .args(
-                PORT_OPTIONS
-                    .iter()
-                    .zip(&ports)
-                    .map(|(name, port)| format!("-{name}={}", port.port())),
-            )
+            .args(port_arguments)
             .current_dir(directory)
             .env("TMPDIR", directory)
             .stdin(Stdio::null())
@@ -93,9 +92,9 @@ impl S3Server {
             }
             Err(error) => return Err(error),
         };
-        // Wait until the server responds or has exited.
+
         let started = wait::try_until("SeaweedFS starts", START_TIMEOUT, || {
-            server.probe().is_ok() || !matches!(server.process.try_wait(), Ok(None))
+            server.probe().is_ok() || server.has_exited()
         });
         if started.is_err() || server.process.try_wait()?.is_some() {
             let log = fs::read_to_string(log)?;
@@ -110,12 +109,16 @@ impl S3Server {
         format!("http://127.0.0.1:{}", self.ports[0].port())
     }
 
+    fn has_exited(&mut self) -> bool {
+        !matches!(self.process.try_wait(), Ok(None))
+    }
+
     /// Succeeds once the S3 port sends the start of an HTTP response, whatever its status.
     fn probe(&self) -> io::Result<()> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[0].port()))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
-        stream.read_exact(&mut [0; 12])
+        stream.read_exact(&mut [0; "HTTP/1.0 200".len()])
     }
 }
 

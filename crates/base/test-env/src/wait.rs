@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use hearth_types::Backoff;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
-/// The pause between checks doubles up to this length.
+/// The shortest pause between checks doubles up to this length.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
-/// Upper limit for the pause, which exceeds the backoff after a slow check.
+/// A slow check makes the next pause longer than the backoff, but never longer than this.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of one check: `true`, `Some` or `Ok` ends the wait.
@@ -160,7 +160,8 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Records a failed check, and returns the pause before the next one.
+    /// Records a failed check that took `check_time`, and returns the pause before the next check. Fails if
+    /// the time limit has passed.
     fn next_pause(&mut self, check_time: Duration, error: Option<String>) -> Result<Duration, Timeout> {
         if error.is_some() {
             self.last_error = error;
@@ -173,8 +174,8 @@ impl<'a> Schedule<'a> {
                 last_error: self.last_error.take(),
             });
         };
-        // Checks often spawn a program. Scale the pause by the check's duration and by the time already
-        // waited, so that a long wait uses an ever smaller share of a CPU.
+        // Checks often spawn a program, which costs CPU time. The pause is therefore a multiple of the
+        // check's duration: twice at first, and once more for every second already waited.
         let factor = u32::try_from(2 + waited.as_secs()).unwrap_or(u32::MAX);
         let min_pause = self.backoff.next_delay();
         let pause = check_time.saturating_mul(factor).clamp(min_pause, MAX_PAUSE);
@@ -216,12 +217,14 @@ mod tests {
     #[test]
     fn pauses_grow_and_are_longer_after_slow_checks() {
         let mut schedule = Schedule::new("", LONG_TIMEOUT);
+        // The pause doubles up to 100 ms. After a slow check it is twice the check's duration, up to 1 s.
         let pauses_ms = [0, 0, 0, 0, 0, 0, 0, 0, 150, 900, 0].map(|check_ms| {
             let pause = schedule.next_pause(Duration::from_millis(check_ms), None);
             pause.unwrap().as_millis()
         });
         assert_eq!(pauses_ms, [2, 4, 8, 16, 32, 64, 100, 100, 300, 1000, 100]);
 
+        // After 8 s of waiting, the pause is ten times the check's duration.
         schedule.started -= Duration::from_secs(8);
         let late_pause = schedule.next_pause(Duration::from_millis(50), None).unwrap();
         assert!(late_pause >= Duration::from_millis(500), "{late_pause:?}");

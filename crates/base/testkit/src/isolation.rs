@@ -10,10 +10,11 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::netns::{NetnsError, available, run_command};
 
+/// An unused argument of `mount`, with the type that its generic parameters need.
 const NONE: Option<&str> = None;
 
-/// The network and mount namespaces of the thread that [`IsolatedNamespace::run`] spawns, which are inherited by every
-/// thread and process that it starts.
+/// The network and mount namespaces of the thread that [`IsolatedNamespace::run`] spawns. Every thread and
+/// process that this thread starts inherits them.
 #[derive(Debug)]
 pub struct IsolatedNamespace(());
 
@@ -31,36 +32,40 @@ impl IsolatedNamespace {
                 return Ok(());
             }
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
+            // Keep the test's mounts from propagating to the host.
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
             run_command(&["ip", "link", "set", "lo", "up"]).map_err(io::Error::other)?;
+            // Create the empty chain `cut` for outgoing packets, to which `Self::cut` adds its rules.
             let chain =
                 "add table inet island; add chain inet island cut { type filter hook output priority 0; }";
             run_command(&["nft", chain]).map_err(io::Error::other)?;
             test(Some(&IsolatedNamespace(())));
             Ok(())
         };
+        // `unshare` affects only the calling thread, so a new thread leaves the caller's namespaces alone.
         std::thread::scope(|scope| scope.spawn(run_in_namespace).join())
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Drops the packets that processes in `group` send to the TCP `port`, until [`IsolatedNamespace::heal`] is called.
-    /// Connections in the other direction are not affected.
+    /// Drops the packets that processes in the Unix group `group` send to the TCP `port`, until
+    /// [`IsolatedNamespace::heal`] is called. Connections in the other direction are not affected.
     pub fn cut(&self, group: u32, port: u16) -> Result<(), NetnsError> {
-        run_command(&[
-            "nft",
-            &format!("add rule inet island cut meta skgid {group} tcp dport {port} counter drop"),
-        ])
-        .map(drop)
+        let rule = format!("add rule inet island cut meta skgid {group} tcp dport {port} counter drop");
+        run_command(&["nft", &rule])?;
+        Ok(())
     }
 
     /// Removes all partitions and returns the number of packets that were dropped.
     pub fn heal(&self) -> Result<u64, NetnsError> {
         let rules = run_command(&["nft", "list chain inet island cut"])?;
         run_command(&["nft", "flush chain inet island cut"])?;
-        let counters = rules.split("packets ").skip(1);
-        Ok(counters
-            .filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok())
-            .sum())
+        // Each rule is listed as `... counter packets 12 bytes 720 drop`.
+        let mut dropped_packets = 0;
+        for after_label in rules.split("packets ").skip(1) {
+            let count = after_label.split(' ').next().unwrap_or_default();
+            dropped_packets += count.parse::<u64>().unwrap_or(0);
+        }
+        Ok(dropped_packets)
     }
 
     /// Mounts an empty in-memory file system of `mib` MiB at `mount_point`.
@@ -91,7 +96,9 @@ impl Disk {
     /// Fills all remaining space. The space is freed when the returned file is closed.
     pub fn fill(&self) -> io::Result<std::fs::File> {
         let mut filler = tempfile::tempfile_in(&self.mount_point)?;
-        match io::copy(&mut io::repeat(0).take(u64::from(self.mib) << 20), &mut filler) {
+        // Writing as much as the whole disk holds is expected to end with `StorageFull`.
+        let mut zeros = io::repeat(0).take(u64::from(self.mib) << 20);
+        match io::copy(&mut zeros, &mut filler) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
             _ => Ok(filler),
         }

@@ -29,9 +29,10 @@ pub enum NetnsError {
 
 /// Runs a command, given as the program followed by its arguments, and returns its output.
 pub(crate) fn run_command(args: &[&str]) -> Result<String, NetnsError> {
-    let mut command = Command::new(args.first().copied().unwrap_or("ip"));
-    command.args(args.get(1..).unwrap_or(&[]));
-    let (status, output) = run_bounded(args.first().unwrap_or(&"ip"), command, COMMAND_TIMEOUT)?;
+    let program = args.first().copied().unwrap_or("ip");
+    let mut command = Command::new(program);
+    command.args(args.iter().skip(1));
+    let (status, output) = run_bounded(program, command, COMMAND_TIMEOUT)?;
     if status.success() {
         return Ok(output);
     }
@@ -146,6 +147,7 @@ impl Network {
         Ok(network)
     }
 
+    /// Adds a namespace. A veth pair connects its `eth0` to a new port of the bridge.
     fn add(&mut self, label: &str, address: Ipv4Addr) -> Result<(), NetnsError> {
         let member = Namespace::new(label)?;
         let port = format!("port{}", self.members.len());

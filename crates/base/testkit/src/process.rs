@@ -91,10 +91,8 @@ impl Process {
     pub fn log_tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
-        lines
-            .get(lines.len().saturating_sub(LOG_TAIL_LINES)..)
-            .unwrap_or(&[])
-            .join("\n")
+        let first_line = lines.len().saturating_sub(LOG_TAIL_LINES);
+        lines[first_line..].join("\n")
     }
 
     fn io_error(&self, source: io::Error) -> ProcessError {
@@ -128,11 +126,14 @@ impl Process {
         }
     }
 
-    /// Sends SIGKILL and waits for the exit. Also removes the shared memory of a preloaded libfaketime, which
-    /// gets no chance to clean up.
+    /// Sends SIGKILL and waits for the exit.
+    ///
+    /// A test may preload libfaketime to shift the process's clock. A killed process cannot remove that
+    /// library's shared memory files, so they are removed here.
     pub fn kill(&mut self) -> Result<ExitStatus, ProcessError> {
         self.child.kill().map_err(|error| self.io_error(error))?;
-        // Remove the files before waiting, while the process id in their names cannot be reused.
+        // The file names contain the process id. Remove the files before waiting, because another process
+        // may get that id afterwards.
         if !self.is_reaped {
             for name in ["faketime_shm", "sem.faketime_sem"] {
                 let _ = fs::remove_file(format!("/dev/shm/{name}_{}", self.pid()));
@@ -171,7 +172,8 @@ impl Process {
             if TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok() {
                 return Ok(Some(()));
             }
-            process.check_alive().map(|()| None)
+            process.check_alive()?;
+            Ok(None)
         })
     }
 
@@ -180,23 +182,27 @@ impl Process {
         self.wait_until(&format!("`{text}` in its log"), timeout, |process| {
             // Check for an exit before reading the log, because `text` may be the last thing that the process
             // writes.
-            let alive = process.check_alive();
+            let liveness = process.check_alive();
             if process.log().contains(text) {
                 return Ok(Some(()));
             }
-            alive.map(|()| None)
+            liveness?;
+            Ok(None)
         })
     }
 
-    /// Polls `check` until it returns a value. An error from `check` ends the wait immediately.
+    /// Polls `check` until it returns `Ok(Some(_))`. An error from `check` ends the wait immediately.
     fn wait_until<T>(
         &mut self,
         event: &str,
         timeout: Duration,
         mut check: impl FnMut(&mut Process) -> Result<Option<T>, ProcessError>,
     ) -> Result<T, ProcessError> {
-        let outcome = wait::try_until(event, timeout, || check(self).transpose());
-        outcome.map_err(|_| self.timed_out(event, timeout))?
+        // `transpose` turns both a value and an error into `Some`, which ends the polling.
+        match wait::try_until(event, timeout, || check(self).transpose()) {
+            Ok(result) => result,
+            Err(_) => Err(self.timed_out(event, timeout)),
+        }
     }
 
     fn timed_out(&self, event: &str, timeout: Duration) -> ProcessError {
@@ -246,9 +252,15 @@ mod tests {
         command
     }
 
+    /// The state letter of a process that a signal has stopped.
+    const STOPPED: char = 'T';
+
+    /// Returns the process's state letter, or `None` if the process does not exist.
     fn state(pid: u32) -> Option<char> {
+        // The file reads `PID (NAME) STATE ...`.
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(')')?.1.trim_start().chars().next()
+        let (_, after_name) = stat.rsplit_once(')')?;
+        after_name.trim_start().chars().next()
     }
 
     #[test]
@@ -267,9 +279,9 @@ mod tests {
             });
         };
         process.pause().unwrap();
-        wait_for_state(&|s| s == 'T');
+        wait_for_state(&|letter| letter == STOPPED);
         process.resume().unwrap();
-        wait_for_state(&|s| s != 'T');
+        wait_for_state(&|letter| letter != STOPPED);
         assert!(!process.kill().unwrap().success());
         assert!(process.exit_status().unwrap().is_some());
     }
@@ -286,6 +298,7 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(error.contains("no such file") && error.contains('3'), "{error}");
+
         let mut idle_process = Process::spawn("never", shell("exec sleep 60"), &log).unwrap();
         let error = idle_process
             .wait_for_port(address, Duration::from_millis(100))

@@ -1,4 +1,8 @@
 //! One group's part of the log, and its implementation of `raft::Storage`.
+//!
+//! Besides its entries, a group stores two records in raft-engine: a [`HardStateRecord`] and a
+//! [`GroupRecord`]. Methods that take a [`Batch`] change the in-memory state at once and add the matching
+//! writes to the batch, which the caller must commit.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -52,6 +56,7 @@ pub(crate) struct SnapshotPosition {
     pub(crate) membership: Option<MembershipRecord>,
 }
 
+/// A membership, with the log index from which it is in effect.
 #[derive(Clone, PartialEq, prost::Message)]
 struct MembershipAt {
     #[prost(uint64, tag = "1")]
@@ -67,10 +72,12 @@ struct GroupRecord {
     truncated_index: u64,
     #[prost(uint64, tag = "2")]
     truncated_term: u64,
-    /// Every membership that a replay may start from, oldest first.
+    /// The membership in effect at `truncated_index` and all later ones, oldest first. After a restart, the
+    /// state machine may resume at any index of the log and needs the membership at that index.
     #[prost(message, repeated, tag = "3")]
     memberships: Vec<MembershipAt>,
-    /// A snapshot whose content is being installed in the state machine.
+    /// A snapshot whose content is being installed in the state machine. If this is set after a restart, a
+    /// crash interrupted the installation, and the caller must finish or abort it.
     #[prost(message, optional, tag = "4")]
     installing: Option<SnapshotPosition>,
 }
@@ -80,22 +87,27 @@ pub(crate) struct GroupLog<F: FileSystem> {
     group: u64,
     hard_state: HardState,
     record: GroupRecord,
-    /// The stored group record's contribution to the log's digest, which detects lost records at open.
+    /// The checksum of the stored [`GroupRecord`]. The log XORs the checksums of all records into one digest,
+    /// by which it detects a lost record when it is opened.
     record_digest: u32,
-    /// The stored hard state's contribution to that digest.
+    /// The checksum of the stored [`HardStateRecord`], which is part of the same digest.
     hard_state_digest: u32,
     last_index: u64,
     last_term: u64,
+    /// The newest entries, consecutive and oldest first.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
-    /// The applied index, which describes snapshots together with `membership`.
+    /// The index of the last entry that the state machine has applied. Snapshots are taken at this index.
     applied: u64,
+    /// The membership in effect at `applied`.
     membership: Membership,
     /// The first read error. It is stored here because `raft` does not reliably propagate storage errors.
     read_error: RefCell<Option<String>>,
 }
 
 impl<F: FileSystem> GroupLog<F> {
+    /// Loads the group, or adds it to `batch` with the membership `initial` if it is new. The caller must
+    /// call [`GroupLog::start_replay_at`] before `raft` uses the log.
     pub(super) fn open(
         engine: Arc<Engine<F>>,
         dir: &Path,
@@ -124,20 +136,10 @@ impl<F: FileSystem> GroupLog<F> {
         };
         match log.engine.get(group, KEY_GROUP) {
             None => log.create(initial, batch).map_err(damaged)?,
-            Some(bytes) => {
-                log.record = GroupRecord::decode(bytes.as_slice())
-                    .map_err(|e| damaged(format!("the record of group {group}: {e}")))?;
-                let hard_state_bytes = log.engine.get(group, KEY_HARD_STATE).unwrap_or_default();
-                log.record_digest = super::record_digest(group, KEY_GROUP, &bytes);
-                log.hard_state_digest = super::record_digest(group, KEY_HARD_STATE, &hard_state_bytes);
-                let stored_hard_state = HardStateRecord::decode(hard_state_bytes.as_slice())
-                    .map_err(|e| damaged(format!("the hard state of group {group}: {e}")))?;
-                log.hard_state.term = stored_hard_state.term;
-                log.hard_state.vote = stored_hard_state.vote;
-                log.hard_state.commit = stored_hard_state.commit;
-            }
+            Some(record_bytes) => log.load(&record_bytes).map_err(damaged)?,
         }
 
+        // The entries must reach from the truncation point at least to the commit index.
         log.last_index = log.engine.last_index(group).unwrap_or(log.record.truncated_index);
         let lacks_head = log
             .engine
@@ -160,9 +162,27 @@ impl<F: FileSystem> GroupLog<F> {
         Ok(log)
     }
 
+    /// Loads a stored group. `record_bytes` is its encoded [`GroupRecord`].
+    fn load(&mut self, record_bytes: &[u8]) -> Result<(), String> {
+        let group = self.group;
+        self.record =
+            GroupRecord::decode(record_bytes).map_err(|e| format!("the record of group {group}: {e}"))?;
+        self.record_digest = super::record_digest(group, KEY_GROUP, record_bytes);
+
+        let hard_state_bytes = self.engine.get(group, KEY_HARD_STATE).unwrap_or_default();
+        self.hard_state_digest = super::record_digest(group, KEY_HARD_STATE, &hard_state_bytes);
+        let stored = HardStateRecord::decode(hard_state_bytes.as_slice())
+            .map_err(|e| format!("the hard state of group {group}: {e}"))?;
+        self.hard_state.term = stored.term;
+        self.hard_state.vote = stored.vote;
+        self.hard_state.commit = stored.commit;
+        Ok(())
+    }
+
     /// Stores a new group. `initial` is empty on a node that joins a running group; its log starts at index 0.
     fn create(&mut self, initial: &Membership, batch: &mut Batch) -> Result<(), String> {
-        if !initial.members.is_empty() {
+        let is_founding_member = !initial.members.is_empty();
+        if is_founding_member {
             self.record.truncated_index = INITIAL_INDEX_AND_TERM;
             self.record.truncated_term = INITIAL_INDEX_AND_TERM;
             self.hard_state.term = INITIAL_INDEX_AND_TERM;
@@ -178,7 +198,7 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     /// Whether the log has never been compacted. Only then may the state machine be behind the start of the
-    /// log.
+    /// log: a new group's log starts at `INITIAL_INDEX_AND_TERM`, while its empty state machine is at 0.
     pub(crate) fn is_uncompacted(&self) -> bool {
         self.record.truncated_index <= INITIAL_INDEX_AND_TERM
     }
@@ -204,25 +224,27 @@ impl<F: FileSystem> GroupLog<F> {
         self.read_error.borrow().clone()
     }
 
-    /// Starts the replay at `applied`, with the membership at that index.
+    /// Prepares to apply the entries after `applied`, the index that the state machine has reached. Restores
+    /// the membership at that index.
     ///
-    /// A power failure can lose the commit index but not a stored membership, which was written only after
-    /// its entry was committed. The commit index is therefore raised to the newest membership's index.
-    /// Otherwise the member could request votes from nodes that were removed and may no longer exist.
+    /// The stored commit index can be out of date after a power failure. A membership is stored only after
+    /// its entry was committed, so the commit index is raised to the newest stored membership's index.
+    /// Without that, this member could keep an older membership and request votes from nodes that were
+    /// removed and may no longer exist.
     pub(crate) fn start_replay_at(&mut self, applied: u64) {
         self.applied = applied;
+
         let last_change_index = self.record.memberships.last().map_or(0, |newest| newest.index);
-        self.hard_state.commit = self
-            .hard_state
-            .commit
-            .max(applied)
-            .max(last_change_index.min(self.last_index));
-        let effective = self.record.memberships.iter().rev().find(|m| m.index <= applied);
-        let record = effective.and_then(|m| m.membership.as_ref());
-        self.membership = record.map(membership_from_record).unwrap_or_default();
+        let known_committed = applied.max(last_change_index.min(self.last_index));
+        self.hard_state.commit = self.hard_state.commit.max(known_committed);
+
+        let in_effect = self.record.memberships.iter().rev().find(|m| m.index <= applied);
+        let stored = in_effect.and_then(|m| m.membership.as_ref());
+        self.membership = stored.map(membership_from_record).unwrap_or_default();
     }
 
-    /// Treats all entries as committed. This is persisted only with the next write of the hard state.
+    /// Treats all entries as committed, for recovery from a lost majority. The new commit index is persisted
+    /// only with the next write of the hard state.
     pub(crate) fn commit_everything(&mut self) {
         self.hard_state.commit = self.last_index;
     }
@@ -244,7 +266,10 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     /// Adds entries and the hard state to a batch. A change of the commit index alone is not written, because
-    /// it can be recovered from the leader. `forget_hard_state` is set only by a test that plants this bug.
+    /// it can be recovered from the leader.
+    ///
+    /// `forget_hard_state` skips the write of the hard state. It is a deliberate bug, which a test turns on
+    /// to prove that the simulator detects a lost vote.
     pub(crate) fn append(
         &mut self,
         batch: &mut Batch,
@@ -264,7 +289,7 @@ impl<F: FileSystem> GroupLog<F> {
             self.put_hard_state(batch)?;
         }
 
-        let Some(first) = entries.first().map(|e| e.index) else {
+        let Some(first_new_index) = entries.first().map(|e| e.index) else {
             return Ok(());
         };
         batch
@@ -272,8 +297,8 @@ impl<F: FileSystem> GroupLog<F> {
             .add_entries::<EntryExt>(self.group, &entries)
             .map_err(|e| e.to_string())?;
 
-        // The new entries replace any cached ones from index `first` on.
-        while self.cache.back().is_some_and(|e| e.index >= first) {
+        // The new entries replace any cached entries with the same or a higher index.
+        while self.cache.back().is_some_and(|e| e.index >= first_new_index) {
             self.cache_bytes -= self.cache.pop_back().map_or(0, |e| entry_size(&e));
         }
         for entry in entries {
@@ -288,15 +313,15 @@ impl<F: FileSystem> GroupLog<F> {
         Ok(())
     }
 
-    /// Shrinks the cache to `IDLE_CACHE_BYTES` by evicting entries before `index`, which no up-to-date member
-    /// needs.
+    /// Shrinks the cache towards `IDLE_CACHE_BYTES`, but evicts only entries before `index`. The caller
+    /// passes an index that is applied and, on a leader, that every member has reached.
     pub(crate) fn evict_before(&mut self, index: u64) {
         while self.cache_bytes > IDLE_CACHE_BYTES && self.cache.front().is_some_and(|e| e.index < index) {
             self.evict_oldest();
         }
     }
 
-    /// Stores that the entries up to `index`, which are on disk, are committed.
+    /// Raises the commit index to `index` and stores it. The entries up to `index` must be on disk already.
     pub(crate) fn set_committed(&mut self, batch: &mut Batch, index: u64) -> Result<(), String> {
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.put_hard_state(batch)
@@ -388,7 +413,8 @@ impl<F: FileSystem> GroupLog<F> {
         self.put_record(batch)
     }
 
-    /// Deletes everything except the term and vote.
+    /// Deletes everything except the term and vote from disk. The group must be opened again before it is
+    /// used, because the in-memory view of its entries is not reset.
     pub(crate) fn clear(&mut self, batch: &mut Batch) -> Result<(), String> {
         if self.last_index == 0 {
             return Ok(());
@@ -428,8 +454,9 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     fn cached(&self, index: u64) -> Option<&Entry> {
-        let first = self.cache.front()?.index;
-        self.cache.get(usize::try_from(index.checked_sub(first)?).ok()?)
+        let first_cached_index = self.cache.front()?.index;
+        let offset = index.checked_sub(first_cached_index)?;
+        self.cache.get(usize::try_from(offset).ok()?)
     }
 
     fn record_read_error(&self, index: u64, error: &str) -> raft::Error {

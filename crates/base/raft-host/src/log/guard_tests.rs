@@ -29,7 +29,8 @@ fn open(dir: &Path) -> Result<OpenLog, OpenError> {
     Ok(OpenLog { log, group })
 }
 
-/// Writes five entries and a vote, applies `tamper` to the log and reopens it. Returns the last index.
+/// Writes entries 1 to 5 and a vote, applies `tamper` to the log and reopens it. Returns the last index of
+/// the reopened log.
 fn reopen_after(tamper: impl FnOnce(&mut OpenLog)) -> Result<u64, OpenError> {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path()).unwrap();
@@ -57,7 +58,8 @@ fn reopen_after(tamper: impl FnOnce(&mut OpenLog)) -> Result<u64, OpenError> {
     open(dir.path()).map(|opened| opened.group.last_entry_index())
 }
 
-/// Writes to the engine directly, bypassing the log's digest, to simulate a lost record.
+/// Writes to raft-engine directly. The log's digest (a checksum over all records) is therefore not updated,
+/// as when a record is lost on disk.
 fn write_bypassing_digest(opened: &OpenLog, change: impl FnOnce(&mut LogBatch)) {
     let mut records = LogBatch::default();
     change(&mut records);
@@ -66,14 +68,14 @@ fn write_bypassing_digest(opened: &OpenLog, change: impl FnOnce(&mut LogBatch)) 
 
 #[track_caller]
 fn assert_damaged(outcome: Result<u64, OpenError>, expected: &str) {
-    let is_refused =
-        matches!(&outcome, Err(OpenError::Damaged { reason: what, .. }) if what.contains(expected));
+    let is_refused = matches!(&outcome, Err(OpenError::Damaged { reason, .. }) if reason.contains(expected));
     assert!(is_refused, "{outcome:?}");
 }
 
 #[test]
 fn a_log_that_lost_a_vote_or_a_groups_record_is_refused() {
-    assert_eq!(reopen_after(|_| ()).unwrap(), 5);
+    let untouched = reopen_after(|_| ());
+    assert_eq!(untouched.unwrap(), 5);
     for key in [KEY_HARD_STATE, KEY_GROUP] {
         let delete_record = |records: &mut LogBatch| records.delete(GROUP, key.to_vec());
         let outcome = reopen_after(|opened| write_bypassing_digest(opened, delete_record));
@@ -83,6 +85,7 @@ fn a_log_that_lost_a_vote_or_a_groups_record_is_refused() {
 
 #[test]
 fn a_log_that_lost_entries_at_either_end_is_refused() {
+    // Entries that the log itself has compacted away are not a loss.
     let compacted = reopen_after(|opened| {
         let mut batch = opened.log.new_batch();
         opened.group.compact(&mut batch, 2).unwrap();
@@ -90,6 +93,7 @@ fn a_log_that_lost_entries_at_either_end_is_refused() {
     });
     assert_eq!(compacted.unwrap(), 5);
 
+    // raft-engine's `Compact` drops the entries before `index`, without the log's knowledge.
     let drop_first_entry = |records: &mut LogBatch| records.add_command(GROUP, Command::Compact { index: 2 });
     let outcome = reopen_after(|opened| write_bypassing_digest(opened, drop_first_entry));
     assert_damaged(outcome, "should have all from 1 to at least 5");
@@ -106,10 +110,14 @@ fn a_log_that_lost_entries_at_either_end_is_refused() {
 #[test]
 fn a_torn_mark_slot_falls_back_to_the_previous_number() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || Mark::open(dir.path(), &Arc::new(DefaultFileSystem)).unwrap();
-    // `MARK` holds the number of the last durable batch. Writes alternate between its two slots.
-    let stored_number = || open().1;
-    let (mut mark, _) = open();
+    let open_mark = || Mark::open(dir.path(), &Arc::new(DefaultFileSystem)).unwrap();
+    let stored_number = || {
+        let (_, number) = open_mark();
+        number
+    };
+    // `MARK` holds the number of the last durable batch. Writes alternate between its two slots. In a new
+    // file, they start with the second slot.
+    let (mut mark, _) = open_mark();
     mark.write(1).unwrap();
     mark.write(2).unwrap();
     drop(mark);

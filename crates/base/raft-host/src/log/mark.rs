@@ -32,16 +32,16 @@ impl<F: FileSystem> Mark<F> {
         let mut reader = file_system.new_reader(handle.clone())?;
         let mut highest = 0;
         for slot in 0..2 {
-            highest = highest.max(read_slot(&mut reader, slot * SLOT_STRIDE_BYTES)?.unwrap_or(0));
+            if let Some(number) = read_slot(&mut reader, slot * SLOT_STRIDE_BYTES)? {
+                highest = highest.max(number);
+            }
         }
-        let writer = file_system.new_writer(handle)?;
-        Ok((
-            Mark {
-                writer,
-                next_slot: (highest + 1) % 2,
-            },
-            highest,
-        ))
+        let mark = Mark {
+            writer: file_system.new_writer(handle)?,
+            // Number `n` is stored in slot `n % 2`, so the next write does not overwrite `highest`.
+            next_slot: (highest + 1) % 2,
+        };
+        Ok((mark, highest))
     }
 
     pub(super) fn write(&mut self, number: u64) -> io::Result<()> {
@@ -57,6 +57,7 @@ impl<F: FileSystem> Mark<F> {
     }
 }
 
+/// Returns `None` if the slot was never written or is torn.
 fn read_slot(reader: &mut (impl Read + Seek), offset: u64) -> io::Result<Option<u64>> {
     let mut slot = [0u8; SLOT_BYTES];
     reader.seek(SeekFrom::Start(offset))?;
@@ -68,5 +69,6 @@ fn read_slot(reader: &mut (impl Read + Seek), offset: u64) -> io::Result<Option<
     let (Ok(value), Ok(crc)) = (<[u8; 8]>::try_from(value), <[u8; 4]>::try_from(crc)) else {
         return Ok(None);
     };
-    Ok((crc32fast::hash(&value) == u32::from_le_bytes(crc)).then_some(u64::from_le_bytes(value)))
+    let is_intact = crc32fast::hash(&value) == u32::from_le_bytes(crc);
+    Ok(is_intact.then_some(u64::from_le_bytes(value)))
 }

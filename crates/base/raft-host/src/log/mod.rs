@@ -1,15 +1,15 @@
-//! The log on disk. One `raft-engine` log holds the entries and hard states of all groups, with one append
-//! and one fsync per round.
+//! The log on disk. One `raft-engine` log holds the entries and hard states of all groups. Their writes are
+//! collected in a [`Batch`], which takes one append and one fsync.
 //!
-//! raft-engine verifies every record's checksum, but it truncates a bad last record whether that is torn or
-//! corrupt. A torn record is normal after a crash and was never acknowledged, whereas a corrupt one may have
-//! been. The mark file (`mark.rs`) distinguishes them: every batch has a sequence number, which is written to
-//! that file (without another fsync) after the batch's fsync. A log that ends before its mark has lost
-//! durable records and is refused.
+//! raft-engine verifies every record's checksum, but it silently drops a bad last record. That is right for a
+//! record that a crash has torn, which was never acknowledged. It is wrong for a record that was corrupted
+//! later, which may have been acknowledged. Two checks detect such a loss when the log is opened:
 //!
-//! raft-engine moves old records that are still needed to a second queue of files, whose tail it would
-//! truncate in the same way. Every batch therefore also stores a digest over the records of all groups, which
-//! is verified at open.
+//! - The mark (`mark.rs`). Every batch has a sequence number, which is written to a separate file after the
+//!   batch's fsync. A log that ends before that number has lost durable records and is refused.
+//! - The digest. raft-engine moves old records that are still needed to a second queue of files
+//!   (`*.rewrite`), where it also drops a bad last record. Every batch therefore stores a checksum over the
+//!   records of all groups, which must match the records that are found.
 
 mod group;
 #[cfg(test)]
@@ -53,6 +53,7 @@ struct MetaRecord {
     digest: u32,
 }
 
+/// Tells raft-engine the type of a log entry and how to get its index.
 struct EntryExt;
 
 impl MessageExt for EntryExt {
@@ -72,36 +73,40 @@ pub(crate) struct Log<F: FileSystem> {
     /// The current value of [`MetaRecord::digest`].
     digest: u32,
     dir: PathBuf,
+    /// Statistics of all syncs since the start.
     times: SyncTimes,
+    /// The current sync latency, which other threads read.
     pub(crate) latency: Arc<SyncLatency>,
 }
 
-/// The writes of one round.
+/// Writes of any number of groups that are made durable with one fsync.
 pub(crate) struct Batch {
     records: LogBatch,
-    /// How the batch changes the digest of all groups' records.
-    digest: u32,
+    /// The value to XOR into the log's digest when this batch is written.
+    digest_change: u32,
     /// Whether the batch contains a new term or vote.
     changes_term_or_vote: bool,
 }
 
 impl Batch {
-    /// Adds a group's record, and replaces `stored_digest`, its previous contribution to the log's digest.
+    /// Adds a group's record. `stored_digest` is the [`record_digest`] of the record that it replaces, and is
+    /// updated to that of the new record.
     fn put(&mut self, group: u64, key: &[u8], value: Vec<u8>, stored_digest: &mut u32) -> Result<(), String> {
         let new_digest = record_digest(group, key, &value);
-        self.digest ^= *stored_digest ^ new_digest;
+        // XOR removes the old record from the digest and adds the new record.
+        self.digest_change ^= *stored_digest ^ new_digest;
         *stored_digest = new_digest;
         self.records
             .put(group, key.to_vec(), value)
             .map_err(|e| e.to_string())
     }
 
-    /// Whether the batch has records to sync but no new term or vote, so that earlier output may be sent
-    /// before the sync.
+    /// Whether the batch has records to sync but no new term or vote. Only then may the host send its pending
+    /// messages before the sync.
     ///
-    /// A sole voter becomes the leader of a new term immediately. If it sent entries of that term to a
-    /// learner and lost power before the term was durable, it could lead the same term again with different
-    /// entries.
+    /// A new term must be synced first, because a sole voter becomes the leader of that term immediately. If
+    /// it sent entries of that term to a learner and lost power before the term was durable, it could lead
+    /// the same term again with different entries.
     pub(crate) fn has_only_entries(&self) -> bool {
         !self.records.is_empty() && !self.changes_term_or_vote
     }
@@ -156,10 +161,12 @@ impl<F: FileSystem> Log<F> {
         };
         // raft-engine panics on some kinds of corruption. Turn that into an error that the operator can act
         // on.
-        let opening = AssertUnwindSafe(|| Engine::open_with_file_system(engine_config, file_system.clone()));
-        let engine = catch_unwind(opening)
-            .map_err(|panic| damaged(crate::error::panic_text(&*panic)))?
-            .map_err(|e| open_error(dir, e))?;
+        let open_engine =
+            AssertUnwindSafe(|| Engine::open_with_file_system(engine_config, file_system.clone()));
+        let engine = match catch_unwind(open_engine) {
+            Ok(result) => result.map_err(|e| open_error(dir, e))?,
+            Err(panic) => return Err(damaged(crate::error::panic_text(&*panic))),
+        };
 
         // Refuse a log that has lost durable records.
         let meta = engine.get(META_GROUP, KEY_META).unwrap_or_default();
@@ -184,7 +191,8 @@ impl<F: FileSystem> Log<F> {
             ));
         }
 
-        if seq == 0 {
+        let is_new_log = seq == 0;
+        if is_new_log {
             // raft-engine syncs the directory after creating every file except the first.
             durable::sync_dir(dir).map_err(io_error)?;
         }
@@ -207,10 +215,7 @@ impl<F: FileSystem> Log<F> {
     ) -> Result<GroupLog<F>, OpenError> {
         let mut batch = self.new_batch();
         let log = GroupLog::open(self.engine.clone(), &self.dir, group, initial, &mut batch)?;
-        self.commit(batch).map_err(|e| OpenError::Io {
-            dir: self.dir.clone(),
-            reason: e.reason,
-        })?;
+        self.commit(batch).map_err(|e| self.io_error(e.reason))?;
         Ok(log)
     }
 
@@ -224,11 +229,15 @@ impl<F: FileSystem> Log<F> {
         let mut batch = self.new_batch();
         group_log
             .clear(&mut batch)
-            .and_then(|()| self.commit(batch).map_err(|e| e.reason))
-            .map_err(|reason| OpenError::Io {
-                dir: self.dir.clone(),
-                reason,
-            })
+            .map_err(|reason| self.io_error(reason))?;
+        self.commit(batch).map_err(|e| self.io_error(e.reason))
+    }
+
+    fn io_error(&self, reason: String) -> OpenError {
+        OpenError::Io {
+            dir: self.dir.clone(),
+            reason,
+        }
     }
 
     /// Whether the log has a record of `group`.
@@ -239,13 +248,14 @@ impl<F: FileSystem> Log<F> {
     pub(crate) fn new_batch(&self) -> Batch {
         Batch {
             records: LogBatch::default(),
-            digest: 0,
+            digest_change: 0,
             changes_term_or_vote: false,
         }
     }
 
-    /// Writes an empty batch to bring the mark up to date. After a power failure the mark may be far behind,
-    /// and until the next batch a corrupt tail would look like one that was never written.
+    /// Writes an empty batch to bring the mark up to date. The mark is never synced, so after a power failure
+    /// it may be far behind the log. Until the next batch, a corruption of the batches after the mark would
+    /// then go unnoticed.
     pub(crate) fn refresh_mark(&mut self) -> Result<(), Fatal> {
         if self.seq == 0 {
             return Ok(());
@@ -265,7 +275,7 @@ impl<F: FileSystem> Log<F> {
 
     fn write(&mut self, mut batch: Batch) -> Result<(), Fatal> {
         self.seq += 1;
-        self.digest ^= batch.digest;
+        self.digest ^= batch.digest_change;
         let meta = MetaRecord {
             seq: self.seq,
             digest: self.digest,

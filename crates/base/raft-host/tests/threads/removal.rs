@@ -33,8 +33,8 @@ impl Cluster {
         self.hosts.insert(node, host.unwrap());
     }
 
-    /// Gives `input` to `node` and delivers messages until none is in flight. Messages that match `should_withhold` are
-    /// withheld.
+    /// Gives `input` to `node` and delivers messages until none is in flight. Messages that match
+    /// `should_withhold` are put into `withheld` instead.
     fn deliver(&mut self, node: NodeId, input: Input, should_withhold: impl Fn(&PeerMessage) -> bool) {
         let mut inputs = VecDeque::from([(node, input)]);
         while let Some((node, input)) = inputs.pop_front() {
@@ -63,17 +63,19 @@ impl Cluster {
         let mut cluster = Cluster::default();
         (1..=4).for_each(|node| cluster.start(node, dir));
         cluster.deliver(1, Input::Campaign { group: GROUP }, withhold_nothing);
-        let index = cluster.hosts[&1].status(GROUP).unwrap().last_index + 1;
+        let removal_index = cluster.hosts[&1].status(GROUP).unwrap().last_index + 1;
         let removal = Input::ConfChange {
             group: GROUP,
             id: 1,
             change: ConfChange::Remove(4),
         };
-        cluster.deliver(1, removal, |message| {
-            let announces_commit = matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= index);
+        let tells_2_or_3_of_commit = |message: &PeerMessage| {
+            let announces_commit =
+                matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= removal_index);
             announces_commit && [2, 3].contains(&message.to)
-        });
-        assert_eq!(cluster.hosts[&1].status(GROUP).unwrap().commit, index);
+        };
+        cluster.deliver(1, removal, tells_2_or_3_of_commit);
+        assert_eq!(cluster.hosts[&1].status(GROUP).unwrap().commit, removal_index);
         cluster
     }
 }
@@ -82,24 +84,25 @@ impl Cluster {
 fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::during_removal(dir.path());
-    // The leader neither applies nor acknowledges the removal while no other remaining voter knows of the commit.
+    // No other remaining voter knows of the commit yet. Until one does, the leader neither applies nor
+    // acknowledges the removal.
     assert_eq!(cluster.replies, []);
     assert_eq!(cluster.voters(1), [1, 2, 3, 4]);
 
     // Once node 2 knows, the removal is acknowledged. Node 3 still hears nothing.
-    for message in std::mem::take(&mut cluster.withheld)
-        .into_iter()
-        .filter(|m| m.to == 2)
-    {
-        cluster.deliver(2, Input::Peer(Box::new(message)), |message| message.to == 3);
+    let withheld = std::mem::take(&mut cluster.withheld);
+    let is_for_node_3 = |message: &PeerMessage| message.to == 3;
+    for message in withheld.into_iter().filter(|message| message.to == 2) {
+        cluster.deliver(2, Input::Peer(Box::new(message)), is_for_node_3);
     }
     assert!(matches!(cluster.replies[..], [Reply::ConfChanged(1, Ok(_))]));
     assert_eq!(cluster.voters(3), [1, 2, 3, 4]);
 
     // Nodes 1 and 4 fail. The other two must still be able to elect a leader.
     cluster.hosts.retain(|node, _| [2, 3].contains(node));
-    for node in [2, 3].repeat(100) {
-        cluster.deliver(node, Input::Tick, withhold_nothing);
+    for _ in 0..100 {
+        cluster.deliver(2, Input::Tick, withhold_nothing);
+        cluster.deliver(3, Input::Tick, withhold_nothing);
     }
     let leader = cluster.hosts[&3].leader(GROUP).unwrap().leader;
     assert!(matches!(leader, Some(2 | 3)), "{leader:?}");
@@ -111,6 +114,8 @@ fn a_leader_that_restarts_remembers_a_removal_that_only_the_removed_voter_knows(
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::during_removal(dir.path());
     assert_eq!(cluster.voters(4), [1, 2, 3]);
+
+    // All nodes stop, and only node 1 returns. It must learn of the commit from its own log.
     cluster.hosts.clear();
     cluster.start(1, dir.path());
     cluster.deliver(1, Input::Tick, withhold_nothing);

@@ -1,8 +1,11 @@
 //! Checks that code survives a power cut, based on the system calls that it actually makes.
 //!
-//! [`begin`] runs the calling test again under `strace`, with its threads and child processes. It replays the calls on a model
-//! in which a file's contents are durable only after a sync of the file, and a name only after a sync of its directory. The
-//! test fails if:
+//! [`begin`] runs the calling test again under `strace`, with its threads and child processes. It then
+//! replays the calls on a model of a file system. In that model, a file's contents are durable only after a
+//! sync of the file, and a name only after a sync of its directory.
+//!
+//! A *step* is an operation of the code under test that promises durability when it returns. The test fails
+//! if:
 //!
 //! 1. anything below [`Scenario::dir`] is not durable when a step is [acknowledged](Scenario::acknowledge);
 //! 2. a file or directory is renamed or linked before its contents are durable;
@@ -20,8 +23,8 @@
 //!
 //! The model does not see permissions, times, or writes through `mmap` or `io_uring`. Paths must be absolute.
 //!
-//! A pattern is matched against a path relative to the directory, and against each suffix of it that starts
-//! after a `/`. `*` matches any text.
+//! Some methods take a path *pattern*, in which `*` matches any text. A pattern is matched against the path
+//! relative to [`Scenario::dir`], and also against each suffix of that path that starts after a `/`.
 
 mod model;
 mod replay;
@@ -40,8 +43,8 @@ use replay::Mark;
 /// [`TRACE_FILE`].
 const WORK_DIR_VARIABLE: &str = "HEARTH_TEST_POWER_CUT";
 const DATA_DIR: &str = "data";
-/// A file with one line per [`Mark`]. The trace shows when each line was written, which orders the marks
-/// among the system calls.
+/// A file with one line per [`Mark`], which records one of the test's calls on its [`Scenario`]. The trace
+/// shows when each line was written, which orders the marks among the system calls.
 const MARKS_FILE: &str = "marks";
 const TRACE_FILE: &str = "trace";
 
@@ -75,12 +78,14 @@ impl Scenario {
         self.mark(Mark::Ignore, pattern);
     }
 
-    /// Exempts the renames and removals of these paths from rules 3 and 4, for example because they run concurrently.
+    /// Exempts the renames and removals of these paths from the module's rules 3 and 4, which are about the
+    /// order of changes. Use it, for example, for changes that run concurrently.
     pub fn allow_any_order(&self, pattern: &str) {
         self.mark(Mark::AnyOrder, pattern);
     }
 
-    /// Requires that at least one matching file would survive a power cut at every moment until the next acknowledgement.
+    /// Requires that at least one matching file would survive a power cut at every moment until the next
+    /// acknowledgement.
     pub fn protect(&self, pattern: &str) {
         self.mark(Mark::Protect, pattern);
     }
@@ -111,16 +116,18 @@ impl Scenario {
 #[must_use]
 #[expect(clippy::panic, reason = "only tests call it")]
 pub fn begin() -> Option<Scenario> {
-    let scenario = Scenario::for_traced_process().unwrap_or_else(|error| panic!("{error}"));
-    if scenario.is_none() {
-        let violations = trace_this_test().unwrap_or_else(|error| panic!("{error}"));
-        assert!(
-            violations.is_empty(),
-            "a power cut could lose or damage data:\n{}",
-            violations.join("\n")
-        );
+    if let Some(scenario) = Scenario::for_traced_process().unwrap_or_else(|error| panic!("{error}")) {
+        return Some(scenario);
     }
-    scenario
+
+    // This is the original process.
+    let violations = trace_this_test().unwrap_or_else(|error| panic!("{error}"));
+    assert!(
+        violations.is_empty(),
+        "a power cut could lose or damage data:\n{}",
+        violations.join("\n")
+    );
+    None
 }
 
 /// Reruns the current test under `strace` and returns the rule violations.
@@ -139,6 +146,7 @@ fn trace_this_test() -> io::Result<Vec<String>> {
         .env(WORK_DIR_VARIABLE, &work_dir)
         .output()
         .map_err(|error| io::Error::other(format!("cannot run strace ({error}); ./test installs it")))?;
+    // The marks file is missing if the traced process never reached `begin`.
     if !output.status.success() || !work_dir.join(MARKS_FILE).exists() {
         return Err(io::Error::other(format!(
             "the scenario failed under strace:\n{}{}",

@@ -16,13 +16,16 @@ const ROOT: InodeId = 0;
 struct Inode {
     has_data: bool,
     has_unsynced_data: bool,
+    /// The directory's entries as a running process sees them.
     entries: BTreeMap<OsString, InodeId>,
+    /// The directory's entries at its last sync, to which a power cut may return them.
     synced_entries: BTreeMap<OsString, InodeId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ChangeKind {
     Contents,
+    /// A directory entry was added, or now points to another inode.
     Name,
     Removal,
 }
@@ -87,13 +90,13 @@ impl FileSystem {
     }
 
     pub(super) fn link(&mut self, inode: InodeId, path: &Path) -> Option<()> {
-        let (dir, name) = self.entry(path)?;
+        let (dir, name) = self.parent_and_name(path)?;
         dir.entries.insert(name.to_owned(), inode);
         Some(())
     }
 
     pub(super) fn unlink(&mut self, path: &Path) -> Option<InodeId> {
-        let (dir, name) = self.entry(path)?;
+        let (dir, name) = self.parent_and_name(path)?;
         dir.entries.remove(name)
     }
 
@@ -114,27 +117,36 @@ impl FileSystem {
         self.inodes.iter_mut().for_each(Inode::sync);
     }
 
-    /// Returns the unsynced changes to the file `path`, or below the directory `path`. The directory entry of
-    /// `path` itself is not included.
-    pub(super) fn unsynced(&self, path: &Path) -> Vec<Change> {
+    /// Returns the unsynced changes to the file `root`, or below the directory `root`. The directory entry of
+    /// `root` itself is not included.
+    pub(super) fn unsynced(&self, root: &Path) -> Vec<Change> {
         let mut changes = Vec::new();
-        for path in self.tree(path) {
-            let Some(inode) = self.find(&path).map(|inode| &self.inodes[inode]) else {
+        for path in self.tree(root) {
+            let Some(inode_id) = self.find(&path) else {
                 continue;
             };
+            let inode = &self.inodes[inode_id];
             let names: BTreeSet<_> = inode.entries.keys().chain(inode.synced_entries.keys()).collect();
             for name in names {
-                let kind = match inode.entries.get(name) {
-                    current if current == inode.synced_entries.get(name) => continue,
-                    Some(_) => ChangeKind::Name,
-                    None => ChangeKind::Removal,
+                let current = inode.entries.get(name);
+                if current == inode.synced_entries.get(name) {
+                    continue;
+                }
+                let kind = if current.is_some() {
+                    ChangeKind::Name
+                } else {
+                    ChangeKind::Removal
                 };
-                let path = path.join(name);
-                changes.push(Change { path, kind });
+                changes.push(Change {
+                    path: path.join(name),
+                    kind,
+                });
             }
             if inode.has_unsynced_data {
-                let kind = ChangeKind::Contents;
-                changes.push(Change { path, kind });
+                changes.push(Change {
+                    path,
+                    kind: ChangeKind::Contents,
+                });
             }
         }
         changes
@@ -152,7 +164,7 @@ impl FileSystem {
     }
 
     /// Returns the parent directory of `path`, and the name of `path` in it.
-    fn entry<'a>(&mut self, path: &'a Path) -> Option<(&mut Inode, &'a OsStr)> {
+    fn parent_and_name<'a>(&mut self, path: &'a Path) -> Option<(&mut Inode, &'a OsStr)> {
         let dir = self.find(path.parent()?)?;
         Some((&mut self.inodes[dir], path.file_name()?))
     }

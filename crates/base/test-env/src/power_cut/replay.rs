@@ -1,4 +1,8 @@
-//! Replays a trace on the model, and applies the rules that the parent module lists.
+//! Replays a trace of system calls on the file system model, and reports what a power cut could break.
+//!
+//! The scenario (the test) divides the trace into *steps*. A step ends when it is *acknowledged*, which means
+//! that the code under test has reported it as complete. The rules are numbered as in the parent module, and
+//! each is stated at the function that checks it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -36,6 +40,7 @@ impl Mark {
         Self::Protect,
     ];
 
+    /// Returns the mark's line in the marks file. `text` is the step's name or the pattern.
     pub(super) fn line(self, text: &str) -> String {
         format!("{self:?} {text}\n")
     }
@@ -59,14 +64,18 @@ struct Step<'a> {
 
 struct Replay<'a> {
     files: FileSystem,
+    /// Patterns from [`Mark::Ignore`].
     ignored: Vec<&'a str>,
+    /// Patterns from [`Mark::AnyOrder`].
     any_order: Vec<&'a str>,
     has_acknowledgement: bool,
     step: Step<'a>,
+    /// The violations of all acknowledged steps.
     violations: Vec<String>,
 }
 
-/// Replays `calls` and returns the rule violations, each prefixed with the name of its step.
+/// Replays `calls` and returns the rule violations, each prefixed with the name of its step. `marks` has one
+/// line for each [`Call::Mark`], in the same order.
 pub(super) fn replay(calls: &[Call], marks: &str) -> Result<Vec<String>, String> {
     let mut replay = Replay {
         files: FileSystem::new(),
@@ -125,17 +134,23 @@ impl<'a> Replay<'a> {
         match call {
             Call::Create(path) | Call::CreateDir(path) => files.create(path),
             Call::Truncate(path) if files.has_data(path) => files.write(path),
-            Call::Truncate(_) | Call::Mark => Some(()),
+            // Truncating an empty file changes nothing.
+            Call::Truncate(_) => Some(()),
+            Call::Mark => Some(()),
             Call::Write(path) => files.write(path),
             Call::Sync(path) => files.sync(path),
-            Call::Link { from, to } => files.link(files.find(from)?, to),
+            Call::Link { from, to } => {
+                let inode = files.find(from)?;
+                files.link(inode, to)
+            }
             Call::Rename { from, to } => {
                 let inode = files.unlink(from)?;
                 files.link(inode, to)
             }
             Call::Exchange { first, second } => {
                 let first_inode = files.find(first)?;
-                files.link(files.find(second)?, first)?;
+                let second_inode = files.find(second)?;
+                files.link(second_inode, first)?;
                 files.link(first_inode, second)
             }
             // The path may be unknown, because the trace does not show the creation of sockets.
@@ -146,10 +161,12 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Checks the rules that depend on the state before `call`, and notes whether the step has changed anything.
+    /// Checks the rules that depend on the state before `call`, and notes whether the step has changed
+    /// anything.
     fn check_before(&mut self, call: &Call) {
         let changed_path = match call {
             Call::Mark | Call::Sync(_) => return,
+            // Opening an existing file with `O_CREAT` changes nothing.
             Call::Create(path) if self.files.find(path).is_some() => return,
             Call::Create(path) | Call::CreateDir(path) | Call::Write(path) => path,
             Call::Truncate(path) => {
@@ -159,7 +176,7 @@ impl<'a> Replay<'a> {
                 path
             }
             Call::Link { from, to } => {
-                self.check_source(from, to);
+                self.check_source_is_durable(from, to);
                 to
             }
             Call::Rename { from, to }
@@ -167,23 +184,26 @@ impl<'a> Replay<'a> {
                 first: from,
                 second: to,
             } => {
-                self.check_source(from, to);
+                self.check_source_is_durable(from, to);
                 self.check_order(from, to, "is put in place");
                 to
             }
             Call::Remove(path) => {
-                if self.files.find_synced(path).is_some() {
+                let is_durable_name = self.files.find_synced(path).is_some();
+                if is_durable_name {
                     self.check_order(path, path, "is removed");
                 }
                 self.record_destruction(path);
                 path
             }
         };
-        self.step.has_changes |= !self.is_ignored(changed_path);
+        if !self.is_ignored(changed_path) {
+            self.step.has_changes = true;
+        }
     }
 
     /// Checks rule 2: the contents of `from` must be durable before it is renamed or linked.
-    fn check_source(&mut self, from: &Path, to: &Path) {
+    fn check_source_is_durable(&mut self, from: &Path, to: &Path) {
         if self.is_ignored(to) {
             return;
         }
@@ -193,12 +213,14 @@ impl<'a> Replay<'a> {
     }
 
     /// Checks rule 3: earlier writes and new names must be durable before `target` is replaced or removed.
-    /// `source` is the name that disappears.
+    /// `source` is the name that disappears: the old name in a rename, and `target` itself in a removal.
+    /// `action` describes the call in the message.
     fn check_order(&mut self, source: &Path, target: &Path, action: &str) {
         if !self.is_ordered(target) {
             return;
         }
         for change in self.unsynced(Path::new(ROOT_DIR)) {
+            // Removals may become durable in any order. Changes at or below `source` move or vanish with it.
             let is_exempt = change.kind == ChangeKind::Removal || change.path.starts_with(source);
             if !is_exempt {
                 self.report(format!("`{}` {action} while {change}", target.display()));
@@ -252,6 +274,7 @@ impl<'a> Replay<'a> {
         self.step.violations.insert(violation);
     }
 
+    /// Returns the unsynced changes at or below `path`, except for those to ignored paths.
     fn unsynced(&self, path: &Path) -> Vec<Change> {
         let mut changes = self.files.unsynced(path);
         changes.retain(|change| !self.is_ignored(&change.path));
@@ -273,8 +296,8 @@ impl<'a> Replay<'a> {
 /// Returns whether a pattern matches `path`, or a suffix of it that starts after a `/`.
 fn matches_any(patterns: &[&str], path: &Path) -> bool {
     let text = path.to_string_lossy();
-    let tails = text.match_indices('/').map(|(index, _)| &text[index + 1..]);
-    let mut candidates = std::iter::once(&*text).chain(tails);
+    let suffixes = text.match_indices('/').map(|(index, _)| &text[index + 1..]);
+    let mut candidates = std::iter::once(&*text).chain(suffixes);
     candidates.any(|candidate| patterns.iter().any(|pattern| matches(pattern, candidate)))
 }
 
@@ -286,6 +309,7 @@ fn matches(pattern: &str, text: &str) -> bool {
     let Some(after_literal) = text.strip_prefix(literal) else {
         return false;
     };
+    // Try every length for the text that `*` stands for. `get` skips offsets inside a character.
     (0..=after_literal.len())
         .filter_map(|skipped| after_literal.get(skipped..))
         .any(|rest| matches(after_star, rest))

@@ -1,4 +1,7 @@
 //! Tests that violate each rule on purpose, using real system calls.
+//!
+//! `Scenario::acknowledge` ends a step and names it, and every reported violation starts with that name.
+//! `Scenario::assume_durable` treats all changes so far as synced, so that they are reported only once.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -6,7 +9,8 @@ use std::process::Command;
 
 use super::{Scenario, trace_this_test};
 
-/// Runs the calling test again under `strace`, where it executes `run`, and compares the reported violations.
+/// Runs the calling test again under `strace`. The traced process executes `run`, and the original process
+/// compares the violations in the trace with `violations`.
 #[track_caller]
 fn assert_violations(violations: &[&str], run: impl FnOnce(&Scenario, &Path)) {
     match Scenario::for_traced_process().unwrap() {
@@ -15,10 +19,12 @@ fn assert_violations(violations: &[&str], run: impl FnOnce(&Scenario, &Path)) {
     }
 }
 
+/// Syncs a file's contents, or the names in a directory.
 fn sync(path: &Path) {
     File::open(path).unwrap().sync_all().unwrap();
 }
 
+/// Writes a file and syncs its contents, but not its name.
 fn write_synced(path: &Path) {
     fs::write(path, "data").unwrap();
     sync(path);
@@ -28,6 +34,7 @@ fn write_synced(path: &Path) {
 fn correct_sequences_pass() {
     assert_violations(&[], |scenario, dir| {
         fs::create_dir(dir.join("sub")).unwrap();
+        // This syncs `dir`, and shows that `..` in a path is resolved.
         sync(&dir.join("sub/.."));
         for step in ["create", "replace"] {
             write_synced(&dir.join("sub/a.new"));
@@ -93,25 +100,30 @@ fn wrong_order_is_reported_even_if_everything_is_eventually_synced() {
         "rotate: for a moment, no file `c*` is durable",
     ];
     assert_violations(&violations, |scenario, dir| {
+        // `a.new` is renamed before its contents are synced.
         fs::write(dir.join("a.new"), "data").unwrap();
         fs::rename(dir.join("a.new"), dir.join("a")).unwrap();
         sync(&dir.join("a"));
         sync(dir);
         scenario.acknowledge("rename");
 
+        // A rename takes effect while the name of an earlier file, `data`, is not synced.
         write_synced(&dir.join("data"));
         fs::rename(dir.join("a"), dir.join("b")).unwrap();
         sync(dir);
         scenario.acknowledge("commit");
 
+        // `b` is removed while the name of the new file `c` is not synced.
         write_synced(&dir.join("c"));
         fs::remove_file(dir.join("b")).unwrap();
         sync(dir);
         scenario.acknowledge("remove");
 
+        // Writing to the existing file `c` truncates it first.
         write_synced(&dir.join("c"));
         scenario.acknowledge("truncate");
 
+        // `c` is removed before its successor `c2` is durable.
         scenario.protect("c*");
         fs::remove_file(dir.join("c")).unwrap();
         write_synced(&dir.join("c2"));

@@ -1,4 +1,8 @@
 //! Turns the output of `strace` into the calls that matter for durability.
+//!
+//! The traced test, called the scenario, has a work directory. Calls on paths below its `DATA_DIR`, the
+//! scenario's directory, are kept. A write to its `MARKS_FILE` is a *mark*: an annotation by the test, such
+//! as the end of a step.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -35,16 +39,15 @@ pub(super) enum Call {
     Remove(PathBuf),
 }
 
-/// Returns the `strace` arguments that follow child processes, print the paths of descriptors but no data,
-/// and print only successful calls, each on one line.
+/// Returns the arguments for `strace`.
 pub(super) fn arguments() -> [&'static str; 10] {
     [
-        "-f",
-        "--seccomp-bpf",
-        "-qq",
-        "-y",
-        "-s0",
-        "-z",
+        "-f",            // Follow threads and child processes.
+        "--seccomp-bpf", // Stop the process only at the traced calls.
+        "-qq",           // Print no messages about attaching and exiting.
+        "-y",            // Print the path of each descriptor, as in `3</path>`.
+        "-s0",           // Print no data.
+        "-z",            // Print only successful calls, each on one line.
         "-e",
         "signal=none",
         "-e",
@@ -52,14 +55,16 @@ pub(super) fn arguments() -> [&'static str; 10] {
     ]
 }
 
-/// Parses a trace. Fails on any line that mentions the scenario's directory but is not understood, so that no
-/// call is silently missed.
+/// Parses a trace. Fails on any line that mentions `work_dir` but is not understood, so that no call is
+/// silently missed.
 pub(super) fn parse(trace: &str, work_dir: &Path) -> Result<Vec<Call>, String> {
-    let prefix = work_dir.to_string_lossy();
+    let work_dir_text = work_dir.to_string_lossy();
     let mut calls = Vec::new();
-    for text in trace.lines().filter(|text| text.contains(&*prefix)) {
-        let parsed = Line::split(text, work_dir).and_then(|line| line.calls());
-        calls.extend(parsed.ok_or_else(|| format!("cannot interpret this system call: {text}"))?);
+    for text in trace.lines().filter(|text| text.contains(&*work_dir_text)) {
+        let Some(line_calls) = Line::split(text, work_dir).and_then(|line| line.calls()) else {
+            return Err(format!("cannot interpret this system call: {text}"));
+        };
+        calls.extend(line_calls);
     }
     Ok(calls)
 }
@@ -77,9 +82,10 @@ impl<'a> Line<'a> {
         let (_pid, text) = text.split_once(' ')?;
         let (name, text) = text.trim_start().split_once('(')?;
         let (arguments, result) = text.rsplit_once(" = ")?;
+        let arguments = arguments.trim_end().strip_suffix(')')?;
         Some(Self {
             name,
-            arguments: arguments.trim_end().strip_suffix(')')?.split(", ").collect(),
+            arguments: arguments.split(", ").collect(),
             result,
             work_dir,
         })
@@ -88,12 +94,11 @@ impl<'a> Line<'a> {
     /// Returns the calls that this line stands for, or `None` if it is not understood. The numbers are the
     /// positions of the arguments that name the affected file.
     fn calls(&self) -> Option<Vec<Call>> {
-        // `call` is `None` if the line is understood but changes nothing in the scenario's directory.
+        // `call` is `None` if the line is understood but changes nothing in the scenario's directory. A link
+        // or rename with a path outside that directory counts as not understood.
         let call = match self.name {
-            "open" | "openat" | "creat" => return Some(self.open()),
-            "write" if descriptor_path(self.arguments.first()?) == Some(self.work_dir.join(MARKS_FILE)) => {
-                Some(Call::Mark)
-            }
+            "open" | "openat" | "creat" => return Some(self.open_calls()),
+            "write" if self.writes_mark() => Some(Call::Mark),
             // With this flag, `fallocate` only reserves space and does not change the contents.
             "fallocate" if self.arguments.get(1) == Some(&"FALLOC_FL_KEEP_SIZE") => None,
             "write" | "writev" | "pwrite64" | "pwritev" | "pwritev2" | "ftruncate" | "fallocate"
@@ -107,16 +112,32 @@ impl<'a> Line<'a> {
             "symlinkat" => self.path_at(1).map(Call::Create),
             "unlink" | "rmdir" => self.path(0).map(Call::Remove),
             "unlinkat" => self.path_at(0).map(Call::Remove),
-            "link" | "rename" => Some(self.with_two_paths(self.path(0)?, self.path(1)?)),
+            "link" | "rename" => {
+                let from = self.path(0)?;
+                let to = self.path(1)?;
+                Some(self.link_or_rename(from, to))
+            }
             "linkat" | "renameat" | "renameat2" => {
-                Some(self.with_two_paths(self.path_at(0)?, self.path_at(2)?))
+                let from = self.path_at(0)?;
+                let to = self.path_at(2)?;
+                Some(self.link_or_rename(from, to))
             }
             _ => return None,
         };
         Some(call.into_iter().collect())
     }
 
-    fn open(&self) -> Vec<Call> {
+    /// Whether the first argument is a descriptor of the marks file.
+    fn writes_mark(&self) -> bool {
+        let path = self
+            .arguments
+            .first()
+            .and_then(|argument| descriptor_path(argument));
+        path == Some(self.work_dir.join(MARKS_FILE))
+    }
+
+    /// Returns the changes that opening a file makes. The file's path is taken from the returned descriptor.
+    fn open_calls(&self) -> Vec<Call> {
         let mut calls = Vec::new();
         if let Some(path) = descriptor_path(self.result).and_then(|path| self.relative(&path)) {
             if self.name == "creat" || self.has_flag("O_CREAT") {
@@ -129,7 +150,7 @@ impl<'a> Line<'a> {
         calls
     }
 
-    fn with_two_paths(&self, from: PathBuf, to: PathBuf) -> Call {
+    fn link_or_rename(&self, from: PathBuf, to: PathBuf) -> Call {
         if self.name.starts_with("link") {
             Call::Link { from, to }
         } else if self.has_flag("RENAME_EXCHANGE") {
@@ -147,18 +168,23 @@ impl<'a> Line<'a> {
         flags.any(|candidate| candidate == flag)
     }
 
+    /// Resolves the argument at `index`, which is a descriptor.
     fn descriptor(&self, index: usize) -> Option<PathBuf> {
-        self.relative(&descriptor_path(self.arguments.get(index)?)?)
+        let path = descriptor_path(self.arguments.get(index)?)?;
+        self.relative(&path)
     }
 
+    /// Resolves the argument at `index`, which is a quoted path.
     fn path(&self, index: usize) -> Option<PathBuf> {
-        self.relative(Path::new(self.arguments.get(index)?.trim_matches('"')))
+        let path = self.arguments.get(index)?.trim_matches('"');
+        self.relative(Path::new(path))
     }
 
     /// Resolves the two arguments at `index`: a directory descriptor, and a path that may be relative to it.
     fn path_at(&self, index: usize) -> Option<PathBuf> {
         let dir = descriptor_path(self.arguments.get(index)?).unwrap_or_default();
-        self.relative(&dir.join(self.arguments.get(index + 1)?.trim_matches('"')))
+        let path = self.arguments.get(index + 1)?.trim_matches('"');
+        self.relative(&dir.join(path))
     }
 
     /// Makes `path` relative to the scenario's directory, or returns `None` if it is outside.
@@ -171,12 +197,8 @@ impl<'a> Line<'a> {
                 normalized.push(component);
             }
         }
-        Some(
-            normalized
-                .strip_prefix(self.work_dir.join(DATA_DIR))
-                .ok()?
-                .to_owned(),
-        )
+        let relative = normalized.strip_prefix(self.work_dir.join(DATA_DIR)).ok()?;
+        Some(relative.to_owned())
     }
 }
 

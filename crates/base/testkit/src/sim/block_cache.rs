@@ -13,6 +13,9 @@ use raft_engine::{Config, Engine, LogBatch, MessageExt};
 /// Size of the evicting block's only entry. It is larger than any block that a simulated member writes, so
 /// the cache key cannot collide.
 const EVICTION_ENTRY_BYTES: usize = 20_011;
+/// The group and index under which that entry is stored.
+const EVICTION_GROUP: u64 = 1;
+const EVICTION_INDEX: u64 = 1;
 
 struct EntryExt;
 
@@ -24,6 +27,7 @@ impl MessageExt for EntryExt {
     }
 }
 
+/// A separate engine that holds only the evicting block.
 struct Evictor {
     engine: Engine,
     // Declared last, so that it is dropped after the engine.
@@ -41,21 +45,23 @@ fn open() -> Result<Evictor, String> {
         .map_err(|e| e.to_string())?;
     let config = Config {
         dir: dir.path().join("log").to_string_lossy().into_owned(),
+        // 0 turns compression off, which keeps the block at its full size.
         batch_compression_threshold: raft_engine::ReadableSize(0),
         ..Config::default()
     };
     let engine = Engine::open(config).map_err(|e| e.to_string())?;
     let entry = Entry {
-        index: 1,
+        index: EVICTION_INDEX,
         term: 1,
         data: vec![7; EVICTION_ENTRY_BYTES].into(),
         ..Entry::default()
     };
     let mut batch = LogBatch::default();
     batch
-        .add_entries::<EntryExt>(1, &[entry])
+        .add_entries::<EntryExt>(EVICTION_GROUP, &[entry])
         .map_err(|e| e.to_string())?;
-    engine.write(&mut batch, false).map_err(|e| e.to_string())?;
+    let sync = false;
+    engine.write(&mut batch, sync).map_err(|e| e.to_string())?;
     Ok(Evictor { engine, _dir: dir })
 }
 
@@ -66,9 +72,10 @@ pub(crate) fn evict() -> Result<(), String> {
             Some(evictor) => evictor,
             None => slot.insert(open()?),
         };
+        // Reading the entry puts its block into the cache.
         evictor
             .engine
-            .get_entry::<EntryExt>(1, 1)
+            .get_entry::<EntryExt>(EVICTION_GROUP, EVICTION_INDEX)
             .map(drop)
             .map_err(|e| e.to_string())
     })

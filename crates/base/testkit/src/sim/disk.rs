@@ -17,6 +17,9 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
 use super::rng::SimRng;
 
+/// The probability that a part of the first write that a power cut loses still reaches the disk.
+const TORN_WRITE_PER_MILLE: u64 = 500;
+
 /// The data that one disk lost in a power cut.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Damage {
@@ -24,10 +27,11 @@ pub(crate) struct Damage {
     pub(crate) torn_writes: u64,
 }
 
+/// A change to a file that has not been synced.
 #[derive(Debug)]
 enum PendingChange {
-    Write(usize, Vec<u8>),
-    Truncate(usize),
+    Write { offset: usize, bytes: Vec<u8> },
+    Truncate { size: usize },
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +85,7 @@ impl Disk {
         })
     }
 
-    /// Detaches the current process, so that its further operations have no effect.
+    /// Cuts off the current process when it is killed, so that its further operations have no effect.
     pub(crate) fn detach(&self) {
         let mut state = lock(&self.state);
         state.generation += 1;
@@ -134,42 +138,41 @@ impl Disk {
         let mut damage = Damage::default();
         for file in lock(&self.state).files.values() {
             let mut file = lock(file);
-            let file = &mut *file;
-            let total = file.pending.len() as u64;
-            let surviving_count = rng.below(total + 1);
-            let mut changes = file.pending.drain(..);
-            for pending in changes
-                .by_ref()
-                .take(usize::try_from(surviving_count).unwrap_or(0))
-            {
-                apply(&mut file.durable, &pending);
+            let changes = std::mem::take(&mut file.pending);
+            let surviving_count = rng.below(changes.len() as u64 + 1);
+            let (surviving, lost) = changes.split_at(usize::try_from(surviving_count).unwrap_or(0));
+            for change in surviving {
+                apply(&mut file.durable, change);
             }
-            damage.lost_writes += total - surviving_count;
-            // In half of the cases, a prefix of the first lost write reaches the disk.
-            if let Some(PendingChange::Write(offset, bytes)) = changes.next()
-                && rng.chance(500)
+            damage.lost_writes += lost.len() as u64;
+
+            if let Some(PendingChange::Write { offset, bytes }) = lost.first()
+                && rng.chance(TORN_WRITE_PER_MILLE)
                 && bytes.len() > 1
             {
                 let torn_length = usize::try_from(rng.between(1, bytes.len() as u64 - 1)).unwrap_or(1);
-                let torn = bytes.get(..torn_length).unwrap_or(&[]).to_vec();
-                apply(&mut file.durable, &PendingChange::Write(offset, torn));
+                let torn_write = PendingChange::Write {
+                    offset: *offset,
+                    bytes: bytes[..torn_length].to_vec(),
+                };
+                apply(&mut file.durable, &torn_write);
                 damage.torn_writes += 1;
             }
-            drop(changes);
             file.current = file.durable.clone();
         }
         damage
     }
 
-    /// Flips one random bit in one log file, and returns its location.
+    /// Flips one random bit in one log file, and returns its location. Returns `None` if no log file has
+    /// synced contents.
     pub(crate) fn flip_bit(&self, rng: &mut SimRng) -> Option<String> {
         let state = lock(&self.state);
-        let files: Vec<_> = state
+        let log_files: Vec<_> = state
             .files
             .iter()
-            .filter(|(p, f)| is_log(p) && !lock(f).durable.is_empty())
+            .filter(|(path, file)| is_log(path) && !lock(file).durable.is_empty())
             .collect();
-        let (path, file) = rng.pick(&files)?;
+        let (path, file) = rng.pick(&log_files)?;
         let mut file = lock(file);
         let offset = usize::try_from(rng.below(file.durable.len() as u64)).unwrap_or(0);
         // raft-engine trusts the alignment field in a file's header. A flipped bit there causes an allocation
@@ -198,16 +201,16 @@ fn is_log(path: &Path) -> bool {
     path.extension().is_some_and(|e| e == "raftlog" || e == "rewrite")
 }
 
-fn apply(bytes: &mut Vec<u8>, pending: &PendingChange) {
-    match pending {
-        PendingChange::Truncate(size) => bytes.truncate(*size),
-        PendingChange::Write(offset, data) => {
-            let end = offset + data.len();
-            if bytes.len() < end {
-                bytes.resize(end, 0);
+fn apply(contents: &mut Vec<u8>, change: &PendingChange) {
+    match change {
+        PendingChange::Truncate { size } => contents.truncate(*size),
+        PendingChange::Write { offset, bytes } => {
+            let end = offset + bytes.len();
+            if contents.len() < end {
+                contents.resize(end, 0);
             }
-            if let Some(target) = bytes.get_mut(*offset..end) {
-                target.copy_from_slice(data);
+            if let Some(target) = contents.get_mut(*offset..end) {
+                target.copy_from_slice(bytes);
             }
         }
     }
@@ -250,7 +253,7 @@ impl SimHandle {
         let mut file = lock(&self.file);
         // A full disk can still overwrite the synced part of a file.
         if state.full
-            && let PendingChange::Write(offset, bytes) = &pending
+            && let PendingChange::Write { offset, bytes } = &pending
             && offset + bytes.len() > file.durable.len()
         {
             return Err(Error::new(
@@ -266,7 +269,7 @@ impl SimHandle {
 
 impl Handle for SimHandle {
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        self.record_change(PendingChange::Truncate(offset))
+        self.record_change(PendingChange::Truncate { size: offset })
     }
 
     fn file_size(&self) -> io::Result<usize> {
@@ -320,9 +323,7 @@ impl Read for SimCursor {
         let file = lock(&self.handle.file);
         let rest = file.current.get(self.position..).unwrap_or(&[]);
         let count = rest.len().min(buffer.len());
-        for (to, from) in buffer.iter_mut().zip(rest) {
-            *to = *from;
-        }
+        buffer[..count].copy_from_slice(&rest[..count]);
         self.position += count;
         Ok(count)
     }
@@ -330,8 +331,10 @@ impl Read for SimCursor {
 
 impl Write for SimCursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.handle
-            .record_change(PendingChange::Write(self.position, bytes.to_vec()))?;
+        self.handle.record_change(PendingChange::Write {
+            offset: self.position,
+            bytes: bytes.to_vec(),
+        })?;
         self.position += bytes.len();
         Ok(bytes.len())
     }
@@ -368,6 +371,7 @@ impl FileSystem for SimFileSystem {
                 "no space left on the simulated disk",
             ));
         }
+        // The empty placeholder, which raft-engine finds when it lists the real directory.
         std::fs::File::create(path.as_ref())?;
         let file = Arc::new(Mutex::new(File::default()));
         state.files.insert(path.as_ref().to_owned(), file.clone());

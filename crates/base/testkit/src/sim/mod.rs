@@ -2,8 +2,9 @@
 //!
 //! A seed determines the [`Options`] of a run, which has three phases:
 //!
-//! 1. Clients send requests, a simulated administrator changes the membership, and the nemesis injects
-//!    network, disk and process faults. Members run the real `Host` code, and no term may have two leaders.
+//! 1. Clients send requests, a simulated administrator changes the membership, and the nemesis (the fault
+//!    injector) causes network, disk and process faults. Members run the real `Host` code, and no term may
+//!    have two leaders.
 //! 2. The faults are healed, and the cluster must make progress.
 //! 3. In [`Mode::Safety`], all members must converge to the same state. In both modes, the service then
 //!    checks its clients' history, for example for linearizability.
@@ -75,8 +76,8 @@ pub struct Summary {
     pub repeated: u64,
 }
 
-/// Runs one seed. Violations are returned in the report. An error means that the simulation could not be set
-/// up, for example because its directory could not be created.
+/// Runs one seed. `service` creates the service under test. Violations are returned in the report. An error
+/// means that the simulation could not be set up, for example because its directory could not be created.
 pub fn run<S: Service>(
     options: &Options,
     service: impl FnOnce(&Options, SimRng) -> S,
@@ -86,20 +87,20 @@ pub fn run<S: Service>(
         .prefix("hearth-sim-")
         .tempdir_in(disk::scratch_dir())?;
     let mut world = World::new(options, dir.path(), service);
+
+    // Phase 1: inject faults until the time is up.
     world.run(options.chaos_ms * MS, |_| false);
+
+    // Phase 2: heal the faults and require progress.
     world.heal();
     check_progress(&mut world, options);
+
+    // Phase 3: check the members' states and the clients' history.
     if options.mode == Mode::Safety && world.violation().is_none() {
-        let deadline = world.now + options.agree_ms * MS;
-        world.service.quiesce_clients();
-        world.run(deadline, |w| S::difference(w).is_none());
-        if let Some(difference) = S::difference(&world) {
-            world.fail(format!(
-                "members do not agree after everything was healed: {difference}"
-            ));
-        }
+        check_convergence(&mut world, options);
     }
     let history_check = S::finish(&mut world);
+
     let violation = world.violation().or_else(|| history_check.err());
     let totals = world.service.totals();
     let entries = world.journal.lock().last_index();
@@ -117,16 +118,29 @@ pub fn run<S: Service>(
 
 /// Records a violation unless enough operations succeed after healing.
 fn check_progress<S: Service>(world: &mut World<'_, S>, options: &Options) {
-    let target = world.service.successes() + REQUIRED_SUCCESSES;
+    let successes_before = world.service.successes();
+    let target = successes_before + REQUIRED_SUCCESSES;
     let deadline = world.now + options.heal_ms * MS;
     world.run(deadline, |w| w.service.successes() >= target);
     if world.violation().is_none() && world.service.successes() < target {
-        let successes = world.service.successes() + REQUIRED_SUCCESSES - target;
+        let successes = world.service.successes() - successes_before;
         world.fail(format!(
             "no progress: {successes} of {REQUIRED_SUCCESSES} operations in {} ms after healing, leader {:?}\n{}",
             options.heal_ms,
             world.leader(),
             world.describe_members()
+        ));
+    }
+}
+
+/// Stops the clients, and records a violation unless all members then reach the same state.
+fn check_convergence<S: Service>(world: &mut World<'_, S>, options: &Options) {
+    let deadline = world.now + options.agree_ms * MS;
+    world.service.quiesce_clients();
+    world.run(deadline, |w| S::difference(w).is_none());
+    if let Some(difference) = S::difference(world) {
+        world.fail(format!(
+            "members do not agree after everything was healed: {difference}"
         ));
     }
 }
@@ -159,8 +173,8 @@ struct PassedSeed {
     is_repeated: bool,
 }
 
-/// Runs one seed, twice if it is due for a determinism check. The error includes
-/// the seed's options and the command that reproduces it.
+/// Runs one seed, twice if it is due for a determinism check. The error includes the seed's options and the
+/// command that reproduces it.
 fn run_checked(
     seed: u64,
     run: &dyn Fn(u64) -> std::io::Result<Report>,
@@ -194,6 +208,7 @@ pub fn run_many(
 ) -> Result<Summary, String> {
     let next_seed = AtomicU64::new(first);
     let end = first + seeds;
+    // The summary so far, until the first failure replaces it.
     let outcome = Mutex::new(Ok(Summary::default()));
     let worker = || {
         loop {
@@ -203,21 +218,23 @@ pub fn run_many(
             }
             let result = run_checked(seed, run, repro_command);
             let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
-            match (&mut *outcome, result) {
-                (Ok(summary), Ok(PassedSeed { report, is_repeated })) => {
+            let Ok(summary) = &mut *outcome else {
+                // Another worker has failed, and only the first failure is reported.
+                continue;
+            };
+            match result {
+                Ok(PassedSeed { report, is_repeated }) => {
                     summary.add(&report);
                     if is_repeated {
                         summary.repeated += 1;
                     }
                     progress(&report);
                 }
-                (Ok(_), Err(failure)) => {
+                Err(failure) => {
                     *outcome = Err(failure);
                     // Leave no seeds for the other workers.
                     next_seed.store(end, Ordering::Relaxed);
                 }
-                // Only the first failure is reported.
-                (Err(_), _) => {}
             }
         }
     };
@@ -273,7 +290,8 @@ impl<S: Service> World<'_, S> {
         if running_members.clone().any(|n| n.applied != first.applied) {
             return false;
         }
-        let digest = |n: &node::Node<S>| n.view.as_ref().and_then(|v| S::digest(v).ok());
+        // A node's `view` is the service's handle on its state.
+        let digest = |n: &node::Node<S>| n.view.as_ref().and_then(|view| S::digest(view).ok());
         let expected = digest(first);
         running_members.all(|n| digest(n) == expected)
     }

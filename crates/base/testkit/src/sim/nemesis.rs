@@ -1,8 +1,9 @@
 //! Fault injection (the nemesis, in Jepsen's terms), and the simulated administrator who changes the
 //! membership meanwhile.
 //!
-//! Times are in microseconds, and the argument of `chance` is per mille. A *dead* node has found its log corrupt,
-//! and must be replaced.
+//! Times are in microseconds, and the argument of `chance` is per mille. A *dead* node has found its log
+//! corrupt, and must be replaced. A *link* is a pair `(from, to)` of nodes, and a partition is a set of
+//! blocked links.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,6 +19,8 @@ use super::world::{Event, MS, World};
 
 /// The administrator adds no learner once the group has this many members.
 const MAX_MEMBERS: usize = 7;
+/// The administrator keeps this many voters, so that the group tolerates the loss of one.
+const MIN_VOTERS: usize = 3;
 /// How long the administrator waits for a reply before it starts another action.
 const ADMIN_TIMEOUT_US: u64 = 3_000 * MS;
 /// The number of the partition that never ends. All others are numbered from 1.
@@ -43,6 +46,7 @@ enum AdminAction {
 #[derive(Debug)]
 pub(crate) struct Nemesis {
     rng: SimRng,
+    /// The number of the newest partition.
     partition_count: u64,
     /// The administrative action in progress and its start time.
     pending_action: Option<(AdminAction, u64)>,
@@ -66,6 +70,7 @@ impl Nemesis {
         }
     }
 
+    /// Ends the pending action without a reply, because the node that handled it has stopped.
     pub(crate) fn admin_done(&mut self) {
         self.pending_action = None;
     }
@@ -80,6 +85,7 @@ impl<S: Service> World<'_, S> {
         let interval_ms = self.options.fault_every_ms;
         let delay_us = self.nemesis.rng.between(interval_ms / 2, interval_ms * 3 / 2) * MS;
         self.enqueue(self.now + delay_us, Event::Nemesis);
+
         let running_nodes = self.running_nodes();
         let Some(random_node) = self.nemesis.rng.pick(&running_nodes).copied() else {
             return;
@@ -129,16 +135,19 @@ impl<S: Service> World<'_, S> {
                 self.faults.add(Fault::Paused, 1);
                 let until = self.now + duration_us;
                 self.with_node(victim, |node| node.paused_until = until);
+                // This schedules the node's next round for the end of the pause.
                 self.wake(victim);
             }
         }
     }
 
+    /// Stops a node and schedules its restart.
     fn crash(&mut self, id: u64, kind: CrashKind, downtime_us: u64) {
         self.kill(id, State::Down);
         if kind == CrashKind::PowerCut {
             self.cut_power(id);
         } else {
+            // Neither the log's disk nor the state machine's disk loses a write.
             self.with_node(id, |node| {
                 node.disk.flush_all();
                 let keep_all_writes = usize::MAX;
@@ -156,34 +165,38 @@ impl<S: Service> World<'_, S> {
         match self.nemesis.rng.below(4) {
             0 | 1 => {
                 self.faults.add(Fault::PartitionIsolate, 1);
-                blocked_links.extend(others().flat_map(|other| [(victim, other), (other, victim)]));
+                for other in others() {
+                    blocked_links.insert((victim, other));
+                    blocked_links.insert((other, victim));
+                }
             }
             2 => {
                 self.faults.add(Fault::PartitionOneWay, 1);
                 let is_outbound = self.nemesis.rng.chance(500);
-                blocked_links.extend(others().map(|other| {
-                    if is_outbound {
+                for other in others() {
+                    let link = if is_outbound {
                         (victim, other)
                     } else {
                         (other, victim)
-                    }
-                }));
+                    };
+                    blocked_links.insert(link);
+                }
             }
             _ => {
                 self.faults.add(Fault::PartitionSplit, 1);
                 // Put each node on a random side, and block all links between the sides.
-                let left: BTreeSet<u64> = node_ids
-                    .iter()
-                    .copied()
-                    .filter(|_| self.nemesis.rng.chance(500))
-                    .collect();
-                for a in &node_ids {
-                    blocked_links.extend(
-                        node_ids
-                            .iter()
-                            .filter(|b| left.contains(a) != left.contains(b))
-                            .map(|b| (*a, *b)),
-                    );
+                let mut left_side = BTreeSet::new();
+                for &id in &node_ids {
+                    if self.nemesis.rng.chance(500) {
+                        left_side.insert(id);
+                    }
+                }
+                for &from in &node_ids {
+                    for &to in &node_ids {
+                        if left_side.contains(&from) != left_side.contains(&to) {
+                            blocked_links.insert((from, to));
+                        }
+                    }
                 }
             }
         }
@@ -195,14 +208,15 @@ impl<S: Service> World<'_, S> {
 
     /// Corrupts one member's log, if the group can tolerate losing that member.
     ///
-    /// The process is killed without a power cut. If the update of the log's `MARK` file (the last durable
-    /// batch) were lost at the same time, the flipped bit would be indistinguishable from a torn write.
+    /// The process is killed without a power cut. The log detects corruption by means of its `MARK` file,
+    /// which names the last durable batch. A power cut could lose the update of that file, and the flipped
+    /// bit would then look like a harmless torn write.
     fn flip_bit(&mut self, id: u64) {
         let has_corrupt_node = self
             .nodes
             .values()
             .any(|node| (node.state == State::Dead || node.has_flipped_bit) && node.state != State::Removed);
-        if has_corrupt_node || self.nemesis.members.voters().count() < 3 {
+        if has_corrupt_node || self.nemesis.members.voters().count() < MIN_VOTERS {
             return;
         }
         self.crash(id, CrashKind::ProcessKill, 200 * MS);
@@ -220,18 +234,21 @@ impl<S: Service> World<'_, S> {
     pub(crate) fn run_admin_step(&mut self) {
         let delay_us = self.nemesis.rng.between(400, 2_000) * MS;
         self.enqueue(self.now + delay_us, Event::Admin);
-        if self
-            .nemesis
-            .pending_action
-            .is_some_and(|(_, since)| self.now < since + ADMIN_TIMEOUT_US)
+        if let Some((_, started_at)) = self.nemesis.pending_action
+            && self.now < started_at + ADMIN_TIMEOUT_US
         {
             return;
         }
         self.nemesis.pending_action = None;
+
         let Some(leader) = self.leader() else { return };
         self.refresh_membership(leader);
-        let members = self.nemesis.members.clone();
-        let dead = members.members.iter().map(|m| m.id).find(|id| self.is_dead(*id));
+        let membership = self.nemesis.members.clone();
+        let dead = membership
+            .members
+            .iter()
+            .map(|m| m.id)
+            .find(|id| self.is_dead(*id));
         if self.healed {
             // After healing, only remove members whose log is corrupt, so that the group can recover.
             if let Some(dead) = dead {
@@ -242,34 +259,40 @@ impl<S: Service> World<'_, S> {
         }
 
         let action = self.choose_admin_action(dead);
-        self.start_admin_action(action, leader, &members, dead);
+        self.start_admin_action(action, leader, &membership, dead);
     }
 
     /// Chooses a weighted random action, preferring the removal of the `dead` member.
     fn choose_admin_action(&mut self, dead: Option<u64>) -> AdminAction {
-        match (dead, self.nemesis.rng.below(10)) {
-            (Some(_), 0..=5) => AdminAction::Remove,
-            (_, 0..=3) => AdminAction::Transfer,
-            (_, 4..=5) => AdminAction::AddLearner,
-            (_, 6..=7) => AdminAction::Promote,
-            (_, 8) => AdminAction::Remove,
+        let roll = self.nemesis.rng.below(10);
+        if dead.is_some() && roll <= 5 {
+            return AdminAction::Remove;
+        }
+        match roll {
+            0..=3 => AdminAction::Transfer,
+            4..=5 => AdminAction::AddLearner,
+            6..=7 => AdminAction::Promote,
+            8 => AdminAction::Remove,
             _ => AdminAction::Joint,
         }
     }
 
-    /// Sends `action` to the leader, or does nothing if the membership does not allow it.
+    /// Sends `action` to the leader, or does nothing if the membership does not allow it. `dead` is a member
+    /// that must be replaced, if there is one.
     fn start_admin_action(
         &mut self,
         action: AdminAction,
         leader: u64,
-        members: &Membership,
+        membership: &Membership,
         dead: Option<u64>,
     ) {
-        let voters: Vec<u64> = members.voters().collect();
+        let voters: Vec<u64> = membership.voters().collect();
         let rng = &mut self.nemesis.rng;
         match action {
             AdminAction::Transfer => {
-                if let Some(to) = rng.pick(&voters).copied().filter(|to| *to != leader) {
+                if let Some(&to) = rng.pick(&voters)
+                    && to != leader
+                {
                     self.set_pending_action(action);
                     self.submit_request(leader, Waiter::Admin, |id| Input::Transfer {
                         group: GROUP,
@@ -278,33 +301,41 @@ impl<S: Service> World<'_, S> {
                     });
                 }
             }
-            AdminAction::AddLearner if members.members.len() < MAX_MEMBERS => {
+            AdminAction::AddLearner if membership.members.len() >= MAX_MEMBERS => {}
+            AdminAction::AddLearner => {
                 let peer = self.spare_peer();
                 self.set_pending_action(action);
                 self.propose_conf_change(leader, ConfChange::AddLearner(peer));
             }
-            AdminAction::AddLearner => {}
             AdminAction::Promote => {
-                let learner = members.members.iter().find(|m| m.learner).map(|m| m.id);
-                if let Some(learner) = learner.filter(|l| !self.is_dead(*l)) {
+                if let Some(learner) = membership.members.iter().find(|m| m.learner)
+                    && !self.is_dead(learner.id)
+                {
                     self.set_pending_action(action);
-                    self.propose_conf_change(leader, ConfChange::Promote(learner));
+                    self.propose_conf_change(leader, ConfChange::Promote(learner.id));
                 }
             }
             AdminAction::Remove => {
                 let victim = dead.or_else(|| rng.pick(&voters).copied());
-                // Keep at least three voters, or two if a dead voter is removed. A dead learner can always go.
-                let has_enough_voters =
-                    voters.len() > 3 || dead.is_some_and(|d| !voters.contains(&d) || voters.len() > 2);
-                if let Some(victim) = victim.filter(|v| *v != leader && has_enough_voters) {
+                let has_enough_voters = match dead {
+                    // A dead voter may go even if only two voters remain. A dead learner can always go.
+                    Some(dead) if voters.contains(&dead) => voters.len() >= MIN_VOTERS,
+                    Some(_) => true,
+                    None => voters.len() > MIN_VOTERS,
+                };
+                if let Some(victim) = victim
+                    && victim != leader
+                    && has_enough_voters
+                {
                     self.set_pending_action(action);
                     self.propose_conf_change(leader, ConfChange::Remove(victim));
                 }
             }
             AdminAction::Joint => {
-                let victim = rng.pick(&voters).copied().filter(|v| *v != leader);
-                if let Some(victim) = victim
-                    && voters.len() >= 3
+                // Replace a random voter with a new voter in one step.
+                if let Some(&victim) = rng.pick(&voters)
+                    && victim != leader
+                    && voters.len() >= MIN_VOTERS
                 {
                     let peer = self.spare_peer();
                     self.set_pending_action(action);
@@ -319,7 +350,8 @@ impl<S: Service> World<'_, S> {
         self.nemesis.pending_action = Some((action, self.now));
     }
 
-    /// Returns a running node that is not a member: either one whose addition failed earlier, or a new one.
+    /// Returns a running node that has never been a member: either one whose addition failed earlier, or a
+    /// new one.
     fn spare_peer(&mut self) -> Peer {
         let members = &self.nemesis.members;
         let all_time_members = &self.nemesis.all_time_members;
@@ -329,8 +361,11 @@ impl<S: Service> World<'_, S> {
                 && members.get(node.id).is_none()
                 && !all_time_members.contains(&node.id)
         });
-        let id = idle.map(|node| node.id);
-        let id = id.unwrap_or_else(|| self.add_node(Vec::new()));
+        let id = match idle.map(|node| node.id) {
+            Some(id) => id,
+            // A node without initial peers waits until the leader contacts it.
+            None => self.add_node(Vec::new()),
+        };
         Peer {
             id,
             address: format!("sim:{id}"),
@@ -349,30 +384,30 @@ impl<S: Service> World<'_, S> {
 
     /// Reads the membership from the leader, and stops the nodes that are no longer members.
     pub(crate) fn refresh_membership(&mut self, leader: u64) {
-        let status = self
-            .nodes
-            .get(&leader)
-            .and_then(|node| node.host.as_ref())
-            .and_then(|h| h.status(GROUP));
-        let Some(status) = status.filter(|s| s.applied >= self.nemesis.members_index) else {
+        let host = self.nodes.get(&leader).and_then(|node| node.host.as_ref());
+        let Some(status) = host.and_then(|host| host.status(GROUP)) else {
             return;
         };
+        if status.applied < self.nemesis.members_index {
+            return;
+        }
         self.nemesis.members_index = status.applied;
         self.nemesis.members = status.membership;
-        let members: BTreeSet<u64> = self.nemesis.members.members.iter().map(|m| m.id).collect();
+
+        let member_ids: BTreeSet<u64> = self.nemesis.members.members.iter().map(|m| m.id).collect();
         let removed: Vec<u64> = self
             .nemesis
             .all_time_members
-            .difference(&members)
+            .difference(&member_ids)
             .copied()
             .collect();
-        self.nemesis.all_time_members.extend(members);
+        self.nemesis.all_time_members.extend(member_ids);
         for id in removed {
-            if self
+            let needs_stopping = self
                 .nodes
                 .get(&id)
-                .is_some_and(|node| node.state != State::Removed)
-            {
+                .is_some_and(|node| node.state != State::Removed);
+            if needs_stopping {
                 self.kill(id, State::Removed);
             }
         }
@@ -382,6 +417,7 @@ impl<S: Service> World<'_, S> {
         &self.nemesis.members
     }
 
+    /// Ends the pending action, and counts it in the run's statistics if it succeeded.
     pub(crate) fn on_admin_reply(&mut self, reply: &Reply) {
         let Some((action, _)) = self.nemesis.pending_action.take() else {
             return;
@@ -402,7 +438,7 @@ impl<S: Service> World<'_, S> {
         }
     }
 
-    /// Ends all faults. In liveness mode, then injects one permanent fault.
+    /// Ends all faults. In liveness mode, one permanent fault then follows, which the group must tolerate.
     pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.partitions.clear();
@@ -431,10 +467,10 @@ impl<S: Service> World<'_, S> {
         }
         let members = self.nemesis.members.clone();
         let voters: Vec<u64> = members.voters().collect();
-        // A joint configuration, or one with a corrupt member, may need every remaining member. A corrupt
-        // non-voter counts too, because a pending change may promote it.
+        // The group may need all its voters if it is in a joint configuration or has a corrupt member. A dead
+        // node counts even if it is not a voter, because a pending change may promote it.
         let can_lose_voter = members.outgoing.is_empty()
-            && voters.len() >= 3
+            && voters.len() >= MIN_VOTERS
             && self.nodes.values().all(|node| node.state != State::Dead)
             && voters.iter().all(|voter| self.is_up_and_intact(*voter));
         let Some(victim) = self.nemesis.rng.pick(&voters).copied() else {

@@ -60,6 +60,11 @@ fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
+/// Like [`catch_panic`], for code that can also return an error.
+fn catch_panic_or_error<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    catch_panic(run)?
+}
+
 /// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
@@ -80,6 +85,7 @@ pub(crate) enum Waiter<A> {
     Admin,
 }
 
+/// One simulated machine. Its times are in microseconds of simulated time.
 pub(crate) struct Node<S: Service> {
     pub(crate) id: u64,
     pub(crate) state: State,
@@ -94,19 +100,23 @@ pub(crate) struct Node<S: Service> {
     initial_peers: Vec<Peer>,
     /// Incremented on every start and stop. Events scheduled for an earlier generation are ignored.
     pub(crate) generation: u64,
+    /// The inputs for the host's next round. A round is one call of `Host::round`.
     pub(crate) inbox: Vec<Input>,
     /// The time at which the inbox is scheduled to be processed, if any.
     pub(crate) wake_at: Option<u64>,
     /// The time at which the last round ends, including its syncs.
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
+    /// The length of this node's ticks. It differs from [`NOMINAL_TICK_US`] if the node's clock is skewed.
     pub(crate) tick_us: u64,
+    /// The requests that have no reply yet, by request id.
     pub(crate) waiting: BTreeMap<u64, Waiter<S::RequestContext>>,
     /// Whether a bit in this member's log has ever been flipped.
     pub(crate) has_flipped_bit: bool,
-    /// The last observed first log index. Together with `applied`, it is used to detect compactions and
-    /// installed snapshots.
+    /// The log's first index when it was last observed, or 0 after a start. The simulator detects compactions
+    /// and installed snapshots from changes of this index and of `applied`.
     pub(crate) first_index: u64,
+    /// The applied index when it was last observed.
     pub(crate) applied: u64,
 }
 
@@ -117,12 +127,13 @@ impl<S: Service> Node<S> {
         initial_peers: Vec<Peer>,
         planted_bug: Option<HostBug>,
     ) -> Node<S> {
+        let skip_sync = planted_bug == Some(HostBug::SkippedFsync);
         Node {
             id,
             state: State::Down,
             host: None,
             view: None,
-            disk: Disk::new(planted_bug == Some(HostBug::SkippedFsync)),
+            disk: Disk::new(skip_sync),
             state_disk: MemoryDisk::new(),
             dir,
             initial_peers,
@@ -139,7 +150,8 @@ impl<S: Service> Node<S> {
         }
     }
 
-    /// Starts the process. Fails if the state machine or the host cannot be opened.
+    /// Starts the process. `incarnation` is a random number that identifies this start. Fails if the state
+    /// machine or the host cannot be opened.
     pub(crate) fn start(
         &mut self,
         incarnation: u64,
@@ -155,8 +167,7 @@ impl<S: Service> Node<S> {
             tick_us: self.tick_us,
             initial: &self.initial_peers,
         };
-        let (groups, view) = catch_panic(|| service.open(&boot))
-            .and_then(|opened| opened)
+        let (groups, view) = catch_panic_or_error(|| service.open(&boot))
             .map_err(|e| format!("the state machine did not open: {e}"))?;
         let config = HostConfig {
             node: self.id,
@@ -181,7 +192,8 @@ impl<S: Service> Node<S> {
                 Some(HostBug::ReusedReadContext) => Some(PlantedBug::ReuseReadContext),
                 Some(HostBug::AckBeforeCommit) => Some(PlantedBug::AckBeforeCommit),
                 Some(HostBug::EndlessLease) => Some(PlantedBug::EndlessLease),
-                _ => None,
+                // The disk implements `SkippedFsync`.
+                Some(HostBug::SkippedFsync) | None => None,
             },
             ..HostConfig::default()
         };
@@ -197,7 +209,7 @@ impl<S: Service> Node<S> {
         Ok(())
     }
 
-    /// Stops the process and returns the waiters that will never get a reply.
+    /// Stops the process and puts the node into `state`. Returns the waiters that will never get a reply.
     pub(crate) fn stop(&mut self, state: State) -> Vec<Waiter<S::RequestContext>> {
         self.disk.detach();
         // Dropping the host ends the log engine's threads. The disk is already detached, so their final
@@ -216,8 +228,8 @@ impl<S: Service> Node<S> {
     /// Runs one host round over the inbox at the time `now`, in microseconds. Returns the output and the time
     /// spent in syncs, or the reason why the host stopped.
     ///
-    /// Messages that are sent before a sync are added to `early_messages`, each with the time that the round had taken
-    /// until then.
+    /// Messages that are sent before a sync are added to `early_messages`, each with the time that the round
+    /// had spent in syncs until then.
     pub(crate) fn round(
         &mut self,
         now: u64,
@@ -226,20 +238,21 @@ impl<S: Service> Node<S> {
         super::block_cache::evict()?;
         let mut inputs = std::mem::take(&mut self.inbox);
         // The node's clock is skewed by the same factor as its ticks.
-        inputs.push(Input::Clock(Duration::from_micros(
-            now * NOMINAL_TICK_US / self.tick_us,
-        )));
+        let skewed_now = Duration::from_micros(now * NOMINAL_TICK_US / self.tick_us);
+        inputs.push(Input::Clock(skewed_now));
         let Some(host) = &mut self.host else {
             return Err("not running".to_owned());
         };
-        let mut elapsed = Duration::ZERO;
-        let mut send = |output: &mut Output| {
-            elapsed += self.disk.take_sync_time();
-            early_messages.extend(output.messages.drain(..).map(|message| (message, elapsed)));
+
+        let mut sync_time = Duration::ZERO;
+        let mut before_sync = |output: &mut Output| {
+            sync_time += self.disk.take_sync_time();
+            early_messages.extend(output.messages.drain(..).map(|message| (message, sync_time)));
         };
         let output =
-            catch_panic(|| host.round(inputs, &mut send)).and_then(|r| r.map_err(|fatal| fatal.reason));
-        output.map(|output| (output, elapsed + self.disk.take_sync_time()))
+            catch_panic_or_error(|| host.round(inputs, &mut before_sync).map_err(|fatal| fatal.reason))?;
+        sync_time += self.disk.take_sync_time();
+        Ok((output, sync_time))
     }
 
     /// Calls `action` on the host between two rounds. An error holds the reason why the host stopped.
@@ -249,7 +262,7 @@ impl<S: Service> Node<S> {
     ) -> Result<T, String> {
         super::block_cache::evict()?;
         let host = self.host.as_mut().ok_or("not running")?;
-        catch_panic(|| action(host)).and_then(|result| result)
+        catch_panic_or_error(|| action(host))
     }
 
     /// Returns the current term if this node considers itself the leader.
@@ -260,7 +273,8 @@ impl<S: Service> Node<S> {
 }
 
 impl<S: Service> Drop for Node<S> {
-    /// Detaches the disk first. The log engine syncs on drop, and would panic if that sync were set to fail.
+    /// Stops the node, which detaches the disk before the host is dropped. The log engine syncs on drop, and
+    /// would panic if an injected fault made that sync fail.
     fn drop(&mut self) {
         self.stop(State::Removed);
     }
