@@ -17,6 +17,7 @@ use crate::{
 
 /// The branch that a transaction takes, and the branches of its nested transactions in order of appearance.
 struct BranchPath {
+    /// Whether all comparisons held, so that the `success` branch runs.
     succeeded: bool,
     nested: Vec<BranchPath>,
 }
@@ -81,6 +82,7 @@ fn compare_holds<S: RevisionStore>(
     }
 }
 
+/// Whether the comparison holds for one key. `version` is that key's entry in the index.
 fn version_holds<S: RevisionStore>(
     store: &Store<S>,
     compare: &Compare,
@@ -92,15 +94,13 @@ fn version_holds<S: RevisionStore>(
         CompareTarget::Mod(value) => version.revision.main.cmp(value),
         CompareTarget::Lease(value) => version.lease.cmp(value),
         CompareTarget::Value(value) => {
-            let event = store
+            let stored = store
                 .storage()
                 .get(version.revision)
                 .map_err(StoreFailure::Storage)?;
-            event
-                .ok_or(StoreFailure::Refused(OpError::Corrupt))?
-                .kv
-                .value
-                .cmp(value)
+            // The index refers to this event, so the storage is corrupt if the event is missing.
+            let event = stored.ok_or(StoreFailure::Refused(OpError::Corrupt))?;
+            event.kv.value.cmp(value)
         }
     };
     Ok(match compare.op {
@@ -111,16 +111,16 @@ fn version_holds<S: RevisionStore>(
     })
 }
 
-/// Calls `check` for every operation on the chosen path.
+/// Calls `check_op` for every operation on the chosen path.
 fn check_each_op<'a>(
     txn: &'a Txn,
     path: &BranchPath,
-    check: &mut impl FnMut(&'a Op) -> Result<(), OpError>,
+    check_op: &mut impl FnMut(&'a Op) -> Result<(), OpError>,
 ) -> Result<(), OpError> {
     for (op, nested_path) in ops_with_paths(txn, path) {
-        check(op)?;
+        check_op(op)?;
         if let (Op::Txn(nested), Some(nested_path)) = (op, nested_path) {
-            check_each_op(nested, nested_path, check)?;
+            check_each_op(nested, nested_path, check_op)?;
         }
     }
     Ok(())
@@ -176,16 +176,18 @@ fn read_ops<S: RevisionStore>(
         ..TxnOutcome::default()
     };
     for (op, nested_path) in ops_with_paths(txn, path) {
-        outcome.replies.push(match (op, nested_path) {
+        let reply = match (op, nested_path) {
             (Op::Range(range), _) => OpReply::Range(store.range(range)?),
             (Op::Txn(txn), Some(path)) => OpReply::Txn(read_ops(store, txn, path)?),
             _ => unreachable!("a reading transaction has no other operation"),
-        });
+        };
+        outcome.replies.push(reply);
     }
     Ok(outcome)
 }
 
 impl<S: RevisionStore> Writer<'_, S> {
+    /// Executes a transaction that may write.
     pub(crate) fn txn(&mut self, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
         let path = choose_path(self.store, txn)?;
         self.validate_ops(txn, &path)?;
@@ -199,13 +201,15 @@ impl<S: RevisionStore> Writer<'_, S> {
         // Writes and reads are validated in separate passes, so a write's error takes precedence.
         check_each_op(txn, path, &mut |op| match op {
             Op::Put(put) => {
-                let needs_key = put.ignore_value || put.ignore_lease;
-                if needs_key && self.store.index().get(&put.key).is_none() {
+                // Such a put keeps the current value or lease of the key, so the key must exist.
+                let needs_existing_key = put.ignore_value || put.ignore_lease;
+                if needs_existing_key && self.store.index().get(&put.key).is_none() {
                     return Err(OpError::KeyNotFound);
                 }
                 check::key_size(&put.key)?;
                 self.check_lease(put.lease)
             }
+            // The request left this operation empty. etcd reports that as "key not found".
             Op::Unset => Err(OpError::KeyNotFound),
             _ => Ok(()),
         })?;
@@ -215,7 +219,8 @@ impl<S: RevisionStore> Writer<'_, S> {
         })
     }
 
-    /// Returns the revision that a range in this transaction reads at.
+    /// Returns the revision that a range in this transaction reads at. The range sees the transaction's
+    /// earlier writes.
     fn read_revision(&self) -> i64 {
         if planted::is(Bug::ReadsPast) {
             self.store.revision()
@@ -246,7 +251,7 @@ impl<S: RevisionStore> Writer<'_, S> {
                 }
                 (Op::Txn(txn), Some(path)) => OpReply::Txn(self.run(txn, path)?),
                 (Op::Txn(_), None) => unreachable!("every transaction on the path has a path"),
-                // Validation has already rejected this, both before the proposal and in `Writer::txn`.
+                // Unreachable in practice: `validate_ops` has rejected an empty operation.
                 (Op::Unset, _) => return Err(OpError::KeyNotFound.into()),
             };
             outcome.replies.push(reply);

@@ -1,5 +1,9 @@
 //! Tests of users, roles and permissions: compatibility with etcd's responses, range merging against a naive
 //! model, and changes of permissions between the proposal and the application of a command.
+//!
+//! Key ranges are written as in etcd: an end of `""` selects a single key, and an end of `"\0"` selects every
+//! key from the start on. The *auth revision* counts the changes to users and roles.
+
 use bytes::Bytes;
 use chainfire_core::{
     Command, DeleteRange, KeyRange, OpError, Put, Reply, Store,
@@ -23,6 +27,17 @@ fn add_user(name: &str) -> AuthCommand {
         name: name.into(),
         password: bytes("hash"),
         no_password: false,
+    }
+}
+
+fn add_role(name: &str) -> AuthCommand {
+    AuthCommand::RoleAdd { name: name.into() }
+}
+
+fn change_password(name: &str) -> AuthCommand {
+    AuthCommand::UserChangePassword {
+        name: name.into(),
+        password: bytes("other"),
     }
 }
 
@@ -83,6 +98,7 @@ fn store_after(commands: impl IntoIterator<Item = AuthCommand>) -> TestStore {
     store
 }
 
+/// Returns a principal that was authenticated at the store's current auth revision.
 fn as_user(store: &TestStore, name: &str) -> Principal {
     Principal::User {
         name: name.into(),
@@ -93,11 +109,6 @@ fn as_user(store: &TestStore, name: &str) -> Principal {
 /// Applies the commands in sequence. Each row has the expected error and the auth revision afterwards.
 #[test]
 fn admin_commands_match_etcd_errors_and_revisions() {
-    let add_role = |name: &str| AuthCommand::RoleAdd { name: name.into() };
-    let change_password = |name: &str| AuthCommand::UserChangePassword {
-        name: name.into(),
-        password: bytes("other"),
-    };
     let authenticate = |name: &str, revision| AuthCommand::Authenticate {
         name: name.into(),
         token: "t".into(),
@@ -125,24 +136,24 @@ fn admin_commands_match_etcd_errors_and_revisions() {
         (add_role("r"), None, 4),
         (add_role("r"), Some(OpError::RoleAlreadyExists), 4),
         (grant_without_permission, Some(OpError::PermissionNotGiven), 4),
-        // A reversed, keyless or empty range is refused before the role is looked up.
+        // A range that is reversed, has no key or is empty is refused before the role is looked up.
         (
-            grant_permission("none", Access::Read, "b", "a"),
+            grant_permission("missing", Access::Read, "b", "a"),
             Some(OpError::InvalidAuthMgmt),
             4,
         ),
         (
-            grant_permission("none", Access::Read, "", ""),
+            grant_permission("missing", Access::Read, "", ""),
             Some(OpError::InvalidAuthMgmt),
             4,
         ),
         (
-            grant_permission("none", Access::Read, "a", "a"),
+            grant_permission("missing", Access::Read, "a", "a"),
             Some(OpError::InvalidAuthMgmt),
             4,
         ),
         (
-            grant_permission("none", Access::Read, "a", "b"),
+            grant_permission("missing", Access::Read, "a", "b"),
             Some(OpError::RoleNotFound),
             4,
         ),
@@ -153,7 +164,7 @@ fn admin_commands_match_etcd_errors_and_revisions() {
         (grant_permission("r", Access::Write, "\0", "\0"), None, 8),
         // Only exactly the granted range can be revoked.
         (
-            revoke_permission("none", "a", "b"),
+            revoke_permission("missing", "a", "b"),
             Some(OpError::RoleNotFound),
             8,
         ),
@@ -168,6 +179,7 @@ fn admin_commands_match_etcd_errors_and_revisions() {
             Some(OpError::PermissionNotGranted),
             9,
         ),
+        // Set up alice. Enabling auth does not advance the revision.
         (add_user("alice"), None, 10),
         (grant_role("alice", "r"), None, 11),
         (change_password("nobody"), Some(OpError::UserNotFound), 11),
@@ -190,23 +202,24 @@ fn admin_commands_match_etcd_errors_and_revisions() {
         (revoke_role("alice", "r"), Some(OpError::RoleNotGranted), 13),
         (delete_user("alice"), None, 14),
         (delete_user("alice"), Some(OpError::UserNotFound), 14),
+        // Once auth is disabled, root can be deleted.
         (AuthCommand::Disable, None, 15),
         (AuthCommand::Disable, None, 15),
         (delete_user("root"), None, 16),
         (AuthCommand::Enable, Some(OpError::RootUserNotExist), 16),
     ];
     let mut store = store_after([]);
-    for (n, (command, error, revision)) in table.into_iter().enumerate() {
+    for (row, (command, error, revision)) in table.into_iter().enumerate() {
         let actual_error = apply(&mut store, command.clone()).err();
-        assert_eq!(actual_error, error, "{n}: {command:?}");
-        assert_eq!(store.auth().revision(), revision, "{n}: {command:?}");
+        assert_eq!(actual_error, error, "{row}: {command:?}");
+        assert_eq!(store.auth().revision(), revision, "{row}: {command:?}");
     }
 }
 
 #[test]
 fn granting_again_replaces_the_access_when_several_ranges_share_a_key() {
     let mut store = store_after([
-        AuthCommand::RoleAdd { name: "r".into() },
+        add_role("r"),
         grant_permission("r", Access::ReadWrite, "a", ""),
         grant_permission("r", Access::ReadWrite, "a", "c"),
         grant_permission("r", Access::Read, "a", "c"),
@@ -238,12 +251,14 @@ fn granting_again_replaces_the_access_when_several_ranges_share_a_key() {
     assert_eq!(store.auth().role("r").unwrap().permissions.len(), 2);
 }
 
+/// Returns a store with auth enabled, and the users `root` and `alice`. Alice has the role `r`, which has
+/// `permissions`: triples of access, key and range end.
 fn store_with_alice(permissions: &[(Access, &str, &str)]) -> TestStore {
     let mut store = store_after([
         add_user("root"),
         grant_role("root", "root"),
         add_user("alice"),
-        AuthCommand::RoleAdd { name: "r".into() },
+        add_role("r"),
         grant_role("alice", "r"),
     ]);
     for (access, key, end) in permissions {
@@ -279,6 +294,7 @@ fn put_with_prev_kv(key: &str) -> Command {
     })
 }
 
+/// Applies a command as `principal`. Returns why it was refused, or `None` if it succeeded.
 fn refusal(store: &mut TestStore, principal: &Principal, command: &Command) -> Option<OpError> {
     let before = store.revision();
     match store.apply_as(principal, command).unwrap().reply {
@@ -294,9 +310,11 @@ fn refusal(store: &mut TestStore, principal: &Principal, command: &Command) -> O
 fn permissions_are_checked_again_when_a_command_is_applied() {
     let mut store = store_with_alice(&[(Access::Write, "a", "c"), (Access::Read, "a", "")]);
     let alice = as_user(&store, "alice");
+    let denied = Some(OpError::PermissionDenied);
+
+    // Alice may write `a` and `b`, but read only `a`. Asking for `prev_kv` needs read access.
     assert_eq!(refusal(&mut store, &alice, &put("a")), None);
     assert_eq!(refusal(&mut store, &alice, &put_with_prev_kv("a")), None);
-    let denied = Some(OpError::PermissionDenied);
     assert_eq!(refusal(&mut store, &alice, &put_with_prev_kv("b")), denied);
     assert_eq!(refusal(&mut store, &alice, &put("c")), denied);
 
@@ -314,45 +332,44 @@ fn permissions_are_checked_again_when_a_command_is_applied() {
     assert_eq!(refusal(&mut store, &alice, &delete_with_prev_kv), denied);
     assert_eq!(refusal(&mut store, &alice, &delete("a", "d")), denied);
 
+    // A request without a user or from an unknown user is refused, and alice may not manage users.
     assert_eq!(
         refusal(&mut store, &Principal::ANONYMOUS, &put("a")),
         Some(OpError::UserEmpty)
     );
     let unknown_user = as_user(&store, "mallory");
     assert_eq!(refusal(&mut store, &unknown_user, &put("a")), denied);
-    let administration = Command::Auth(add_user("x"));
-    assert_eq!(refusal(&mut store, &alice, &administration), denied);
+    let add_new_user = Command::Auth(add_user("x"));
+    assert_eq!(refusal(&mut store, &alice, &add_new_user), denied);
     assert_eq!(
-        refusal(&mut store, &unknown_user, &administration),
+        refusal(&mut store, &unknown_user, &add_new_user),
         Some(OpError::UserNotFound)
     );
-    check_auth_change_invalidates_proposals(&mut store, &alice, &administration);
+
+    // Any auth change invalidates the proposals in flight, even root's. `alice` and `root` still carry the
+    // auth revision from before the change.
+    let root = as_user(&store, "root");
+    assert_eq!(refusal(&mut store, &root, &add_new_user), None);
+    let old_revision = Some(OpError::AuthOldRevision);
+    assert_eq!(refusal(&mut store, &alice, &put("a")), old_revision);
+    assert_eq!(
+        refusal(&mut store, &root, &Command::Auth(add_user("y"))),
+        old_revision
+    );
+
+    // The system may write any key. So may everybody else once auth is disabled.
     assert_eq!(refusal(&mut store, &Principal::System, &put("zzz")), None);
     apply(&mut store, AuthCommand::Disable).unwrap();
     assert_eq!(refusal(&mut store, &Principal::ANONYMOUS, &put("zzz")), None);
 }
 
-/// Any auth change invalidates the proposals that were in flight.
-fn check_auth_change_invalidates_proposals(
-    store: &mut TestStore,
-    alice: &Principal,
-    administration: &Command,
-) {
-    let root = as_user(store, "root");
-    let old_root = as_user(store, "root");
-    assert_eq!(refusal(store, &root, administration), None);
-    let old_revision = Some(OpError::AuthOldRevision);
-    assert_eq!(refusal(store, alice, &put("a")), old_revision);
-    assert_eq!(
-        refusal(store, &old_root, &Command::Auth(add_user("y"))),
-        old_revision
-    );
-}
-
 #[test]
 fn a_lease_with_another_users_keys_cannot_be_used_or_revoked() {
     let mut store = store_with_alice(&[(Access::ReadWrite, "a", "b")]);
-    for id in [1, 2] {
+    let foreign_lease = 1;
+    let alices_lease = 2;
+    let missing_lease = 3;
+    for id in [foreign_lease, alices_lease] {
         let lease_grant = Command::LeaseGrant {
             id,
             ttl_s: 60,
@@ -360,30 +377,41 @@ fn a_lease_with_another_users_keys_cannot_be_used_or_revoked() {
         };
         store.apply(&lease_grant).unwrap();
     }
-    store.apply(&put_with_lease("x", 1)).unwrap();
+    // The key `x` is outside alice's range.
+    store.apply(&put_with_lease("x", foreign_lease)).unwrap();
     let alice = as_user(&store, "alice");
     let root = as_user(&store, "root");
     let denied = Some(OpError::PermissionDenied);
-    assert_eq!(refusal(&mut store, &alice, &put_with_lease("a", 1)), denied);
-    assert_eq!(refusal(&mut store, &alice, &put_with_lease("a", 2)), None);
+
+    assert_eq!(
+        refusal(&mut store, &alice, &put_with_lease("a", foreign_lease)),
+        denied
+    );
+    assert_eq!(
+        refusal(&mut store, &alice, &put_with_lease("a", alices_lease)),
+        None
+    );
+
+    // Listing the leases needs read access to the keys of all of them.
     let leases = store.leases().clone();
     assert_eq!(
         store.auth().may_see_leases(&alice, &leases),
         Err(OpError::PermissionDenied)
     );
     assert_eq!(store.auth().may_see_leases(&root, &leases), Ok(()));
+
     let revoke_lease = |id| Command::LeaseRevoke { id };
-    assert_eq!(refusal(&mut store, &alice, &revoke_lease(1)), denied);
-    assert_eq!(refusal(&mut store, &alice, &revoke_lease(2)), None);
+    assert_eq!(refusal(&mut store, &alice, &revoke_lease(foreign_lease)), denied);
+    assert_eq!(refusal(&mut store, &alice, &revoke_lease(alices_lease)), None);
     assert_eq!(
-        refusal(&mut store, &alice, &revoke_lease(3)),
+        refusal(&mut store, &alice, &revoke_lease(missing_lease)),
         Some(OpError::LeaseNotFound)
     );
     assert_eq!(
-        refusal(&mut store, &Principal::ANONYMOUS, &revoke_lease(1)),
+        refusal(&mut store, &Principal::ANONYMOUS, &revoke_lease(foreign_lease)),
         Some(OpError::UserEmpty)
     );
-    assert_eq!(refusal(&mut store, &root, &revoke_lease(1)), None);
+    assert_eq!(refusal(&mut store, &root, &revoke_lease(foreign_lease)), None);
 }
 
 #[test]
@@ -401,7 +429,7 @@ fn restore_rebuilds_the_same_state() {
 
 #[test]
 fn every_way_of_revoking_access_takes_effect_immediately() {
-    let add_role = AuthCommand::RoleAdd { name: "r".into() };
+    // Each row has the commands to apply, and whether alice can still access the key `a` afterwards.
     for (commands, keeps_access) in [
         (vec![], true),
         (vec![revoke_permission("r", "b", "")], true),
@@ -413,7 +441,7 @@ fn every_way_of_revoking_access_takes_effect_immediately() {
         (
             vec![
                 delete_role("r"),
-                add_role,
+                add_role("r"),
                 grant_permission("r", Access::ReadWrite, "a", ""),
             ],
             false,
@@ -440,6 +468,7 @@ fn every_way_of_revoking_access_takes_effect_immediately() {
 
 #[test]
 fn changing_the_password_or_recreating_the_user_invalidates_tokens() {
+    // A token is invalid once the credential revision of its user has advanced.
     let credential_revision = |store: &TestStore| store.auth().user("alice").unwrap().credential_revision;
     let mut store = store_with_alice(&[]);
     let first = credential_revision(&store);
@@ -451,11 +480,7 @@ fn changing_the_password_or_recreating_the_user_invalidates_tokens() {
     let second = credential_revision(&store);
     assert!(second > first);
 
-    let change = AuthCommand::UserChangePassword {
-        name: "alice".into(),
-        password: bytes("other"),
-    };
-    apply(&mut store, change).unwrap();
+    apply(&mut store, change_password("alice")).unwrap();
     assert!(credential_revision(&store) > second);
 }
 
@@ -468,11 +493,7 @@ fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
             password: bytes("hash"),
             no_password,
         };
-        let change = AuthCommand::UserChangePassword {
-            name: "bob".into(),
-            password: bytes("other"),
-        };
-        for command in [add, change] {
+        for command in [add, change_password("bob")] {
             apply(&mut store, command).unwrap();
             assert_eq!(store.auth().user("bob").unwrap().password.is_empty(), no_password);
         }
@@ -481,7 +502,11 @@ fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
             token: "t".into(),
             revision: store.auth().revision(),
         };
-        let expected = no_password.then_some(OpError::AuthFailed);
+        let expected = if no_password {
+            Some(OpError::AuthFailed)
+        } else {
+            None
+        };
         assert_eq!(apply(&mut store, authenticate).err(), expected);
     }
 }
@@ -521,11 +546,13 @@ fn ending_a_lease_needs_write_access_to_each_of_its_keys() {
     let alice = as_user(&store, "alice");
     assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), Ok(()));
 
+    // Alice may read `b`, but not write it.
     store.apply(&put_with_lease("b", 1)).unwrap();
     let denied = Err(OpError::PermissionDenied);
     assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), denied);
     assert_eq!(store.auth().may_see_leases(&alice, store.leases()), Ok(()));
 
+    // Alice may not even read `c`.
     store.apply(&put_with_lease("c", 1)).unwrap();
     assert_eq!(store.auth().may_see_leases(&alice, store.leases()), denied);
 }
@@ -544,19 +571,28 @@ fn arb_range() -> impl Strategy<Value = (String, String)> {
     (arb_key(), end)
 }
 
-/// The naive model. A range is covered if its start is covered, and so is every end of a permitted range that
-/// falls within it. The first uncovered key can only be one of these.
+/// The naive model of whether `permitted` covers all of `requested`.
+///
+/// The first key of `requested` that is not covered must be its start, or the first key after a permitted
+/// range. So it is enough to test those keys.
 fn naive_covers(permitted: &[KeyRange], requested: &KeyRange) -> bool {
-    let covered = |key: &[u8]| permitted.iter().any(|keys| keys.contains(key));
-    let ends = permitted.iter().filter_map(|keys| match keys.bounds()?.1 {
-        std::ops::Bound::Included(key) => Some([key, b"\0"].concat()),
+    let is_covered = |key: &[u8]| permitted.iter().any(|keys| keys.contains(key));
+    is_covered(requested.start())
+        && permitted
+            .iter()
+            .filter_map(first_key_after)
+            .filter(|key| requested.contains(key))
+            .all(|key| is_covered(&key))
+}
+
+/// Returns the smallest key that sorts after the range, or `None` if the range is empty or unbounded.
+fn first_key_after(keys: &KeyRange) -> Option<Vec<u8>> {
+    let (_, end) = keys.bounds()?;
+    match end {
+        std::ops::Bound::Included(last) => Some([last, b"\0"].concat()),
         std::ops::Bound::Excluded(end) => Some(end.to_vec()),
         std::ops::Bound::Unbounded => None,
-    });
-    covered(requested.start())
-        && ends
-            .filter(|end| requested.contains(end))
-            .all(|end| covered(&end))
+    }
 }
 
 proptest! {
@@ -583,7 +619,9 @@ proptest! {
         let singles: Vec<KeyRange> = permitted.iter().map(|key| keys(key, "")).collect();
         let requested = keys(&start, &end);
         let set = RangeSet::union(&singles);
-        let holds_another = !permitted.contains(&other) && requested.contains(other.as_bytes());
-        prop_assert!(!(holds_another && set.covers(&requested)));
+        let has_unpermitted_key = !permitted.contains(&other) && requested.contains(other.as_bytes());
+        if has_unpermitted_key {
+            prop_assert!(!set.covers(&requested));
+        }
     }
 }

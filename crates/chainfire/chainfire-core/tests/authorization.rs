@@ -49,6 +49,7 @@ fn as_user(name: &str) -> Principal {
     }
 }
 
+/// Applies a command to a new [`store`]. Returns why it was refused, or `None` if it succeeded.
 fn refusal(principal: &Principal, command: &Command) -> Option<OpError> {
     match store().apply_as(principal, command).unwrap().reply {
         Reply::Refused(error) => Some(error),

@@ -15,6 +15,7 @@ fn apply(store: &mut TestStore, command: Command) -> Reply {
     store.apply(&command).unwrap().reply
 }
 
+/// Applies a command. Returns why it was refused, or `None` if it succeeded.
 fn refusal(store: &mut TestStore, command: Command) -> Option<OpError> {
     match apply(store, command) {
         Reply::Refused(error) => Some(error),
@@ -30,6 +31,7 @@ fn store_after(commands: impl IntoIterator<Item = Command>) -> TestStore {
     store
 }
 
+/// Grants a lease. The generation tells apart leases that have had the same ID.
 fn grant(id: i64, generation: u64) -> Command {
     Command::LeaseGrant {
         id,
@@ -81,7 +83,7 @@ fn has_key(store: &TestStore, key: &'static str) -> bool {
 
 #[test]
 fn an_expiry_applies_only_to_the_matching_lease_generation() {
-    for (granted_generation, expired_generation, should_expire) in [
+    for (granted_generation, expired_generation, is_match) in [
         (9, 9, true),
         (9, 8, false),
         (9, 10, false),
@@ -90,9 +92,12 @@ fn an_expiry_applies_only_to_the_matching_lease_generation() {
         (0, 9, false),
         (0, 0, true),
     ] {
+        let case = format!("{granted_generation} {expired_generation}");
+        // Lease 1 is under test. Lease 2 is the control, and is always named by its correct generation.
+        let control_generation = 5;
         let mut store = store_after([
             grant(1, granted_generation),
-            grant(2, 5),
+            grant(2, control_generation),
             Command::Put(put_with_lease("first", 1)),
             Command::Put(put_with_lease("second", 2)),
         ]);
@@ -100,23 +105,19 @@ fn an_expiry_applies_only_to_the_matching_lease_generation() {
             id,
             generation: Some(generation),
         };
+
+        // A checkpoint of the remaining time is subject to the same check as an expiry.
+        let remaining_s = 30;
         let checkpoint = Command::LeaseCheckpoint {
-            leases: vec![(lease_ref(1, expired_generation), 30)],
+            leases: vec![(lease_ref(1, expired_generation), remaining_s)],
         };
         apply(&mut store, checkpoint);
-        let is_checkpointed = store.leases().get(1).unwrap().remaining_s == 30;
-        assert_eq!(
-            is_checkpointed, should_expire,
-            "{granted_generation} {expired_generation}"
-        );
+        let is_checkpointed = store.leases().get(1).unwrap().remaining_s == remaining_s;
+        assert_eq!(is_checkpointed, is_match, "{case}");
 
-        let leases = vec![lease_ref(2, 5), lease_ref(1, expired_generation)];
+        let leases = vec![lease_ref(2, control_generation), lease_ref(1, expired_generation)];
         apply(&mut store, Command::LeaseExpire { leases });
-        assert_eq!(
-            has_key(&store, "first"),
-            !should_expire,
-            "{granted_generation} {expired_generation}"
-        );
+        assert_eq!(has_key(&store, "first"), !is_match, "{case}");
         assert!(!has_key(&store, "second"));
     }
 }
@@ -167,6 +168,7 @@ fn a_reopened_store_keeps_lease_generations_and_alarms() {
     };
     let saved = SavedState {
         revision: 1,
+        // The store has never been compacted.
         compacted: -1,
         leases: vec![SavedLease {
             id: 1,
@@ -176,9 +178,11 @@ fn a_reopened_store_keeps_lease_generations_and_alarms() {
         }],
         alarms: vec![alarm],
     };
-    let keys = std::iter::empty::<Result<_, Infallible>>();
-    let mut store = Store::open(MemoryStore::default(), saved, keys).unwrap();
+    let no_keys = std::iter::empty::<Result<_, Infallible>>();
+    let mut store = Store::open(MemoryStore::default(), saved, no_keys).unwrap();
     assert_eq!(store.leases().get(1).unwrap().generation, 9);
+
+    // The restored alarm blocks writes until it is cleared.
     let write = Command::Put(put("key"));
     assert_eq!(refusal(&mut store, write.clone()), Some(OpError::Corrupt));
     apply(&mut store, Command::Alarm(AlarmChange::Clear(alarm)));
@@ -238,8 +242,9 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
                 Command::Compact { revision: 2 },
             ]);
             assert_eq!(refusal(&mut store, command), expected);
-            let has_only_old_key = store.storage().len() == 1;
-            assert_eq!(has_only_old_key, expected.is_some(), "{expected:?}");
+            let wrote_nothing = store.storage().len() == 1;
+            let is_refused = expected.is_some();
+            assert_eq!(wrote_nothing, is_refused, "{expected:?}");
         }
     }
 }
@@ -306,13 +311,18 @@ fn a_lease_whose_expiry_may_be_in_the_log_is_not_renewed() {
     let lease = 1;
     let ttl_s = 60;
     let deadline_ms = 60_000;
-    let expire_one_at = |timers: &mut LeaseTimers, now_ms| timers.expire(now_ms, 1, 1, |_| 1);
+    let max_leases = 1;
+    let cost_budget = 1;
+    let cost_of = |_lease: i64| 1_usize;
+    let expire_one_at =
+        |timers: &mut LeaseTimers, now_ms| timers.expire(now_ms, max_leases, cost_budget, cost_of);
 
     // The lease expires. The proposal of its expiry fails, but may still be committed.
     timers.set(lease, ttl_s, 0);
     assert_eq!(expire_one_at(&mut timers, deadline_ms), [lease]);
     timers.retry_expiry(&[lease], deadline_ms);
     assert_eq!(timers.renew(lease, deadline_ms), Renewal::Unknown);
+    // Clearing a checkpoint does not make the lease renewable again either.
     timers.checkpoint_cleared(lease);
     assert_eq!(timers.renew(lease, deadline_ms), Renewal::Unknown);
 

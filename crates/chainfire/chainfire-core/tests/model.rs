@@ -10,16 +10,29 @@ use chainfire_core::{
 };
 use proptest::prelude::*;
 
+const NEVER_COMPACTED: i64 = -1;
+
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
-/// The reference model. `history` has the pairs of each revision, with revision 1 at index 0.
+/// The reference model.
 struct Model {
+    /// The pairs of each revision, with revision 1 at index 0.
     history: Vec<Pairs>,
+    /// The oldest readable revision, or `NEVER_COMPACTED`.
     compacted: i64,
+    /// The IDs of the live leases.
     leases: Vec<i64>,
 }
 
 impl Model {
+    fn new() -> Model {
+        Model {
+            history: vec![Pairs::new()],
+            compacted: NEVER_COMPACTED,
+            leases: Vec::new(),
+        }
+    }
+
     fn revision(&self) -> i64 {
         self.history.len() as i64
     }
@@ -53,6 +66,7 @@ impl Model {
         pairs.insert(put.key.clone(), kv);
     }
 
+    /// Returns the number of deleted keys.
     fn delete(pairs: &mut Pairs, keys: &KeyRange) -> i64 {
         let before = pairs.len();
         pairs.retain(|key, _| !keys.contains(key));
@@ -63,18 +77,22 @@ impl Model {
         if put.lease != 0 && !self.leases.contains(&put.lease) {
             return Some(OpError::LeaseNotFound);
         }
-        let missing = (put.ignore_value || put.ignore_lease) && !self.current_pairs().contains_key(&put.key);
-        missing.then_some(OpError::KeyNotFound)
+        let needs_existing_key = put.ignore_value || put.ignore_lease;
+        if needs_existing_key && !self.current_pairs().contains_key(&put.key) {
+            return Some(OpError::KeyNotFound);
+        }
+        None
     }
 }
 
-fn key() -> impl Strategy<Value = Bytes> {
+fn arb_key() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec!["a", "b", "ba", "c", "d"]).prop_map(|key| Bytes::from_static(key.as_bytes()))
 }
 
-fn keys() -> impl Strategy<Value = KeyRange> {
+fn arb_range() -> impl Strategy<Value = KeyRange> {
+    // As in etcd, an end of "" selects a single key, and "\0" leaves the range unbounded.
     let end = prop::sample::select(vec!["", "b", "c", "z", "\0", "a"]);
-    (key(), end).prop_map(|(key, end)| KeyRange::new(key, Bytes::from_static(end.as_bytes())))
+    (arb_key(), end).prop_map(|(key, end)| KeyRange::new(key, Bytes::from_static(end.as_bytes())))
 }
 
 /// What a put takes over from the key's previous version.
@@ -85,19 +103,20 @@ enum Keep {
     Lease,
 }
 
-fn put() -> impl Strategy<Value = Put> {
+fn arb_put() -> impl Strategy<Value = Put> {
     let keep = (0u8..6).prop_map(|roll| match roll {
         0 => Keep::Value,
         1 => Keep::Lease,
         _ => Keep::Nothing,
     });
-    (key(), 0u8..5, 0i64..4, any::<bool>(), keep).prop_map(|(key, value, lease, prev_kv, keep)| Put {
+    (arb_key(), 0u8..5, 0i64..4, any::<bool>(), keep).prop_map(|(key, value, lease, prev_kv, keep)| Put {
         key,
         value: if keep == Keep::Value {
             Bytes::new()
         } else {
             Bytes::from(vec![b'0' + value])
         },
+        // The modulo makes 0, which means no lease, twice as likely as lease 1 or 2.
         lease: if keep == Keep::Lease { 0 } else { lease % 3 },
         prev_kv,
         ignore_value: keep == Keep::Value,
@@ -105,7 +124,7 @@ fn put() -> impl Strategy<Value = Put> {
     })
 }
 
-fn compare() -> impl Strategy<Value = Compare> {
+fn arb_compare() -> impl Strategy<Value = Compare> {
     let target = prop_oneof![
         (0i64..3).prop_map(CompareTarget::Version),
         (0i64..9).prop_map(CompareTarget::Create),
@@ -119,30 +138,30 @@ fn compare() -> impl Strategy<Value = Compare> {
         CompareOp::Less,
         CompareOp::NotEqual,
     ]);
-    (keys(), op, target).prop_map(|(keys, op, target)| Compare { keys, op, target })
+    (arb_range(), op, target).prop_map(|(keys, op, target)| Compare { keys, op, target })
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn arb_op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        put().prop_map(Op::Put),
-        keys().prop_map(|keys| Op::Delete(DeleteRange { keys, prev_kv: false })),
-        keys().prop_map(|keys| Op::Range(Range::for_keys(keys))),
+        arb_put().prop_map(Op::Put),
+        arb_range().prop_map(|keys| Op::Delete(DeleteRange { keys, prev_kv: false })),
+        arb_range().prop_map(|keys| Op::Range(Range::for_keys(keys))),
     ]
 }
 
-fn command() -> impl Strategy<Value = Command> {
-    let ops = || prop::collection::vec(op(), 0..4);
-    let txn =
-        (prop::collection::vec(compare(), 0..3), ops(), ops()).prop_map(|(compare, success, failure)| {
-            Command::Txn(Txn {
-                compare,
-                success,
-                failure,
-            })
-        });
+fn arb_command() -> impl Strategy<Value = Command> {
+    let compares = prop::collection::vec(arb_compare(), 0..3);
+    let ops = || prop::collection::vec(arb_op(), 0..4);
+    let txn = (compares, ops(), ops()).prop_map(|(compare, success, failure)| {
+        Command::Txn(Txn {
+            compare,
+            success,
+            failure,
+        })
+    });
     prop_oneof![
-        4 => put().prop_map(Command::Put),
-        2 => keys().prop_map(|keys| Command::Delete(DeleteRange { keys, prev_kv: true })),
+        4 => arb_put().prop_map(Command::Put),
+        2 => arb_range().prop_map(|keys| Command::Delete(DeleteRange { keys, prev_kv: true })),
         4 => txn,
         1 => (0i64..20).prop_map(|revision| Command::Compact { revision }),
         1 => (1i64..3).prop_map(|id| Command::LeaseGrant { id, ttl_s: 5, generation: 0 }),
@@ -151,16 +170,18 @@ fn command() -> impl Strategy<Value = Command> {
 }
 
 fn compare_holds(pairs: &Pairs, compare: &Compare) -> bool {
-    let matching: Vec<&KeyValue> = pairs
+    let mut matching: Vec<&KeyValue> = pairs
         .values()
         .filter(|kv| compare.keys.contains(&kv.key))
         .collect();
+    // If no key exists, a value comparison fails, and the numeric fields compare as 0.
     let missing = KeyValue::default();
-    let matching = match (&compare.target, matching.is_empty()) {
-        (CompareTarget::Value(_), true) => return false,
-        (_, true) => vec![&missing],
-        (_, false) => matching,
-    };
+    if matching.is_empty() {
+        if matches!(compare.target, CompareTarget::Value(_)) {
+            return false;
+        }
+        matching.push(&missing);
+    }
     matching.into_iter().all(|kv| {
         let ordering = match &compare.target {
             CompareTarget::Version(value) => kv.version.cmp(value),
@@ -242,6 +263,7 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
             unreachable!("not generated")
         }
     }
+    // Only a command that changes a pair creates a revision.
     if pairs != *model.current_pairs() {
         model.history.push(pairs);
     }
@@ -287,8 +309,9 @@ fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
     }
 }
 
-/// Checks that a read with `limit` matches the model at every readable revision, and fails at the others.
-fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, limit: i64) {
+/// Checks that a read of `keys` matches the model at every readable revision, and fails at the others. A
+/// `limit` of 0 means no limit.
+fn check_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, limit: i64) {
     for revision in 1..=model.revision() + 1 {
         let read = store.range(&Range {
             revision,
@@ -324,55 +347,64 @@ fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, l
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
+    /// `keys` and `limit` define the read that is checked after each command.
     #[test]
     fn the_store_does_what_the_model_does(
-        commands in prop::collection::vec(command(), 1..40),
-        keys in keys(),
+        commands in prop::collection::vec(arb_command(), 1..40),
+        keys in arb_range(),
         limit in 0i64..3,
         reclaim_limits in prop::collection::vec(0usize..4, 40),
     ) {
         let mut store = Store::new(MemoryStore::default());
-        let mut model = Model { history: vec![Pairs::new()], compacted: -1, leases: vec![] };
-        let mut progress = ReclaimProgress { next: EventRevision { main: 0, sub: 0 }, target: 0, completed: -1 };
+        let mut model = Model::new();
+        let mut progress = ReclaimProgress::new();
         for (command, reclaim_limit) in commands.iter().zip(reclaim_limits) {
+            // A malformed transaction is rejected before it is proposed, so it never reaches the store.
             if let Command::Txn(txn) = command && check::txn(txn).is_err() {
                 continue;
             }
-            let before = store.revision();
+            let revision_before = store.revision();
             let applied = store.apply(command).unwrap();
             step(&mut model, command, &applied.reply);
             prop_assert_eq!(store.revision(), model.revision());
+
             // Even a put of an unchanged value is an event, so the revision advances exactly when there are
             // events.
-            let events: usize = applied.changes.iter().map(|(_, events)| events.len()).sum();
-            prop_assert_eq!(store.revision() > before, events > 0);
+            let event_count: usize = applied.changes.iter().map(|(_, events)| events.len()).sum();
+            prop_assert_eq!(store.revision() > revision_before, event_count > 0);
             for (revision, events) in &applied.changes {
                 for event in events {
                     prop_assert_eq!(event.kv.mod_revision, *revision);
                     prop_assert_eq!(event.kind == EventKind::Delete, event.kv.version == 0);
-                    let old_pairs = model.pairs_at(*revision - 1);
-                    prop_assert_eq!(event.prev.map(|at| at.main), old_pairs.get(&event.kv.key).map(|kv| kv.mod_revision));
+                    // An event points to the pair that it replaced.
+                    let replaced = model.pairs_at(*revision - 1).get(&event.kv.key);
+                    prop_assert_eq!(event.prev.map(|prev| prev.main), replaced.map(|kv| kv.mod_revision));
                 }
             }
+
             // Reclamation lags behind the commands by a random amount.
             reclaim(&mut store, &mut progress, reclaim_limit);
-            compare_history(&store, &model, &keys, limit);
+            check_history(&store, &model, &keys, limit);
         }
-        compare_history(&store, &model, &keys, limit);
+        check_history(&store, &model, &keys, limit);
+
+        // Each lease lists exactly the keys that are attached to it.
         for (id, lease) in store.leases().iter() {
-            let attached: Vec<&Bytes> = model.current_pairs().values().filter(|kv| kv.lease == id).map(|kv| &kv.key).collect();
-            prop_assert_eq!(lease.keys.iter().collect::<Vec<_>>(), attached);
+            let attached_pairs = model.current_pairs().values().filter(|kv| kv.lease == id);
+            let attached_keys: Vec<&Bytes> = attached_pairs.map(|kv| &kv.key).collect();
+            prop_assert_eq!(lease.keys.iter().collect::<Vec<_>>(), attached_keys);
         }
 
         // After full reclamation, storage holds only the events that a read or a watcher can still see.
         while reclaim(&mut store, &mut progress, 1) {}
-        compare_history(&store, &model, &keys, limit);
+        check_history(&store, &model, &keys, limit);
         prop_assert_eq!(store.storage().len(), count_visible_events(&store, &model));
 
         // The storage, the saved state and the live keys are enough to rebuild the same store.
         let reopened = reopen(&store);
-        compare_history(&reopened, &model, &keys, limit);
-        prop_assert_eq!(reopened.leases().iter().collect::<Vec<_>>(), store.leases().iter().collect::<Vec<_>>());
+        check_history(&reopened, &model, &keys, limit);
+        let reopened_leases: Vec<_> = reopened.leases().iter().collect();
+        prop_assert_eq!(reopened_leases, store.leases().iter().collect::<Vec<_>>());
     }
 }
 
@@ -401,7 +433,8 @@ fn reopen(store: &Store<MemoryStore>) -> Store<MemoryStore> {
     Store::open(store.storage().clone(), saved, live.into_iter().map(Ok)).unwrap()
 }
 
-/// The progress of space reclamation. A compaction that happens during a pass is handled by the next pass.
+/// The progress of reclamation, which deletes the events that a compaction has made invisible. It works in
+/// passes over the storage. A compaction that happens during a pass is handled by the next pass.
 struct ReclaimProgress {
     /// Where the current pass resumes.
     next: EventRevision,
@@ -411,19 +444,30 @@ struct ReclaimProgress {
     completed: i64,
 }
 
-/// Scans up to `limit` events for reclamation. Returns `false` when there is nothing left to scan.
+impl ReclaimProgress {
+    fn new() -> ReclaimProgress {
+        ReclaimProgress {
+            next: EventRevision { main: 0, sub: 0 },
+            target: 0,
+            completed: NEVER_COMPACTED,
+        }
+    }
+}
+
+/// Scans up to `limit` events for reclamation. Returns `false` if `limit` is 0 or nothing is left to scan.
 fn reclaim(store: &mut Store<MemoryStore>, progress: &mut ReclaimProgress, limit: usize) -> bool {
     let compacted = store.compacted();
     if limit == 0 || progress.completed >= compacted {
         return false;
     }
-    if progress.target <= progress.completed {
+    let is_between_passes = progress.target <= progress.completed;
+    if is_between_passes {
         progress.target = compacted;
     }
     match store.storage_mut().reclaim(progress.next, progress.target, limit) {
-        Some(next_revision) => progress.next = next_revision,
+        Some(resume_at) => progress.next = resume_at,
         None => {
-            // The next pass starts with the events of the compacted revision again.
+            // The pass is complete. It kept the events of its target revision, so the next pass starts there.
             progress.completed = progress.target;
             progress.next = EventRevision {
                 main: progress.target,
@@ -437,23 +481,19 @@ fn reclaim(store: &mut Store<MemoryStore>, progress: &mut ReclaimProgress, limit
 /// Counts the events that a read or a watcher can still see at some readable revision.
 fn count_visible_events(store: &Store<MemoryStore>, model: &Model) -> usize {
     let compacted = store.compacted().max(1);
-    let current = model
+    // Of the events before the compacted revision, only the pairs that are live at that revision remain.
+    let older_live_pairs = model
         .pairs_at(compacted)
         .values()
         .filter(|kv| kv.mod_revision < compacted)
         .count();
-    let later = store
-        .storage()
-        .scan(
-            EventRevision {
-                main: compacted,
-                sub: 0,
-            },
-            usize::MAX,
-        )
-        .unwrap()
-        .len();
-    current + later
+    // All events from the compacted revision on remain.
+    let first_kept = EventRevision {
+        main: compacted,
+        sub: 0,
+    };
+    let later_events = store.storage().scan(first_kept, usize::MAX).unwrap().len();
+    older_live_pairs + later_events
 }
 
 #[test]
@@ -542,9 +582,11 @@ fn a_batch_of_expired_leases_makes_one_revision_for_each_lease_with_keys() {
         };
         store.apply(&Command::Put(put)).unwrap();
     }
+    let unknown_lease = 99;
+    let leases = [1, 2, 3, unknown_lease].map(|id| LeaseRef { id, generation: None });
     let applied = store
         .apply(&Command::LeaseExpire {
-            leases: [1, 2, 3, 99].map(|id| LeaseRef { id, generation: None }).to_vec(),
+            leases: leases.to_vec(),
         })
         .unwrap();
     assert_eq!(applied.reply, Reply::Expired { ended: 3 });
@@ -576,22 +618,12 @@ fn stale_expiry_and_checkpoint_skip_a_new_lease_with_the_same_id() {
     let checkpoint = |generation| Command::LeaseCheckpoint {
         leases: vec![(lease_ref(generation), 30)],
     };
-    assert_eq!(
-        store
-            .apply(&checkpoint(Some(stale_generation)))
-            .unwrap()
-            .checkpoints,
-        []
-    );
+    let applied = store.apply(&checkpoint(Some(stale_generation))).unwrap();
+    assert_eq!(applied.checkpoints, []);
+    // A remaining time of 0 means that the lease has no checkpoint.
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 0);
-    assert_eq!(
-        store
-            .apply(&checkpoint(Some(current_generation)))
-            .unwrap()
-            .checkpoints
-            .len(),
-        1
-    );
+    let applied = store.apply(&checkpoint(Some(current_generation))).unwrap();
+    assert_eq!(applied.checkpoints.len(), 1);
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 30);
 
     let expire = |generation| Command::LeaseExpire {
@@ -602,14 +634,11 @@ fn stale_expiry_and_checkpoint_skip_a_new_lease_with_the_same_id() {
         Reply::Expired { ended: 0 }
     );
     assert!(store.leases().get(1).is_some(), "the new lease must survive");
-    assert_eq!(
-        store
-            .apply(&expire(Some(current_generation)))
-            .unwrap()
-            .ended_leases,
-        [1]
-    );
-    store.apply(&grant(11)).unwrap();
+    let applied = store.apply(&expire(Some(current_generation))).unwrap();
+    assert_eq!(applied.ended_leases, [1]);
+
+    let next_generation = 11;
+    store.apply(&grant(next_generation)).unwrap();
     assert_eq!(
         store.apply(&expire(None)).unwrap().ended_leases,
         [1],

@@ -15,17 +15,22 @@
 //!   pull_stored                     read one page from storage
 //! ```
 //!
-//! The *hub* is the part of a member that tells a stream which watchers have new events. A response prints as
-//! `WATCHER at REVISION: ...`, where watcher -1 is the stream itself. `a=1@2` is a put at revision 2, `-a@4`
-//! is a delete, and `..` announces another fragment. `--` ends the output of one pull.
+//! An empty history is at revision 1, so the first write creates revision 2. A put's default value is `v`.
+//! The *hub* is the part of a member that tells a stream which watchers have new events. It does so by
+//! *marking* their revisions.
+//!
+//! A response prints as `WATCHER at REVISION: ...`, where watcher -1 is the stream itself. `a=1@2` is a put
+//! at revision 2, `-a@4` is a delete, and `..` announces another fragment. A cancellation prints its reason
+//! and its compacted revision, which is 0 unless compaction is the reason. `--` ends the output of one pull.
+
 use std::{collections::BTreeMap, convert::Infallible};
 
 use bytes::Bytes;
 use chainfire_core::{
     Event, EventKind, KeyRange, KeyValue, OpError,
     watch::{
-        Change, ChangeSource, CreateWatcher, Limits, Mark, Page, PullOutcome, Response, ResponseKind, Stream,
-        WatchFilter,
+        Change, ChangeSource, CreateWatcher, Limits, Mark, NO_WATCHER, Page, PullOutcome, Response,
+        ResponseKind, Stream, WatchEvent, WatchFilter,
     },
 };
 use expect_test::{Expect, expect};
@@ -34,6 +39,7 @@ use proptest::prelude::*;
 /// Number of changes in a full page.
 const PAGE_CHANGES: usize = 2;
 
+/// A simulated store, from which the stream reads its changes.
 #[derive(Default)]
 struct History {
     changes: Vec<Change>,
@@ -68,7 +74,10 @@ impl History {
             .filter(|change| change.revision <= revision)
             .flat_map(|change| change.events.iter());
         let last = events.filter(|event| event.kv.key == key).last()?;
-        (last.kind == EventKind::Put).then(|| last.kv.clone())
+        match last.kind {
+            EventKind::Put => Some(last.kv.clone()),
+            EventKind::Delete => None,
+        }
     }
 
     /// Writes pairs of key and value as one revision. A value of `None` deletes the key.
@@ -112,11 +121,17 @@ impl ChangeSource for History {
     }
 
     fn recent(&self, from: i64, until: i64) -> Option<Page> {
-        (from >= self.ring_from).then(|| self.page(from, until))
+        if from < self.ring_from {
+            return None;
+        }
+        Some(self.page(from, until))
     }
 
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, Infallible> {
-        Ok((from >= self.compacted).then(|| self.page(from, until)))
+        if from < self.compacted {
+            return Ok(None);
+        }
+        Ok(Some(self.page(from, until)))
     }
 
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, Infallible> {
@@ -131,10 +146,10 @@ impl ChangeSource for History {
 struct Fixture {
     history: History,
     stream: Stream,
-    /// The state of the simulated hub: the keys of each registered watcher, and the last revision that it has
-    /// matched.
+    /// The keys of each watcher that is registered with the simulated hub.
     registered: BTreeMap<i64, KeyRange>,
-    matched: i64,
+    /// The last revision that the simulated hub has processed.
+    hub_revision: i64,
 }
 
 impl Fixture {
@@ -143,13 +158,13 @@ impl Fixture {
             history: History::default(),
             stream: Stream::new(limits, 1),
             registered: BTreeMap::new(),
-            matched: 1,
+            hub_revision: 1,
         }
     }
 
     fn run_hub(&mut self) {
         for change in &self.history.changes {
-            if change.revision <= self.matched {
+            if change.revision <= self.hub_revision {
                 continue;
             }
             for (id, keys) in &self.registered {
@@ -160,16 +175,16 @@ impl Fixture {
                 }
             }
         }
-        self.matched = self.history.revision();
-        self.stream.set_published(self.matched);
+        self.hub_revision = self.history.revision();
+        self.stream.set_published(self.hub_revision);
     }
 
     fn create(&mut self, request: CreateWatcher, permitted: Result<(), OpError>) {
         if let Some(registration) = self.stream.create(request, self.history.revision(), permitted) {
             self.registered.insert(registration.watch_id, registration.keys);
             self.stream
-                .confirm_registration(registration.watch_id, self.matched);
-            self.stream.set_published(self.matched);
+                .confirm_registration(registration.watch_id, self.hub_revision);
+            self.stream.set_published(self.hub_revision);
         }
     }
 
@@ -192,32 +207,19 @@ impl Fixture {
         responses
     }
 
-    fn pull_from_storage(&mut self) -> Vec<Response> {
-        let responses = self.stream.pull_stored(&self.history).unwrap();
+    fn pull_stored(&mut self) -> Vec<Response> {
+        let response = self.stream.pull_stored(&self.history).unwrap();
         self.unregister_removed();
-        responses.into_iter().collect()
+        response.into_iter().collect()
     }
 
+    /// Runs one line of a script, and returns the responses that the line pulled.
     fn step(&mut self, line: &str) -> Vec<Response> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let number = |index: usize| words[index].parse::<i64>().unwrap();
-        let now = self.history.revision();
+        let store_revision = self.history.revision();
         match words[0] {
-            "put" | "del" => {
-                let mut is_put = true;
-                let mut changes = Vec::new();
-                for word in &words {
-                    match *word {
-                        "put" => is_put = true,
-                        "del" => is_put = false,
-                        word => {
-                            let (key, value) = word.split_once('=').unwrap_or((word, "v"));
-                            changes.push((key, is_put.then_some(value)));
-                        }
-                    }
-                }
-                self.history.write(&changes);
-            }
+            "put" | "del" => self.history.write(&parse_changes(&words)),
             "hub" => self.run_hub(),
             "ring" => self.history.ring_from = number(1),
             "compact" => self.history.compacted = number(1),
@@ -230,14 +232,14 @@ impl Fixture {
                 };
                 self.create(parse_create_request(&words), permitted);
             }
-            "cancel" => self.stream.cancel(number(1), now),
-            "progress" => self.stream.request_progress(now),
+            "cancel" => self.stream.cancel(number(1), store_revision),
+            "progress" => self.stream.request_progress(store_revision),
             "tick" => self.stream.notify_progress(),
             "recheck" => self
                 .stream
-                .recheck_permissions(now, |keys| keys.within_prefix(words[1].as_bytes())),
+                .recheck_permissions(store_revision, |keys| keys.within_prefix(words[1].as_bytes())),
             "pull" => return self.pull(),
-            "pull_stored" => return self.pull_from_storage(),
+            "pull_stored" => return self.pull_stored(),
             other => panic!("{other}"),
         }
         self.unregister_removed();
@@ -245,6 +247,24 @@ impl Fixture {
     }
 }
 
+/// Parses the words of a `put` or `del` line into the argument of [`History::write`].
+fn parse_changes<'a>(words: &[&'a str]) -> Vec<(&'a str, Option<&'a str>)> {
+    let mut is_put = true;
+    let mut changes = Vec::new();
+    for word in words {
+        match *word {
+            "put" => is_put = true,
+            "del" => is_put = false,
+            pair => {
+                let (key, value) = pair.split_once('=').unwrap_or((pair, "v"));
+                changes.push((key, if is_put { Some(value) } else { None }));
+            }
+        }
+    }
+    changes
+}
+
+/// Parses the words of a `watch` line.
 fn parse_create_request(words: &[&str]) -> CreateWatcher {
     let (key, end) = words[2].split_once("..").unwrap_or((words[2], ""));
     let keys = KeyRange::new(
@@ -267,8 +287,21 @@ fn parse_create_request(words: &[&str]) -> CreateWatcher {
     }
 }
 
-fn format_response(response: &Response) -> String {
+fn format_event(delivered: &WatchEvent) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
+    let kv = &delivered.event.kv;
+    let change = match delivered.event.kind {
+        EventKind::Put => format!("{}={}", text(&kv.key), text(&kv.value)),
+        EventKind::Delete => format!("-{}", text(&kv.key)),
+    };
+    let prev_suffix = match &delivered.prev {
+        Some(prev) => format!(" (was {}@{})", text(&prev.value), prev.mod_revision),
+        None => String::new(),
+    };
+    format!("{change}@{}{prev_suffix}", kv.mod_revision)
+}
+
+fn format_response(response: &Response) -> String {
     let description = match &response.kind {
         ResponseKind::Created => "created".to_owned(),
         ResponseKind::Refused { reason } => format!("refused: {reason}"),
@@ -278,20 +311,9 @@ fn format_response(response: &Response) -> String {
         } => format!("canceled: {reason} {compact_revision}"),
         ResponseKind::Progress => "progress".to_owned(),
         ResponseKind::Events { events, fragment } => {
-            let events = events.iter().map(|delivered| {
-                let kv = &delivered.event.kv;
-                let prev = delivered
-                    .prev
-                    .as_ref()
-                    .map(|prev| format!(" (was {}@{})", text(&prev.value), prev.mod_revision));
-                let description = match delivered.event.kind {
-                    EventKind::Put => format!("{}={}", text(&kv.key), text(&kv.value)),
-                    EventKind::Delete => format!("-{}", text(&kv.key)),
-                };
-                format!("{description}@{}{}", kv.mod_revision, prev.unwrap_or_default())
-            });
+            let events: Vec<String> = events.iter().map(format_event).collect();
             let fragment_suffix = if *fragment { " .." } else { "" };
-            events.collect::<Vec<_>>().join(", ") + fragment_suffix
+            events.join(", ") + fragment_suffix
         }
     };
     format!("{} at {}: {description}", response.watch_id, response.revision)
@@ -319,6 +341,7 @@ fn check(script: &str, expected: Expect) {
 
 #[test]
 fn creation_precedes_events_and_refusals_have_a_reason() {
+    // ID 0 asks the stream to assign an ID. The last watcher exceeds the limit of four.
     check(
         "put a=1
          hub
@@ -350,6 +373,7 @@ fn creation_precedes_events_and_refusals_have_a_reason() {
 
 #[test]
 fn watchers_receive_only_matching_events_from_their_start_revision() {
+    // The second pull is empty, because the hub has not yet reported the new revisions.
     check(
         "put a=1
          put a=2 b=2
@@ -383,6 +407,8 @@ fn watchers_receive_only_matching_events_from_their_start_revision() {
 
 #[test]
 fn a_future_start_revision_suppresses_earlier_events_and_progress() {
+    // The progress request is answered only once revision 4 exists. At the end it takes two ticks to get a
+    // periodic notification, because the watcher received an event in the first interval.
     check(
         "watch 1 a from=4 notify
          progress
@@ -413,6 +439,7 @@ fn a_future_start_revision_suppresses_earlier_events_and_progress() {
 
 #[test]
 fn prev_kv_is_included_unless_compacted() {
+    // Watcher 2 gets no previous value for `a=2@3`, because revision 2 has been compacted.
     check(
         "put a=1
          put a=2
@@ -439,6 +466,7 @@ fn prev_kv_is_included_unless_compacted() {
 
 #[test]
 fn compacted_history_ends_a_watcher() {
+    // Watcher 1 starts at a compacted revision. It is canceled although that revision is still in memory.
     check(
         "put a=1
          put a=2
@@ -464,6 +492,8 @@ fn compacted_history_ends_a_watcher() {
 
 #[test]
 fn a_started_watcher_survives_compaction_until_it_lags_beyond_the_ring() {
+    // The first compaction passes the watcher, but its events are still in memory. After the second
+    // compaction, its next event is neither in memory nor in storage.
     check(
         "watch 1 a
          put a=1
@@ -495,6 +525,8 @@ fn a_started_watcher_survives_compaction_until_it_lags_beyond_the_ring() {
 
 #[test]
 fn nothing_follows_a_cancellation_even_while_catching_up() {
+    // `ring 9` forces every read to storage. The watcher is canceled after its first page, and the repeated
+    // cancellation has no effect. A new watcher then reuses the ID, and gets none of the old one's events.
     check(
         "put a=1
          put a=2
@@ -564,6 +596,9 @@ fn a_revision_is_split_only_if_fragments_are_enabled() {
 
 #[test]
 fn progress_never_overtakes_an_event() {
+    // The first request, at revision 3, waits for the hub and for both events. The second request, at
+    // revision 5, waits until `a=4@4` has been read from storage. It reports revision 5 rather than 6,
+    // because `b=6@6` has not been delivered yet.
     check(
         "watch 1 a
          watch 2 b from=2
@@ -645,6 +680,8 @@ fn a_stream_without_watchers_ignores_a_progress_request() {
 
 #[test]
 fn idle_watchers_get_progress_notifications_if_enabled() {
+    // Watcher 2 has not enabled notifications. Watcher 1 gets none for the first and the third interval,
+    // because it has an event in each of them.
     check(
         "watch 1 a notify
          watch 2 b
@@ -703,6 +740,8 @@ fn losing_read_permission_cancels_watchers() {
 
 #[test]
 fn a_lagging_watcher_does_not_delay_others_on_its_stream() {
+    // Watcher 1 must read its older revisions from storage, page by page. In between, watcher 2 gets its
+    // events from memory.
     check(
         "put a=1
          put a=2
@@ -752,7 +791,7 @@ enum Action {
     Write(Vec<(u8, bool)>),
     Hub,
     /// Evicts from memory what is more than this many revisions old.
-    Ring(i64),
+    EvictOlderThan(i64),
     Watch {
         /// An index into `RANGES`.
         range: usize,
@@ -764,7 +803,7 @@ enum Action {
     Cancel(usize),
     Progress,
     Pull,
-    PullFromStorage,
+    PullStored,
 }
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -775,20 +814,21 @@ fn arb_actions() -> impl Strategy<Value = Vec<Action>> {
     let action = prop_oneof![
         4 => changes.prop_map(|changes| Action::Write(changes.into_iter().collect())),
         3 => Just(Action::Hub),
-        1 => (0..6_i64).prop_map(Action::Ring),
+        1 => (0..6_i64).prop_map(Action::EvictOlderThan),
         2 => (0..5_usize, -3..3_i64, any::<bool>())
             .prop_map(|(range, offset, fragment)| Action::Watch { range, offset, fragment }),
         1 => (0..3_usize).prop_map(Action::Cancel),
         1 => Just(Action::Progress),
         4 => Just(Action::Pull),
-        3 => Just(Action::PullFromStorage),
+        3 => Just(Action::PullStored),
     ];
     proptest::collection::vec(action, 1..60)
 }
 
+/// What one watcher asked for, and what it received.
 struct WatcherLog {
     keys: KeyRange,
-    from: i64,
+    start_revision: i64,
     /// The revision and key of each event that the watcher received.
     received: Vec<(i64, Bytes)>,
 }
@@ -811,7 +851,7 @@ impl Client {
             ResponseKind::Canceled { .. } => self.canceled.push(id),
             ResponseKind::Refused { .. } => panic!("everything is permitted here"),
             ResponseKind::Progress => {
-                assert_eq!(id, -1);
+                assert_eq!(id, NO_WATCHER);
                 for id in self.created.iter().filter(|id| !self.canceled.contains(id)) {
                     let previous = self.progress.insert(*id, response.revision);
                     assert!(previous <= Some(response.revision), "progress must not decrease");
@@ -823,12 +863,9 @@ impl Client {
                 assert!(!self.canceled.contains(&id));
                 for delivered in events {
                     let kv = &delivered.event.kv;
-                    assert!(
-                        self.progress
-                            .get(&id)
-                            .is_none_or(|progress| kv.mod_revision > *progress),
-                        "progress has overtaken an event"
-                    );
+                    if let Some(progress) = self.progress.get(&id) {
+                        assert!(kv.mod_revision > *progress, "progress has overtaken an event");
+                    }
                     let watcher = self.watchers.get_mut(&id).unwrap();
                     watcher.received.push((kv.mod_revision, kv.key.clone()));
                 }
@@ -840,21 +877,28 @@ impl Client {
 
     /// Asserts that the watcher received exactly the events on its keys up to `revision`.
     fn assert_complete(&self, id: i64, revision: i64, history: &History) {
-        let WatcherLog { keys, from, received } = &self.watchers[&id];
+        let WatcherLog {
+            keys,
+            start_revision,
+            received,
+        } = &self.watchers[&id];
         let expected: Vec<(i64, Bytes)> = history
             .changes
             .iter()
-            .filter(|change| (*from..=revision).contains(&change.revision))
+            .filter(|change| (*start_revision..=revision).contains(&change.revision))
             .flat_map(|change| change.events.iter())
             .filter(|event| keys.contains(&event.kv.key))
             .map(|event| (event.kv.mod_revision, event.kv.key.clone()))
             .collect();
         let received: Vec<_> = received
             .iter()
-            .filter(|(at, _)| *at <= revision)
+            .filter(|(event_revision, _)| *event_revision <= revision)
             .cloned()
             .collect();
-        assert_eq!(received, expected, "watcher {id} from {from} at {revision}");
+        assert_eq!(
+            received, expected,
+            "watcher {id} from {start_revision} at {revision}"
+        );
     }
 }
 
@@ -866,13 +910,17 @@ fn check_actions(actions: Vec<Action>) {
     });
     let mut client = Client::default();
     let mut next_id = 1;
+    // The hub runs once more at the end, so that the stream learns of every write.
     for action in actions.into_iter().chain([Action::Hub]) {
-        let now = fixture.history.revision();
+        let store_revision = fixture.history.revision();
         let responses = match action {
             Action::Write(changes) => {
                 let changes: Vec<_> = changes
                     .iter()
-                    .map(|(key, put)| (KEYS[usize::from(*key)], put.then_some("v")))
+                    .map(|(key_index, is_put)| {
+                        let value = if *is_put { Some("v") } else { None };
+                        (KEYS[usize::from(*key_index)], value)
+                    })
                     .collect();
                 fixture.history.write(&changes);
                 Vec::new()
@@ -881,8 +929,8 @@ fn check_actions(actions: Vec<Action>) {
                 fixture.run_hub();
                 Vec::new()
             }
-            Action::Ring(back) => {
-                fixture.history.ring_from = fixture.history.ring_from.max(now - back);
+            Action::EvictOlderThan(age) => {
+                fixture.history.ring_from = fixture.history.ring_from.max(store_revision - age);
                 Vec::new()
             }
             Action::Watch {
@@ -890,15 +938,15 @@ fn check_actions(actions: Vec<Action>) {
                 offset,
                 fragment,
             } => {
-                let from = (now + offset).max(1);
+                let start_revision = (store_revision + offset).max(1);
                 let mut create = parse_create_request(&["watch", &next_id.to_string(), RANGES[range]]);
-                create.start_revision = from;
+                create.start_revision = start_revision;
                 create.fragment = fragment;
                 client.watchers.insert(
                     next_id,
                     WatcherLog {
                         keys: create.filter.keys.clone(),
-                        from,
+                        start_revision,
                         received: Vec::new(),
                     },
                 );
@@ -908,21 +956,21 @@ fn check_actions(actions: Vec<Action>) {
             }
             Action::Cancel(index) => {
                 if let Some(id) = fixture.registered.keys().nth(index).copied() {
-                    fixture.stream.cancel(id, now);
+                    fixture.stream.cancel(id, store_revision);
                     fixture.unregister_removed();
                 }
                 Vec::new()
             }
             Action::Progress => {
-                fixture.stream.request_progress(now);
+                fixture.stream.request_progress(store_revision);
                 Vec::new()
             }
             Action::Pull => fixture.pull(),
-            Action::PullFromStorage => fixture.pull_from_storage(),
+            Action::PullStored => fixture.pull_stored(),
         };
-        responses
-            .iter()
-            .for_each(|response| client.check_response(response, &fixture.history));
+        for response in &responses {
+            client.check_response(response, &fixture.history);
+        }
     }
     drain_and_check_completeness(&mut fixture, &mut client);
 }
@@ -932,10 +980,10 @@ fn drain_and_check_completeness(fixture: &mut Fixture, client: &mut Client) {
     loop {
         let mut responses = fixture.pull();
         let needs_storage = fixture.stream.needs_storage();
-        responses.extend(fixture.pull_from_storage());
-        responses
-            .iter()
-            .for_each(|response| client.check_response(response, &fixture.history));
+        responses.extend(fixture.pull_stored());
+        for response in &responses {
+            client.check_response(response, &fixture.history);
+        }
         if !needs_storage {
             break;
         }

@@ -12,8 +12,8 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// A read barrier that takes longer than this counts as slow. It is the interval after which etcd retries its
-/// request.
+/// A linearizable read counts as slow if it waits longer than this for the leader's confirmation (Raft's
+/// ReadIndex). etcd repeats its ReadIndex request after the same time.
 pub(crate) const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 /// The duration histogram and the in-flight count of one kind of operation.
@@ -26,6 +26,7 @@ pub struct Timings {
 impl Default for Timings {
     fn default() -> Self {
         Timings {
+            // From 100 µs to about 3.5 minutes.
             seconds: Histogram::new(exponential_buckets(0.0001, 2.0, 22)),
             running: Gauge::default(),
         }
@@ -78,7 +79,8 @@ pub struct Activity {
     pub(crate) snapshot_restore: Timings,
     pub hash: Timings,
     pub hash_by_revision: Timings,
-    /// Gauges, because the encoder would add `_total` to a counter's name.
+    /// The two health counts are gauges, because the encoder would append `_total` to the name of a counter,
+    /// and etcd's names do not have that suffix.
     pub health_successes: Gauge,
     pub health_failures: Gauge,
 }
@@ -91,22 +93,27 @@ impl Activity {
                 self.deletes.inc();
             } else {
                 self.puts.inc();
-                self.put_bytes
-                    .inc_by(i64::try_from(event.kv.key.len() + event.kv.value.len()).unwrap_or(0));
+                let bytes = event.kv.key.len() + event.kv.value.len();
+                self.put_bytes.inc_by(i64::try_from(bytes).unwrap_or(0));
             }
         }
-        let (counter, count) = match applied.reply {
-            Reply::Txn(_) => (&self.txns, 1),
-            Reply::Granted { .. } => (&self.leases_granted, 1),
-            Reply::Revoked => (&self.leases_revoked, 1),
+        match applied.reply {
+            Reply::Txn(_) => {
+                self.txns.inc();
+            }
+            Reply::Granted { .. } => {
+                self.leases_granted.inc();
+            }
+            Reply::Revoked => {
+                self.leases_revoked.inc();
+            }
             Reply::Expired { ended } => {
                 // An expiry also counts as a revocation.
                 self.leases_revoked.inc_by(ended);
-                (&self.leases_expired, ended)
+                self.leases_expired.inc_by(ended);
             }
-            _ => return,
-        };
-        counter.inc_by(count);
+            _ => {}
+        }
     }
 
     #[rustfmt::skip]

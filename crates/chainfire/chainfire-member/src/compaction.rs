@@ -42,15 +42,16 @@ impl RevisionSamples {
             Retention::Time(time) => time,
             Retention::Revisions(count) => {
                 // Retention by count needs no samples.
-                return Some(revision - count).filter(|compact_to| *compact_to > 0);
+                let compact_to = revision - count;
+                return if compact_to > 0 { Some(compact_to) } else { None };
             }
         };
         self.0.push_back((now, revision));
         let mut compact_to = None;
-        while let Some((sampled_at, revision)) = self.0.front().copied()
+        while let Some((sampled_at, sampled_revision)) = self.0.front().copied()
             && now.duration_since(sampled_at) >= retention_period
         {
-            compact_to = Some(revision);
+            compact_to = Some(sampled_revision);
             self.0.pop_front();
         }
         compact_to
@@ -65,20 +66,23 @@ pub(crate) async fn run(node: &Node) {
     tokio::join!(compact_periodically(node, retention), compact_on_demand(node));
 }
 
-/// Compacts early when Hearth's services need space. Tenant quotas do not limit history, so rewriting one
-/// record often enough would otherwise fill the store.
+/// Compacts early when Hearth's services need space. A tenant's quota counts only current records, not their
+/// history. A tenant could therefore fill the store by rewriting one record often enough.
 ///
-/// Each compaction restarts slow listings, so it runs only after usage has grown by 5 % of the quota. Above
-/// 70 % of the quota it also runs without growth, because deletes may have left space to reclaim. Those
-/// attempts back off exponentially while they free nothing.
+/// A compaction forces slow paginated listings to start over, so it should be rare. It runs in two cases:
+///
+/// - Usage has grown by 5 % of the quota since the last compaction.
+/// - Usage is above 70 % of the quota, where deletes may have left space to reclaim. These attempts back off
+///   exponentially while they free nothing.
 async fn compact_on_demand(node: &Node) {
     let quota = node.config.quota_bytes;
-    // Usage at the last compaction, lowered when space is reclaimed.
+    // The usage from which growth is measured: that at the last compaction, or a lower usage seen since.
     let mut baseline_bytes = 0;
     let mut backoff = Backoff::new(SHORTEST_RETENTION, MAX_SAMPLE_INTERVAL);
     let mut retry_delay = Duration::ZERO;
     let mut last_compaction = Instant::now();
     loop {
+        // A service's write sends this notification when more than half of the quota is used.
         node.needs_space.notified().await;
         let used_bytes = node.shared.live_bytes();
         // Usage has fallen by more than 1 % of the quota, so compacting pays off again.
@@ -91,7 +95,8 @@ async fn compact_on_demand(node: &Node) {
 
         let has_grown = used_bytes > baseline_bytes + quota / 20;
         let is_nearly_full = used_bytes > quota / 10 * 7;
-        if has_grown || (is_nearly_full && last_compaction.elapsed() >= retry_delay) {
+        let is_retry_due = last_compaction.elapsed() >= retry_delay;
+        if has_grown || (is_nearly_full && is_retry_due) {
             let revision = node.shared.store().revision();
             // Give readers of older revisions time to finish.
             tokio::time::sleep(SHORTEST_RETENTION).await;
@@ -144,11 +149,12 @@ pub(crate) async fn reclaim(node: &Node) -> Result<(), StorageError> {
     loop {
         let shared = node.shared.clone();
         // A step reads from disk, so it runs on a blocking thread.
-        let Ok(has_more) = tokio::task::spawn_blocking(move || shared.reclaimer.step()).await else {
+        let Ok(step_result) = tokio::task::spawn_blocking(move || shared.reclaimer.step()).await else {
             // The runtime is shutting down.
             return std::future::pending().await;
         };
-        if has_more? {
+        let has_more = step_result?;
+        if has_more {
             tokio::time::sleep(RECLAIM_PAUSE).await;
         } else {
             node.shared.reclaimer.wake.notified().await;
@@ -161,7 +167,7 @@ mod tests {
     use super::*;
     use crate::config::{Chainfire, CompactionMode};
 
-    const HOUR: Retention = Retention::Time(Duration::from_hours(1));
+    const KEEP_ONE_HOUR: Retention = Retention::Time(Duration::from_hours(1));
 
     #[test]
     fn retention_is_parsed_as_in_etcd() {
@@ -173,17 +179,25 @@ mod tests {
             })
         };
         for text in ["1", "1h", "60m", "0h60m0s", "0.5h30m"] {
-            assert_eq!(parse(CompactionMode::Periodic, text), Ok(Some(HOUR)), "{text}");
+            assert_eq!(
+                parse(CompactionMode::Periodic, text),
+                Ok(Some(KEEP_ONE_HOUR)),
+                "{text}"
+            );
         }
         assert_eq!(parse(CompactionMode::Periodic, "0s"), Ok(None));
         assert_eq!(parse(CompactionMode::Revision, "0"), Ok(None));
         assert!(parse(CompactionMode::Revision, "1h").is_err());
         assert!(parse(CompactionMode::Periodic, "-1").is_err());
-        let thousand = parse(CompactionMode::Revision, "1000").unwrap().unwrap();
+
+        let keep_1000_revisions = parse(CompactionMode::Revision, "1000").unwrap().unwrap();
         let mut samples = RevisionSamples::default();
-        assert_eq!(samples.record(Instant::now(), 1000, thousand), None);
-        assert_eq!(samples.record(Instant::now(), 1500, thousand), Some(500));
-        assert_eq!(HOUR.sample_interval(), MAX_SAMPLE_INTERVAL);
+        assert_eq!(samples.record(Instant::now(), 1000, keep_1000_revisions), None);
+        assert_eq!(
+            samples.record(Instant::now(), 1500, keep_1000_revisions),
+            Some(500)
+        );
+        assert_eq!(KEEP_ONE_HOUR.sample_interval(), MAX_SAMPLE_INTERVAL);
     }
 
     #[test]
@@ -191,25 +205,16 @@ mod tests {
         let mut samples = RevisionSamples::default();
         let start = Instant::now();
         // Twelve samples make one hour, and the revision grows by 10 with each.
+        let mut record_sample = |step: u32| {
+            let sampled_at = start + MAX_SAMPLE_INTERVAL * step;
+            samples.record(sampled_at, i64::from(step) * 10, KEEP_ONE_HOUR)
+        };
         for step in 0..12 {
-            assert_eq!(
-                samples.record(start + MAX_SAMPLE_INTERVAL * step, i64::from(step) * 10, HOUR),
-                None,
-                "step {step}"
-            );
+            assert_eq!(record_sample(step), None, "step {step}");
         }
-        assert_eq!(
-            samples.record(start + MAX_SAMPLE_INTERVAL * 12, 120, HOUR),
-            Some(0)
-        );
-        assert_eq!(
-            samples.record(start + MAX_SAMPLE_INTERVAL * 13, 130, HOUR),
-            Some(10)
-        );
-        // After a stall several samples expire at once, and the newest of them is used.
-        assert_eq!(
-            samples.record(start + MAX_SAMPLE_INTERVAL * 20, 200, HOUR),
-            Some(80)
-        );
+        assert_eq!(record_sample(12), Some(0));
+        assert_eq!(record_sample(13), Some(10));
+        // After a stall several samples expire at once. The newest of them, that of step 8, is used.
+        assert_eq!(record_sample(20), Some(80));
     }
 }

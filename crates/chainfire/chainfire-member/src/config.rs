@@ -13,9 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::{self, TokenConfig, TokenConfigError};
 
-/// The name of every standalone cluster, that is, one that runs outside Hearth. Such clusters differ only in
-/// their incarnation, a suffix that follows a `#` in the name.
+/// The name of every standalone cluster, that is, one that runs outside Hearth.
+///
+/// A cluster's name may end in `#` and an *incarnation*: a suffix that tells apart clusters of the same name,
+/// such as a restored cluster and its original. Standalone clusters differ only in that suffix.
 pub const STANDALONE_CLUSTER: &str = "(standalone)";
+
 /// Configuration of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -222,6 +225,7 @@ fn default_watch_progress_notify_interval_ms() -> u64 {
 
 /// Minimum interval of progress notifications, the same as etcd's.
 const MIN_PROGRESS_NOTIFY_MS: u64 = 100;
+
 fn default_client_cert_required() -> bool {
     true
 }
@@ -384,22 +388,20 @@ impl Chainfire {
                 heartbeat_ms.saturating_mul(MIN_HEARTBEATS_PER_ELECTION)..=MAX_ELECTION_TIMEOUT_MS,
             ),
         ];
-        if let Some((key, value, range)) = ranges
-            .into_iter()
-            .find(|(_, value, range)| !range.contains(value))
-        {
-            return Some((
-                key,
-                format!(
+        for (key, value, range) in ranges {
+            if !range.contains(&value) {
+                let reason = format!(
                     "it is {value}, but must be from {} to {}",
                     range.start(),
                     range.end()
-                ),
-            ));
+                );
+                return Some((key, reason));
+            }
         }
-        Retention::from_config(self)
-            .err()
-            .map(|reason| ("auto_compaction_retention", reason.to_owned()))
+        if let Err(reason) = Retention::from_config(self) {
+            return Some(("auto_compaction_retention", reason.to_owned()));
+        }
+        None
     }
 
     /// Iterates over the configured members, except this one.
@@ -426,7 +428,8 @@ impl Chainfire {
     /// The minimum lease TTL. As in etcd, it is one and a half election timeouts, so that a lease outlasts an
     /// election.
     pub(crate) fn min_lease_ttl_s(&self) -> i64 {
-        (3 * self.election_timeout_ms).div_ceil(2000).cast_signed()
+        let min_ttl_ms = (3 * self.election_timeout_ms).div_ceil(2);
+        min_ttl_ms.div_ceil(1000).cast_signed()
     }
 
     /// The maximum gRPC message size: the largest request plus the overhead that etcd allows.
@@ -434,14 +437,16 @@ impl Chainfire {
         self.max_request_bytes + (512 << 10)
     }
 
-    /// The URLs to advertise for a member's `client`. Hearth's members serve plain text only on loopback.
+    /// The URLs to advertise for a member's client address ([`Member::client`]). Hearth's members serve plain
+    /// text only on loopback.
     pub fn client_urls(&self, address: &str) -> Vec<String> {
         if self.is_standalone() {
             return crate::members::urls::display_urls(address);
         }
-        let host = address
-            .rsplit_once(':')
-            .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
+        let host = match address.rsplit_once(':') {
+            Some((host, _port)) => host.trim_matches(['[', ']']),
+            None => address,
+        };
         let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let scheme = if self.plaintext_loopback && is_loopback {
             "http"
@@ -474,32 +479,38 @@ impl Retention {
     /// Parses the settings as etcd does. Returns `None` if automatic compaction is disabled.
     pub(crate) fn from_config(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
         let text = config.auto_compaction_retention.trim();
-        Ok(match (config.auto_compaction_mode, text.parse::<u32>()) {
-            (_, Ok(0)) => None,
-            (CompactionMode::Revision, Ok(count)) => Some(Retention::Revisions(count.into())),
-            (CompactionMode::Revision, Err(_)) => {
-                return Err("in revision mode it must be a number of revisions");
+        let bare_number = text.parse::<u32>().ok();
+        if bare_number == Some(0) {
+            return Ok(None);
+        }
+        match config.auto_compaction_mode {
+            CompactionMode::Revision => {
+                let count = bare_number.ok_or("in revision mode it must be a number of revisions")?;
+                Ok(Some(Retention::Revisions(count.into())))
             }
-            (CompactionMode::Periodic, Ok(hours)) => {
-                Some(Retention::Time(Duration::from_hours(hours.into())))
+            CompactionMode::Periodic => {
+                let time = match bare_number {
+                    Some(hours) => Duration::from_hours(hours.into()),
+                    None => humantime::parse_duration(text)
+                        .map_err(|_| "it must be a number of hours, or a duration such as 30m")?,
+                };
+                if time.is_zero() {
+                    return Ok(None);
+                }
+                Ok(Some(Retention::Time(time)))
             }
-            (CompactionMode::Periodic, Err(_)) => {
-                let time = humantime::parse_duration(text)
-                    .map_err(|_| "it must be a number of hours, or a duration such as 30m")?;
-                (!time.is_zero()).then_some(Retention::Time(time))
-            }
-        })
+        }
     }
 }
 
 /// 64-bit FNV-1a hash, never 0. IDs on disk are derived from it, so it must not change.
 pub fn fnv(parts: &[&[u8]]) -> u64 {
-    let hash = parts
-        .iter()
-        .flat_map(|part| part.iter())
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-        });
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01b3;
+    let mut hash = OFFSET_BASIS;
+    for byte in parts.iter().flat_map(|part| part.iter()) {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(PRIME);
+    }
     hash.max(1)
 }
 
@@ -507,6 +518,7 @@ pub fn fnv(parts: &[&[u8]]) -> u64 {
 mod tests {
     use super::*;
 
+    /// Returns the configuration of the member `one`, with `names` as its member list.
     fn config(names: &[&str]) -> Chainfire {
         let member = |name: &&str| Member {
             name: (*name).into(),
@@ -528,7 +540,8 @@ mod tests {
             "https://10.77.0.1:1",
             "https://db:1",
         ] {
-            assert_eq!(config.client_urls(url.split_once("://").unwrap().1), [url]);
+            let (_, address) = url.split_once("://").unwrap();
+            assert_eq!(config.client_urls(address), [url]);
         }
     }
 

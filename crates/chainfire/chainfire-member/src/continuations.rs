@@ -28,19 +28,19 @@ pub(crate) struct Continuations(Mutex<VecDeque<Continuation>>);
 
 /// Whether `range` is a plain page request: it has a limit, but no sorting or filter.
 fn is_page(range: &Range) -> bool {
-    range.limit > 0
-        && *range
-            == Range {
-                limit: range.limit,
-                revision: range.revision,
-                keys_only: range.keys_only,
-                ..Range::for_keys(range.keys.clone())
-            }
+    let plain_page = Range {
+        limit: range.limit,
+        revision: range.revision,
+        keys_only: range.keys_only,
+        ..Range::for_keys(range.keys.clone())
+    };
+    range.limit > 0 && *range == plain_page
 }
 
 impl Continuations {
     /// Removes and returns the cached number of keys in `range`, if it continues a cached list.
     pub(crate) fn take_count(&self, range: &Range) -> Option<i64> {
+        // A request without a revision reads the current one, at which the count may have changed.
         if range.revision <= 0 || !is_page(range) {
             return None;
         }
@@ -82,6 +82,10 @@ mod tests {
 
     use super::*;
 
+    /// The revision of a request that reads the current state.
+    const CURRENT: i64 = 0;
+
+    /// Requests one key from the range `from..z`. The page after the key `a` starts at `"a\0"`.
     fn page(from: &'static str, revision: i64) -> Range {
         Range {
             limit: 1,
@@ -106,7 +110,7 @@ mod tests {
     #[test]
     fn count_is_cached_only_for_the_same_remainder_and_revision() {
         let lists = Continuations::default();
-        lists.cache_remainder(&page("a", 0), &first_of_ten(7));
+        lists.cache_remainder(&page("a", CURRENT), &first_of_ten(7));
         let other_end = Range {
             keys: KeyRange::new("a\0".into(), "y".into()),
             ..page("a\0", 7)
@@ -115,11 +119,18 @@ mod tests {
             min_mod_revision: 3,
             ..page("a\0", 7)
         };
-        for other in [page("a\0", 0), page("a\0", 8), page("b", 7), other_end, filtered] {
+        for other in [
+            page("a\0", CURRENT),
+            page("a\0", 8),
+            page("b", 7),
+            other_end,
+            filtered,
+        ] {
             assert_eq!(lists.take_count(&other), None, "{other:?}");
         }
         assert_eq!(lists.take_count(&page("a\0", 7)), Some(9));
 
+        // A list at an older revision is cached under that revision, not under the store's.
         lists.cache_remainder(&page("a", 5), &first_of_ten(7));
         assert_eq!(lists.take_count(&page("a\0", 7)), None);
         assert_eq!(lists.take_count(&page("a\0", 5)), Some(9));
@@ -140,7 +151,7 @@ mod tests {
     fn the_oldest_list_is_evicted() {
         let lists = Continuations::default();
         for revision in (1..).take(MAX_LISTS + 1) {
-            lists.cache_remainder(&page("a", 0), &first_of_ten(revision));
+            lists.cache_remainder(&page("a", CURRENT), &first_of_ten(revision));
         }
         assert_eq!(lists.take_count(&page("a\0", 1)), None);
         assert_eq!(lists.take_count(&page("a\0", 2)), Some(9));

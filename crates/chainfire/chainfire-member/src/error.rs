@@ -72,7 +72,8 @@ pub enum ServerError {
     /// A file or directory in the data directory cannot be created or read.
     #[error("cannot create or read `{path}`; check its permissions and the disk")]
     DataDir { path: PathBuf, source: std::io::Error },
-    /// The cluster's incarnation file is unreadable or invalid.
+    /// The incarnation file is unreadable or invalid. It holds the suffix of the cluster's name that tells a
+    /// restored cluster from its original.
     #[error(
         "cannot read `{path}`, which `hearth chainfire restore` or `recover` wrote; without it this member would be \
          taken for one of the old cluster"

@@ -31,7 +31,8 @@ use crate::{
 
 type IntGauge = Gauge<i64, AtomicI64>;
 
-/// The histogram of Raft log sync durations from `raft-host`: the count in each bucket, and the total time.
+/// Exports the histogram of Raft log sync durations that `raft-host` keeps. [`EtcdMetrics::update`] refreshes
+/// this copy of it.
 #[derive(Debug, Default)]
 struct WalSyncCollector(Mutex<SyncHistogram>);
 
@@ -62,15 +63,16 @@ impl Collector for WalSyncCollector {
     }
 }
 
-/// The database's sizes, read when they are scraped so that they agree with `Status`.
+/// The database's sizes. They are read on each scrape, so that they agree with etcd's `Status` call.
 #[derive(Debug)]
 struct DbSizeCollector(Weak<SharedState>);
 
 impl Collector for DbSizeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some((total, in_use)) = self.0.upgrade().map(|shared| shared.sizes()) else {
+        let Some(shared) = self.0.upgrade() else {
             return Ok(());
         };
+        let (total, in_use) = shared.sizes();
         for (name, help, bytes) in [
             (
                 "etcd_mvcc_db_total_size_in_bytes",
@@ -163,25 +165,26 @@ impl EtcdMetrics {
         registry.register_collector(Box::new(metrics.syncs.clone()));
         register_other_metrics(registry, node);
         let server = registry.sub_registry_with_prefix("etcd_server");
-        let mut gauge = |name: &str, help: &str, gauge: &IntGauge| server.register(name, help, gauge.clone());
-        gauge("has_leader", "Whether a leader is known", &metrics.has_leader);
-        gauge(
+        let mut register_gauge =
+            |name: &str, help: &str, gauge: &IntGauge| server.register(name, help, gauge.clone());
+        register_gauge("has_leader", "Whether a leader is known", &metrics.has_leader);
+        register_gauge(
             "is_leader",
             "Whether this member is the leader",
             &metrics.is_leader,
         );
-        gauge(
+        register_gauge(
             "is_learner",
             "Whether this member is a learner",
             &metrics.is_learner,
         );
         // As in etcd, these are gauges although their names end in `_total`.
-        gauge(
+        register_gauge(
             "proposals_committed_total",
             "Last log entry known to be committed",
             &metrics.committed,
         );
-        gauge(
+        register_gauge(
             "proposals_applied_total",
             "Last log entry applied",
             &metrics.applied,
@@ -217,21 +220,24 @@ impl EtcdMetrics {
         let leader = raft.leader.leader;
         self.has_leader.set(i64::from(leader.is_some()));
         self.is_leader.set(i64::from(leader == Some(node.id)));
-        let own_member = raft.membership.get(node.id);
-        self.is_learner
-            .set(i64::from(own_member.is_some_and(|own_member| own_member.learner)));
+        let is_learner = raft.membership.get(node.id).is_some_and(|member| member.learner);
+        self.is_learner.set(i64::from(is_learner));
         if leader.is_some() && leader != self.last_leader {
             self.last_leader = leader;
             self.leader_changes.inc();
         }
-        let times = SyncHistogram {
+
+        let sync_histogram = SyncHistogram {
             bucket_counts: raft.sync_buckets.clone(),
             total: raft.sync_total,
         };
-        *self.syncs.0.lock().unwrap_or_else(PoisonError::into_inner) = times;
-        // The leader sends heartbeats on ticks. A counter cannot be set, so add what it lacks.
-        self.late_heartbeats
-            .inc_by(node.raft.late_ticks() - self.late_heartbeats.get());
+        *self.syncs.0.lock().unwrap_or_else(PoisonError::into_inner) = sync_histogram;
+
+        // The leader sends its heartbeats on Raft's ticks, so a late tick is a late heartbeat. Raft reports
+        // a total, but a counter cannot be set. So add the difference.
+        let new_late_ticks = node.raft.late_ticks() - self.late_heartbeats.get();
+        self.late_heartbeats.inc_by(new_late_ticks);
+
         self.committed.set(saturating_i64(raft.commit));
         self.applied.set(saturating_i64(raft.applied));
         let store = node.shared.store();

@@ -19,12 +19,14 @@ use crate::KeyRange;
 /// An index from keys to the watchers of those keys. `W` identifies a watcher.
 #[derive(Debug)]
 pub struct Matcher<W> {
-    /// Maps each watched single key to the slot of its group in `groups`.
+    /// Maps each watched single key to the slot of its group. A slot is an index into `groups`.
     single_keys: HashMap<Bytes, usize>,
+    /// Maps each watched range to the slot of its group.
     ranges: IntervalTree,
     groups: Vec<Group<W>>,
     /// Indices of the unused slots in `groups`.
     free_slots: Vec<usize>,
+    /// Maps each watcher to the slot of its group.
     group_of: HashMap<W, usize>,
 }
 
@@ -63,7 +65,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
 
     /// Returns the slot of the group that watches exactly `keys`.
     fn find_or_create_group(&mut self, keys: KeyRange) -> usize {
-        // Keys without a group are assigned the next unused slot.
+        // Each index returns the slot that it already has for these keys, or else records `next_slot`.
         let next_slot = self.free_slots.last().copied().unwrap_or(self.groups.len());
         let slot = if keys.is_single() {
             *self.single_keys.entry(keys.start().clone()).or_insert(next_slot)
@@ -76,13 +78,11 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
                 keys: Some(keys),
                 members: BTreeSet::new(),
             };
-            match self.free_slots.pop() {
-                Some(_) => {
-                    if let Some(unused) = self.groups.get_mut(slot) {
-                        *unused = new_group;
-                    }
-                }
-                None => self.groups.push(new_group),
+            let reuses_free_slot = self.free_slots.pop().is_some();
+            if !reuses_free_slot {
+                self.groups.push(new_group);
+            } else if let Some(unused) = self.groups.get_mut(slot) {
+                *unused = new_group;
             }
         }
         slot
@@ -118,28 +118,31 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
         self.group_of.is_empty()
     }
 
-    /// Calls `on_match` once for each watcher that `changes` affect, with the first and last revision that
-    /// affect it.
+    /// Calls `on_match` once for each watcher that `changes` affect. The [`Mark`] holds the first and the
+    /// last revision that affect the watcher.
     pub fn for_each_affected(&self, changes: &[Change], mut on_match: impl FnMut(W, Mark)) {
-        let mut touched: BTreeMap<usize, Mark> = BTreeMap::new();
+        // Collect one mark for each affected group.
+        let mut marks_by_slot: BTreeMap<usize, Mark> = BTreeMap::new();
         for change in changes {
             let mark = Mark {
                 first: change.revision,
                 last: change.revision,
             };
-            let mut touch = |group: usize| {
-                let entry = touched.entry(group).or_insert(mark);
-                *entry = entry.join(mark);
+            let mut mark_group = |slot: usize| {
+                let group_mark = marks_by_slot.entry(slot).or_insert(mark);
+                *group_mark = group_mark.join(mark);
             };
             for event in change.events.iter() {
                 let key = &event.kv.key;
-                if let Some(group) = self.single_keys.get(key) {
-                    touch(*group);
+                if let Some(slot) = self.single_keys.get(key) {
+                    mark_group(*slot);
                 }
-                self.ranges.for_each_containing(key, &mut touch);
+                self.ranges.for_each_containing(key, &mut mark_group);
             }
         }
-        for (slot, mark) in touched {
+
+        // Report each group's mark to all of its members.
+        for (slot, mark) in marks_by_slot {
             let Some(group) = self.groups.get(slot) else {
                 continue;
             };
@@ -174,7 +177,8 @@ struct Node {
     end: End,
     /// The maximum end in this subtree.
     max_end: End,
-    group: usize,
+    /// The slot of the group that watches this range.
+    slot: usize,
     priority: u64,
     left: Link,
     right: Link,
@@ -215,11 +219,11 @@ impl Default for IntervalTree {
 }
 
 impl IntervalTree {
-    /// Inserts a range with `group`, unless the range is already present. Returns the range's group in either
-    /// case.
-    fn insert(&mut self, start: &Bytes, end: Option<&Bytes>, group: usize) -> usize {
-        if let Some(existing_group) = self.find(start, end) {
-            return existing_group;
+    /// Inserts a range with `slot`, unless the range is already present. Returns the slot that the tree holds
+    /// for the range afterwards.
+    fn insert(&mut self, start: &Bytes, end: Option<&Bytes>, slot: usize) -> usize {
+        if let Some(existing_slot) = self.find(start, end) {
+            return existing_slot;
         }
         // xorshift64
         self.rng_state ^= self.rng_state << 13;
@@ -229,21 +233,21 @@ impl IntervalTree {
             start: start.clone(),
             end: end.cloned(),
             max_end: end.cloned(),
-            group,
+            slot,
             priority: self.rng_state,
             left: None,
             right: None,
         });
         let (before, after) = split(self.root.take(), start, end);
         self.root = merge(merge(before, Some(node)), after);
-        group
+        slot
     }
 
     fn find(&self, start: &Bytes, end: Option<&Bytes>) -> Option<usize> {
         let mut link = &self.root;
         while let Some(node) = link {
             link = match node.cmp(start, end) {
-                Ordering::Equal => return Some(node.group),
+                Ordering::Equal => return Some(node.slot),
                 Ordering::Less => &node.right,
                 Ordering::Greater => &node.left,
             };
@@ -255,20 +259,24 @@ impl IntervalTree {
         self.root = remove_node(self.root.take(), start, end);
     }
 
-    /// Calls `on_match` with the group of each range that contains `key`.
+    /// Calls `on_match` with the slot of each range that contains `key`.
     fn for_each_containing(&self, key: &[u8], on_match: &mut impl FnMut(usize)) {
         visit(self.root.as_deref(), key, on_match);
     }
 }
 
 fn visit(node: Option<&Node>, key: &[u8], on_match: &mut impl FnMut(usize)) {
-    let Some(node) = node.filter(|node| ends_after(node.max_end.as_ref(), key)) else {
+    let Some(node) = node else {
         return;
     };
+    if !ends_after(node.max_end.as_ref(), key) {
+        // Every range in this subtree ends before the key.
+        return;
+    }
     visit(node.left.as_deref(), key, on_match);
     if node.start.as_ref() <= key {
         if ends_after(node.end.as_ref(), key) {
-            on_match(node.group);
+            on_match(node.slot);
         }
         visit(node.right.as_deref(), key, on_match);
     }
@@ -296,15 +304,18 @@ fn split(link: Link, start: &Bytes, end: Option<&Bytes>) -> (Link, Link) {
 fn merge(before: Link, after: Link) -> Link {
     match (before, after) {
         (None, link) | (link, None) => link,
-        (Some(mut a), Some(mut b)) => Some(if a.priority > b.priority {
-            a.right = merge(a.right.take(), Some(b));
-            a.update_max_end();
-            a
-        } else {
-            b.left = merge(Some(a), b.left.take());
-            b.update_max_end();
-            b
-        }),
+        (Some(mut left), Some(mut right)) => {
+            // The node with the higher priority becomes the root.
+            if left.priority > right.priority {
+                left.right = merge(left.right.take(), Some(right));
+                left.update_max_end();
+                Some(left)
+            } else {
+                right.left = merge(Some(left), right.left.take());
+                right.update_max_end();
+                Some(right)
+            }
+        }
     }
 }
 
@@ -326,6 +337,7 @@ mod tests {
     use super::*;
     use crate::{Event, EventKind, KeyValue};
 
+    /// Returns a change that puts one single-byte key for each byte of `keys`.
     fn change(revision: i64, keys: &[u8]) -> Change {
         let events = keys.iter().map(|key| Event {
             kind: EventKind::Put,
@@ -350,14 +362,16 @@ mod tests {
     proptest! {
         #[test]
         fn it_finds_whom_a_scan_of_all_watchers_finds(
+            // Each step inserts or removes a watcher: (watcher, range start, range end, is_insert).
             steps in proptest::collection::vec((0..40_u16, 1..30_u8, proptest::option::of(0..30_u8), any::<bool>()), 1..200),
+            // The keys that each revision writes.
             written in proptest::collection::vec(proptest::collection::vec(1..30_u8, 1..4), 1..4),
         ) {
             let mut matcher = Matcher::default();
             let mut naive: BTreeMap<u16, KeyRange> = BTreeMap::new();
-            for (watcher, start, end, keep) in steps {
+            for (watcher, start, end, is_insert) in steps {
                 let keys = range(start, end);
-                if keep && !keys.is_empty() {
+                if is_insert && !keys.is_empty() {
                     matcher.insert(watcher, &keys);
                     naive.insert(watcher, keys);
                 } else {
@@ -365,11 +379,13 @@ mod tests {
                 }
                 prop_assert_eq!(matcher.len(), naive.len());
             }
+
             let changes: Vec<Change> = (10..).zip(&written).map(|(revision, keys)| change(revision, keys)).collect();
             let mut found = BTreeMap::new();
             matcher.for_each_affected(&changes, |watcher, mark| {
                 assert!(found.insert(watcher, mark).is_none(), "each watcher is reported only once");
             });
+
             let mut expected = BTreeMap::new();
             for (watcher, keys) in &naive {
                 let touching = changes
@@ -384,6 +400,13 @@ mod tests {
         }
     }
 
+    fn subtree_depth(link: &Link) -> usize {
+        let Some(node) = link else {
+            return 0;
+        };
+        1 + subtree_depth(&node.left).max(subtree_depth(&node.right))
+    }
+
     #[test]
     fn tree_stays_shallow_when_nested_ranges_are_inserted_in_order() {
         let mut matcher = Matcher::default();
@@ -391,16 +414,12 @@ mod tests {
         for n in 1..20_000_u32 {
             matcher.insert(n, &KeyRange::new(key(n), key(100_000 - n)));
         }
-        let depth = |matcher: &Matcher<u32>| {
-            fn subtree_depth(link: &Link) -> usize {
-                link.as_ref().map_or(0, |node| {
-                    1 + subtree_depth(&node.left).max(subtree_depth(&node.right))
-                })
-            }
-            subtree_depth(&matcher.ranges.root)
-        };
-        assert!(depth(&matcher) < 80, "{}", depth(&matcher));
-        (1..20_000).for_each(|n| assert!(matcher.remove(n)));
+        let depth = subtree_depth(&matcher.ranges.root);
+        assert!(depth < 80, "{depth}");
+
+        for n in 1..20_000 {
+            assert!(matcher.remove(n));
+        }
         assert!(matcher.is_empty());
         assert!(matcher.ranges.root.is_none());
     }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A watcher is a cursor into the history. It costs nothing while its keys do not change, and a slow watcher
-//! does not delay the others.
+//! does not delay the others. When its keys do change, the hub sends its [`Stream`] a [`Mark`]: the range of
+//! revisions that the stream must read for the watcher.
 
 mod matcher;
 mod ring;

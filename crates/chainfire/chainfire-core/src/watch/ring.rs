@@ -89,6 +89,9 @@ mod tests {
     use super::*;
     use crate::{EventKind, KeyValue};
 
+    /// A page limit that no page in these tests reaches.
+    const NO_LIMIT: usize = 9;
+
     fn event() -> Event {
         Event {
             kind: EventKind::Put,
@@ -110,25 +113,27 @@ mod tests {
 
     #[test]
     fn page_is_none_for_evicted_revisions() {
+        // The store is at revision 1, so the ring starts at revision 2.
         let mut ring = EventRing::new(1, event().size_bytes() * 3);
-        assert!(ring.page(1, 1, 9).is_none());
-        assert_eq!(summarize(ring.page(2, 1, 9)), Some((vec![], 1)));
+        assert!(ring.page(1, 1, NO_LIMIT).is_none());
+        assert_eq!(summarize(ring.page(2, 1, NO_LIMIT)), Some((vec![], 1)));
         for revision in 2..=6 {
             ring.push(revision, vec![event()]);
         }
         // The ring has room for three changes, so revisions 4 to 6 remain.
-        assert!(ring.page(3, 6, 9).is_none());
+        assert!(ring.page(3, 6, NO_LIMIT).is_none());
         assert_eq!(summarize(ring.page(4, 6, 2)), Some((vec![4, 5], 5)));
-        assert_eq!(summarize(ring.page(4, 5, 9)), Some((vec![4, 5], 5)));
-        assert_eq!(summarize(ring.page(6, 6, 9)), Some((vec![6], 6)));
-        assert_eq!(summarize(ring.page(7, 6, 9)), Some((vec![], 6)));
+        assert_eq!(summarize(ring.page(4, 5, NO_LIMIT)), Some((vec![4, 5], 5)));
+        assert_eq!(summarize(ring.page(6, 6, NO_LIMIT)), Some((vec![6], 6)));
+        assert_eq!(summarize(ring.page(7, 6, NO_LIMIT)), Some((vec![], 6)));
     }
 
     #[test]
     fn one_change_larger_than_the_ring_is_served_from_storage() {
-        let mut ring = EventRing::new(1, 1);
+        let max_bytes = 1;
+        let mut ring = EventRing::new(1, max_bytes);
         ring.push(2, vec![event()]);
-        assert!(ring.page(2, 2, 9).is_none());
-        assert_eq!(summarize(ring.page(3, 2, 9)), Some((vec![], 2)));
+        assert!(ring.page(2, 2, NO_LIMIT).is_none());
+        assert_eq!(summarize(ring.page(3, 2, NO_LIMIT)), Some((vec![], 2)));
     }
 }

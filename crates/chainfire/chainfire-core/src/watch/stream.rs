@@ -19,6 +19,8 @@
 //! 2. A watcher's creation response precedes its events, and nothing follows its cancellation.
 //! 3. A progress notification at revision P follows every matching event up to P for the notified watchers.
 //! 4. Only creation and cancellation responses are queued. Events are read only when they can be sent.
+//!
+//! Code under the `planted-bugs` feature injects deliberate bugs, to prove that the tests detect them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -60,8 +62,8 @@ pub trait ChangeSource {
 pub struct Page {
     /// Whole revisions, in order.
     pub changes: Vec<Change>,
-    /// The page has every change from the requested revision through this one. It is at least the requested
-    /// revision.
+    /// The last revision that the page covers: no change between the requested revision and this revision is
+    /// missing. It is never below the requested revision.
     pub through: i64,
 }
 
@@ -195,10 +197,10 @@ struct Watcher {
     fragment: bool,
     progress_notify: bool,
     is_registered: bool,
-    /// Whether the cursor is still at the requested start, which may have been compacted.
+    /// Whether `next` is still the revision at which the watcher started, which may have been compacted.
     is_at_start: bool,
     /// The start revision that the client requested, or 0 for none.
-    start: i64,
+    start_revision: i64,
     /// The first revision that has not been fully delivered.
     next: i64,
     /// Number of events of revision `next` that were already delivered in fragments.
@@ -229,14 +231,14 @@ pub struct Stream {
     control_responses: VecDeque<Response>,
     /// The watchers that are behind, as pairs of first undelivered revision and ID.
     behind: BTreeSet<(i64, i64)>,
-    /// Round-robin queue of the lagging watchers whose next page may be in memory.
+    /// Round-robin queue of the watchers that are behind and whose next page may be in memory.
     memory_queue: VecDeque<i64>,
-    /// Round-robin queue of the lagging watchers whose next page must come from storage.
+    /// Round-robin queue of the watchers that are behind and whose next page must come from storage.
     storage_queue: VecDeque<i64>,
     /// Number of watchers that the hub has not registered yet.
     unregistered_count: usize,
-    /// Pairs of explicit start revision and watcher ID that the stream had not reached at the last progress
-    /// check.
+    /// The watchers whose explicit start revision may still lie ahead, as pairs of that revision and ID. They
+    /// hold back the answer to a progress request. `delivered_through` removes the pairs that are reached.
     pending_starts: BTreeSet<(i64, i64)>,
     /// The store's revision at the time of a pending progress request.
     progress_requested_at: Option<i64>,
@@ -279,8 +281,8 @@ impl Stream {
 
     /// Creates a watcher, or queues a refusal and returns `None`.
     ///
-    /// `store_revision` is the store's revision. `permitted` is the result of the caller's checks of permissions and of
-    /// the member's watcher limit.
+    /// `permitted` is the result of the caller's own checks: the client's permissions, and the member's limit
+    /// on watchers.
     pub fn create(
         &mut self,
         request: CreateWatcher,
@@ -295,13 +297,19 @@ impl Stream {
             0 => self.allocate_id(),
             id => id,
         };
-        let start = request.start_revision;
+        let start_revision = request.start_revision;
         #[cfg(feature = "planted-bugs")]
-        let start = if self.planted == Some(PlantedBug::DuplicateAfterResume) && start > 1 {
-            start - 1
+        let start_revision = if self.planted == Some(PlantedBug::DuplicateAfterResume) && start_revision > 1 {
+            start_revision - 1
         } else {
-            start
+            start_revision
         };
+        let next = if start_revision == 0 {
+            store_revision + 1
+        } else {
+            start_revision
+        };
+
         let keys = request.filter.keys.clone();
         let watcher = Watcher {
             filter: request.filter,
@@ -310,16 +318,16 @@ impl Stream {
             progress_notify: request.progress_notify,
             is_registered: false,
             is_at_start: true,
-            start,
-            next: if start == 0 { store_revision + 1 } else { start },
+            start_revision,
+            next,
             sent_from_next: 0,
             until: 0,
             recently_active: false,
         };
         self.watchers.insert(id, watcher);
         self.unregistered_count += 1;
-        if start > 0 {
-            self.pending_starts.insert((start, id));
+        if start_revision > 0 {
+            self.pending_starts.insert((start_revision, id));
         }
         self.queue_response(id, store_revision, ResponseKind::Created);
         Some(WatcherRegistration { watch_id: id, keys })
@@ -352,23 +360,23 @@ impl Stream {
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
+        let id = self.next_id;
         self.next_id += 1;
-        self.next_id - 1
+        id
     }
 
-    /// Confirms that the hub has registered the watcher and will mark the events after `matched`. The stream
-    /// reads the revisions up to `matched` without a mark.
-    pub fn confirm_registration(&mut self, id: i64, matched: i64) {
-        let Some(watcher) = self
-            .watchers
-            .get_mut(&id)
-            .filter(|watcher| !watcher.is_registered)
-        else {
+    /// Confirms that the hub has registered the watcher and will mark its events after revision
+    /// `marks_after`. No marks come for earlier revisions, so the stream reads all of those itself.
+    pub fn confirm_registration(&mut self, id: i64, marks_after: i64) {
+        let Some(watcher) = self.watchers.get_mut(&id) else {
             return;
         };
+        if watcher.is_registered {
+            return;
+        }
         watcher.is_registered = true;
         self.unregistered_count -= 1;
-        watcher.until = watcher.until.max(matched);
+        watcher.until = watcher.until.max(marks_after);
         if watcher.is_behind() {
             self.behind.insert((watcher.next, id));
             self.memory_queue.push_back(id);
@@ -378,7 +386,8 @@ impl Stream {
     /// Cancels a watcher at the client's request.
     pub fn cancel(&mut self, id: i64, store_revision: i64) {
         if self.remove(id) {
-            self.queue_cancellation(id, store_revision, "");
+            let no_reason = "";
+            self.queue_cancellation(id, store_revision, no_reason);
         }
     }
 
@@ -396,8 +405,8 @@ impl Stream {
         }
     }
 
-    /// Handles a progress request that arrived at store revision `store_revision`. The notification is sent once every
-    /// event up to that revision has been delivered.
+    /// Handles a progress request that arrived at `store_revision`. The notification is sent once every event
+    /// up to that revision has been delivered.
     pub fn request_progress(&mut self, store_revision: i64) {
         // As in etcd, a stream without watchers gets no progress notification.
         self.progress_requested_at = if self.watchers.is_empty() {
@@ -407,7 +416,8 @@ impl Stream {
         };
     }
 
-    /// Ends a progress interval, and queues a notification for each idle watcher that enabled them.
+    /// Ends a progress interval. Each watcher with `progress_notify` that received no event during the
+    /// interval is queued for a notification.
     pub fn notify_progress(&mut self) {
         self.progress_queue.clear();
         for (id, watcher) in &mut self.watchers {
@@ -434,6 +444,7 @@ impl Stream {
             return;
         }
         if !watcher.is_registered || watcher.is_behind() {
+            // The watcher is queued already, or will be on registration. It only has further to read.
             watcher.until = watcher.until.max(mark.last);
             return;
         }
@@ -448,7 +459,9 @@ impl Stream {
     /// Marks every watcher, for when any key may have changed.
     pub fn mark_all(&mut self, mark: Mark) {
         let ids: Vec<i64> = self.watchers.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.mark(id, mark));
+        for id in ids {
+            self.mark(id, mark);
+        }
     }
 
     /// Records that every event up to `revision` has been marked.
@@ -494,11 +507,11 @@ impl Stream {
             let Some(id) = self.memory_queue.pop_front() else {
                 return Ok(PullOutcome::Idle);
             };
-            let Some(watcher) = self.lagging_watcher(id) else {
+            let Some(watcher) = self.watcher_if_behind(id) else {
                 continue;
             };
-            // A start revision that has been compacted must fail, even if the ring still has it. The storage
-            // path cancels the watcher.
+            // A watcher whose start revision has been compacted must be canceled, even if that revision is
+            // still in memory. It therefore goes to the storage queue, where `pull_stored` cancels it.
             let is_start_compacted = watcher.is_at_start && watcher.next < source.compacted();
             match source.recent(watcher.next, watcher.until) {
                 Some(page) if !is_start_compacted => {
@@ -513,46 +526,46 @@ impl Stream {
     }
 
     /// Reads one page from storage for the next watcher in the queue, or cancels the watcher if its next
-    /// revision has been compacted. This may block.
+    /// revision has been compacted. This may block. Returns `None` if the step produced nothing to send.
     pub fn pull_stored<S: ChangeSource>(&mut self, source: &S) -> Result<Option<Response>, S::Error> {
         let Some(id) = self.storage_queue.pop_front() else {
             return Ok(None);
         };
-        let Some(watcher) = self.lagging_watcher(id) else {
+        let Some(watcher) = self.watcher_if_behind(id) else {
             return Ok(None);
         };
-        let page = if watcher.next < source.compacted() {
-            None
-        } else {
-            source.stored(watcher.next, watcher.until)?
-        };
-        match page {
+        if watcher.next < source.compacted() {
+            return Ok(Some(self.cancel_compacted(id, source)));
+        }
+        match source.stored(watcher.next, watcher.until)? {
             Some(page) => self.deliver_page(id, &page, source),
-            None => {
-                self.remove(id);
-                let compacted = source.compacted();
-                let reason = OpError::Compacted.text();
-                Ok(Some(Response {
-                    watch_id: id,
-                    revision: self.published.max(self.max_sent_revision),
-                    kind: ResponseKind::Canceled {
-                        reason,
-                        compact_revision: compacted,
-                    },
-                }))
-            }
+            // A compaction has passed the watcher since the check above.
+            None => Ok(Some(self.cancel_compacted(id, source))),
+        }
+    }
+
+    /// Removes a watcher whose next revision has been compacted, and returns its cancellation.
+    fn cancel_compacted<S: ChangeSource>(&mut self, id: i64, source: &S) -> Response {
+        self.remove(id);
+        Response {
+            watch_id: id,
+            revision: self.published.max(self.max_sent_revision),
+            kind: ResponseKind::Canceled {
+                reason: OpError::Compacted.text(),
+                compact_revision: source.compacted(),
+            },
         }
     }
 
     /// Returns the watcher if it is registered and still has revisions to read.
-    fn lagging_watcher(&self, id: i64) -> Option<&Watcher> {
+    fn watcher_if_behind(&self, id: i64) -> Option<&Watcher> {
         self.watchers
             .get(&id)
             .filter(|watcher| watcher.is_registered && watcher.is_behind())
     }
 
     /// Builds a response from as much of `page` as fits, and advances the watcher. A watcher that is still
-    /// behind is queued again.
+    /// behind is queued again. Returns `None` if the page has no event for the watcher.
     fn deliver_page<S: ChangeSource>(
         &mut self,
         id: i64,
@@ -567,6 +580,7 @@ impl Stream {
             page.through >= watcher.next,
             "a page covers at least one revision"
         );
+
         self.behind.remove(&(watcher.next, id));
         let batch = take_batch(watcher, page, limit, source)?;
         #[cfg(feature = "planted-bugs")]
@@ -578,6 +592,7 @@ impl Stream {
             self.behind.insert((watcher.next, id));
             self.memory_queue.push_back(id);
         }
+
         let Some(last) = batch.events.last() else {
             return Ok(None);
         };
@@ -596,7 +611,8 @@ impl Stream {
     /// Returns a progress notification that is due, if sending it now would not overtake an event.
     fn next_progress_response(&mut self) -> Option<Response> {
         if let Some(requested) = self.progress_requested_at
-            && let Some(revision) = self.delivered_through().filter(|revision| *revision >= requested)
+            && let Some(revision) = self.delivered_through()
+            && revision >= requested
         {
             self.progress_requested_at = None;
             return Some(Response {
@@ -612,7 +628,7 @@ impl Stream {
                 && watcher.is_registered
                 && !watcher.is_behind()
                 && watcher.next <= self.published + 1
-                && watcher.start <= self.published
+                && watcher.start_revision <= self.published
             {
                 return Some(Response {
                     watch_id: id,
@@ -636,12 +652,12 @@ impl Stream {
         if self.planted == Some(PlantedBug::ProgressOvertakes) {
             return Some(self.published);
         }
-        let first_missing = self.behind.first().map(|(next, _)| *next);
-        let delivered = first_missing.map_or(self.published, |next| self.published.min(next - 1));
-        while self
-            .pending_starts
-            .first()
-            .is_some_and(|(start, _)| *start <= delivered)
+        let delivered = match self.behind.first() {
+            Some((first_undelivered, _)) => self.published.min(first_undelivered - 1),
+            None => self.published,
+        };
+        while let Some(&(start_revision, _)) = self.pending_starts.first()
+            && start_revision <= delivered
         {
             self.pending_starts.pop_first();
         }
@@ -659,7 +675,7 @@ impl Stream {
         if !watcher.is_registered {
             self.unregistered_count -= 1;
         }
-        self.pending_starts.remove(&(watcher.start, id));
+        self.pending_starts.remove(&(watcher.start_revision, id));
         let was_behind = self.behind.remove(&(watcher.next, id));
         if was_behind {
             // The ID may be reused, so no queue entry of this watcher may remain.
@@ -692,8 +708,9 @@ struct EventBatch {
     events: Vec<WatchEvent>,
     /// Whether more events of the last revision follow.
     fragment: bool,
-    /// The watcher's cursor after this batch.
+    /// The new value of [`Watcher::next`].
     next: i64,
+    /// The new value of [`Watcher::sent_from_next`].
     sent_from_next: usize,
 }
 
@@ -707,6 +724,7 @@ fn take_batch<S: ChangeSource>(
     limit: usize,
     source: &S,
 ) -> Result<EventBatch, S::Error> {
+    // The cursor starts out past the page. The early returns below set it back if the page does not fit.
     let mut batch = EventBatch {
         events: Vec::new(),
         fragment: false,
@@ -724,7 +742,7 @@ fn take_batch<S: ChangeSource>(
         } else {
             0
         };
-        let earlier_events = batch.events.len();
+        let events_of_earlier_revisions = batch.events.len();
         let matching = change.events.iter().filter(|event| watcher.filter.matches(event));
         for (index, event) in matching.enumerate().skip(already_sent) {
             let is_creation = event.kind == EventKind::Put && event.kv.version == 1;
@@ -738,14 +756,15 @@ fn take_batch<S: ChangeSource>(
                 prev,
             };
             let event_bytes = event.size_bytes();
-            if bytes + event_bytes > limit && earlier_events > 0 {
+            let overflows = bytes + event_bytes > limit;
+            if overflows && events_of_earlier_revisions > 0 {
                 // Earlier revisions fill the response, so this whole revision goes into the next one.
-                batch.events.truncate(earlier_events);
+                batch.events.truncate(events_of_earlier_revisions);
                 batch.next = revision;
                 batch.sent_from_next = 0;
                 return Ok(batch);
             }
-            if bytes + event_bytes > limit && watcher.fragment && !batch.events.is_empty() {
+            if overflows && watcher.fragment && !batch.events.is_empty() {
                 // This revision alone overflows the response, so its next fragment starts at this event.
                 batch.fragment = true;
                 batch.next = revision;
@@ -755,8 +774,9 @@ fn take_batch<S: ChangeSource>(
             bytes += event_bytes;
             batch.events.push(event);
         }
-        // Stop after the last fragment of a revision, or when the response is full.
-        if already_sent > 0 || bytes >= limit {
+        let is_last_fragment = already_sent > 0;
+        let is_response_full = bytes >= limit;
+        if is_last_fragment || is_response_full {
             batch.next = revision + 1;
             batch.sent_from_next = 0;
             return Ok(batch);
@@ -769,13 +789,15 @@ fn take_batch<S: ChangeSource>(
 #[cfg(feature = "planted-bugs")]
 fn apply_planted_bug(mut batch: EventBatch, watcher: &Watcher, bug: Option<PlantedBug>) -> EventBatch {
     let first_revision = batch.events.first().map(|event| event.event.kv.mod_revision);
-    let one_revision = batch
+    let has_one_revision = batch
         .events
         .iter()
         .all(|event| Some(event.event.kv.mod_revision) == first_revision);
     let half = batch.events.len() / 2;
     match (bug, first_revision) {
-        (Some(PlantedBug::SplitRevision), Some(revision)) if one_revision && half > 0 && !batch.fragment => {
+        (Some(PlantedBug::SplitRevision), Some(revision))
+            if has_one_revision && half > 0 && !batch.fragment =>
+        {
             batch.events.truncate(half);
             let already_sent = if revision == watcher.next {
                 watcher.sent_from_next

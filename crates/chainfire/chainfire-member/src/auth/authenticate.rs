@@ -1,4 +1,7 @@
 //! Authenticates a request: resolves its credential to a [`Caller`].
+//!
+//! The *auth revision* counts all changes to users and roles. A user's *credential revision* is the auth
+//! revision at which the user was created or last changed password.
 
 use std::{sync::Arc, time::Instant};
 
@@ -23,14 +26,16 @@ impl Node {
             principal,
             credential_revision,
             auth,
-            state: self.shared.auth.clone(),
+            live_state: self.shared.auth.clone(),
         };
-        caller.admit(&caller.auth)?;
+        caller.admitted_access(&caller.auth)?;
         Ok(caller)
     }
 
-    /// Resolves the caller of a change that the state machine does not authorize again. A lagging member may
-    /// not know yet that authentication is enabled or a role is revoked, so it catches up first.
+    /// Like [`Node::caller`], but first catches up with the log. A lagging member may not know yet that
+    /// authentication has been enabled, or that a role has been revoked.
+    ///
+    /// Use this for a change that the state machine does not authorize again when it applies the change.
     pub async fn current_caller(&self, credential: &Credential) -> Result<Caller, OpError> {
         credential.access.check_known_identity()?;
         self.read_barrier().await?;
@@ -46,42 +51,38 @@ impl Node {
         let state = &self.shared.auth;
         let Some(token) = &credential.token else {
             let auth = state.current();
-            // Without a token, the certificate decides. Hearth's own identities are exempt from etcd's users
-            // and roles. For any other certificate, the common name is the user.
-            let principal = match &credential.common_name {
-                _ if credential.access.is_hearth_identity() => Principal::System,
-                Some(name) if auth.enabled() => Principal::User {
-                    name: name.clone(),
-                    revision: auth.revision(),
-                },
-                _ => Principal::ANONYMOUS,
-            };
+            let principal = principal_from_certificate(credential, &auth);
             return Ok((principal, None, auth));
         };
+
         // If the token was issued by a log entry that this member has not applied yet, wait for that entry.
         // This comes before the `enabled` check, because the member may also lag behind the entry that
         // enabled auth.
-        match (&self.tokens, token_index(token)) {
-            (TokenProvider::Simple, Some(index)) if index > *state.applied.borrow() => {
+        if matches!(self.tokens, TokenProvider::Simple)
+            && let Some(issuing_index) = token_index(token)
+        {
+            let applied_index = *state.applied.borrow();
+            if issuing_index > applied_index {
                 // After a timeout, the token is checked against the state that the member has.
-                state.wait_until_applied(index).await;
+                state.wait_until_applied(issuing_index).await;
             }
-            _ => {}
         }
         let mut auth = state.current();
         if !auth.enabled() {
             return Ok((Principal::ANONYMOUS, None, auth));
         }
+
         let (name, revision) = match &self.tokens {
             TokenProvider::Simple => {
-                let owner = state.tokens.lookup_and_refresh(token, Instant::now());
-                let (owner, issued_for_revision) = owner.ok_or(OpError::InvalidAuthToken)?;
-                // The credential revision changes when the user is recreated or gets a new password. Either
-                // invalidates the token.
-                let user = auth
-                    .user(&owner)
-                    .filter(|user| user.credential_revision == issued_for_revision);
-                let user = user.ok_or(OpError::InvalidAuthToken)?;
+                let (user_name, issued_for_revision) = state
+                    .tokens
+                    .lookup_and_refresh(token, Instant::now())
+                    .ok_or(OpError::InvalidAuthToken)?;
+                let user = auth.user(&user_name).ok_or(OpError::InvalidAuthToken)?;
+                if user.credential_revision != issued_for_revision {
+                    // Since the token was issued, the user has been recreated or has got a new password.
+                    return Err(OpError::InvalidAuthToken);
+                }
                 (user.name.clone(), auth.revision())
             }
             TokenProvider::Jwt(jwt) => {
@@ -91,8 +92,9 @@ impl Node {
                     self.read_barrier().await?;
                     auth = state.current();
                 }
-                // Still ahead after the barrier: the cluster was restored from a backup that predates the token.
                 if token_revision > auth.revision() {
+                    // The token is still ahead of this member, although the member has caught up. So the
+                    // cluster was restored from a backup that predates the token.
                     return Err(OpError::InvalidAuthToken);
                 }
                 (username, token_revision)
@@ -100,5 +102,20 @@ impl Node {
         };
         let credential_revision = auth.user(&name).map(|user| user.credential_revision);
         Ok((Principal::User { name, revision }, credential_revision, auth))
+    }
+}
+
+/// Identifies a caller that sent no token. Hearth's own services, nodes and operator are exempt from etcd's
+/// users and roles. For any other certificate, the common name is the user.
+fn principal_from_certificate(credential: &Credential, auth: &Auth) -> Principal {
+    if credential.access.is_hearth_identity() {
+        return Principal::System;
+    }
+    match &credential.common_name {
+        Some(name) if auth.enabled() => Principal::User {
+            name: name.clone(),
+            revision: auth.revision(),
+        },
+        _ => Principal::ANONYMOUS,
     }
 }

@@ -1,7 +1,8 @@
 //! Signed tokens (RFC 7519). Any member with the public key can verify a token, whichever member signed it.
 //!
-//! A token carries the user name and the auth revision at which it was issued. It is rejected once that
-//! revision has changed.
+//! A token carries the user name and the auth revision at which it was issued. The auth revision counts the
+//! changes to users and roles. This module does not compare it: the permission checks reject a token whose
+//! revision is no longer current.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -51,7 +52,7 @@ pub struct Jwt {
 }
 
 impl Jwt {
-    /// Parses the options of `auth_token` and reads the key files that they name.
+    /// Parses the options of the `auth_token` setting, and reads the key files that they name.
     pub fn load(options: &[(String, String)]) -> Result<Jwt, JwtConfigError> {
         let mut public = None;
         let mut private = None;
@@ -62,6 +63,7 @@ impl Jwt {
                 "pub-key" => public = read_key_file(value)?,
                 "priv-key" => private = read_key_file(value)?,
                 "sign-method" => method = value,
+                // An empty value keeps the default.
                 "ttl" if value.is_empty() => {}
                 "ttl" => ttl = parse_go_duration(value).ok_or_else(|| JwtConfigError::Ttl(value.clone()))?,
                 other => return Err(JwtConfigError::Unknown(other.to_owned())),
@@ -94,26 +96,25 @@ impl Jwt {
             ttl,
         };
         // Sign and verify a probe token to detect keys that are not a pair.
-        if jwt.signing_key.is_some()
-            && jwt
-                .sign("probe", 1)
-                .and_then(|token| jwt.verify(&token))
-                .is_none()
-        {
-            return Err(JwtConfigError::Mismatch);
+        if jwt.signing_key.is_some() {
+            let probe = jwt.sign("probe", 1).ok_or(JwtConfigError::Mismatch)?;
+            if jwt.verify(&probe).is_none() {
+                return Err(JwtConfigError::Mismatch);
+            }
         }
         Ok(jwt)
     }
 
     /// Issues a token for a user at an auth revision. Returns `None` without a private key.
     pub fn sign(&self, username: &str, revision: u64) -> Option<String> {
+        let signing_key = self.signing_key.as_ref()?;
         let exp = jsonwebtoken::get_current_timestamp() + self.ttl.as_secs().max(1);
         let claims = Claims {
             username: username.to_owned(),
             revision,
             exp: Some(exp),
         };
-        jsonwebtoken::encode(&self.header, &claims, self.signing_key.as_ref()?).ok()
+        jsonwebtoken::encode(&self.header, &claims, signing_key).ok()
     }
 
     /// Returns the user name and auth revision of a valid, unexpired token.
@@ -161,6 +162,7 @@ fn parse_keys(
             private.map(EncodingKey::from_ec_pem),
             DecodingKey::from_ec_pem(public),
         ),
+        // Only EdDSA is left.
         _ => (
             private.map(EncodingKey::from_ed_pem),
             DecodingKey::from_ed_pem(public),
@@ -178,10 +180,12 @@ fn parse_go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut sum = Duration::ZERO;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
-        let (number, tail) = rest.split_at(digits);
-        let letters = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(letters);
+        let number_len = rest.find(|c: char| !c.is_ascii_digit())?;
+        let (number, after_number) = rest.split_at(number_len);
+        let unit_len = after_number
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_len);
         let number: u64 = number.parse().ok()?;
         let part = match unit {
             "h" => Duration::from_secs(number.checked_mul(3600)?),
@@ -191,9 +195,9 @@ fn parse_go_duration(text: &str) -> Option<Duration> {
             _ => return None,
         };
         sum = sum.checked_add(part)?;
-        rest = tail;
+        rest = after_unit;
     }
-    (!sum.is_zero()).then_some(sum)
+    if sum.is_zero() { None } else { Some(sum) }
 }
 
 #[cfg(test)]
@@ -250,12 +254,12 @@ mod tests {
             key_error(Algorithm::ES256, Some(b"rubbish"), None),
             JwtConfigError::Key { which: "pub-key" }
         );
-        let load_error = |list: &[(&str, &str)]| {
-            let list: Vec<_> = list
+        let load_error = |options: &[(&str, &str)]| {
+            let options: Vec<_> = options
                 .iter()
-                .map(|(a, b)| ((*a).to_owned(), (*b).to_owned()))
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect();
-            Jwt::load(&list).err().unwrap()
+            Jwt::load(&options).err().unwrap()
         };
         assert_eq!(load_error(&[]), JwtConfigError::Method(String::new()));
         assert_eq!(

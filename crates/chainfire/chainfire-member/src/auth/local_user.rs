@@ -1,12 +1,14 @@
-//! Limits on the leases and quota that a [`AccessClass::LocalUser`] may use. Both are shared with Hearth's
-//! services, and neither can be restricted by key prefix.
+//! Limits on the leases and the storage quota that a *local user* ([`AccessClass::LocalUser`]) may use. A
+//! local user is a plain-text client on this host that does not run as the cluster's owner. It shares leases
+//! and quota with Hearth's services, and neither can be restricted by key prefix.
 //!
 //! A service's lease decides leadership and node liveness, so a local user must not revoke or renew it. Such
 //! a lease is recognised by its keys. Between its grant and its first key, it is protected only by its random
 //! id, which is hidden from local users.
 //!
-//! A *local user* is a plain-text client on this host that does not run as the cluster's owner. The *reserve*
-//! is the last fifth of the storage quota.
+//! The *reserve* is the last fifth of the storage quota. Local users may not write into it, so they cannot
+//! raise the cluster-wide NOSPACE alarm. Any other caller can ask for the same limit. Hearth's services do so
+//! for their tenants' ordinary writes.
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
@@ -17,8 +19,7 @@ use crate::node::Node;
 /// callers never have this tag.
 const LOCAL_USER_TAG: i64 = 0x10ca;
 const TAG_MASK: i64 = 0xffff;
-/// Local users and tenants' requests cannot write into the last fifth of the quota, so they cannot raise the
-/// cluster-wide NOSPACE alarm.
+/// The reserve is the quota divided by this number.
 const RESERVED_QUOTA_DIVISOR: u64 = 5;
 
 fn has_tag(id: i64) -> bool {
@@ -27,17 +28,18 @@ fn has_tag(id: i64) -> bool {
 
 fn holds_hearth_keys(lease: &Lease) -> bool {
     HEARTH_PREFIXES.iter().any(|prefix| {
-        let mut from_prefix = lease.keys.range(bytes::Bytes::from_static(prefix.as_bytes())..);
-        from_prefix
-            .next()
-            .is_some_and(|key| key.starts_with(prefix.as_bytes()))
+        // The keys are sorted. If any key has the prefix, then so has the first key at or after the prefix.
+        let start = bytes::Bytes::from_static(prefix.as_bytes());
+        let first_key = lease.keys.range(start..).next();
+        first_key.is_some_and(|key| key.starts_with(prefix.as_bytes()))
     })
 }
 
 /// Whether a write that leaves `bytes_after` bytes stored uses space that is reserved for other callers.
 fn intrudes_on_reserve(credential: &Credential, bytes_after: u64, quota: u64) -> bool {
-    (credential.access == AccessClass::LocalUser || credential.is_outside_reserve)
-        && bytes_after > quota - quota / RESERVED_QUOTA_DIVISOR
+    let is_limited = credential.access == AccessClass::LocalUser || credential.must_avoid_reserve;
+    let reserve_start = quota - quota / RESERVED_QUOTA_DIVISOR;
+    is_limited && bytes_after > reserve_start
 }
 
 /// The leases that a transaction attaches keys to, on both branches.
@@ -58,7 +60,7 @@ impl AccessClass {
             // The shift clears the sign bit.
             let id = (rand::random::<u64>() >> 1).cast_signed();
             if *self == AccessClass::LocalUser {
-                return id & !TAG_MASK | LOCAL_USER_TAG;
+                return (id & !TAG_MASK) | LOCAL_USER_TAG;
             }
             if id != 0 && !has_tag(id) {
                 return id;
@@ -71,8 +73,13 @@ impl AccessClass {
     /// A lease without keys may be one that a service has just been granted, so a local user sees it only if
     /// it is tagged.
     pub(crate) fn can_list_lease(&self, id: i64, lease: &Lease) -> bool {
-        *self != AccessClass::LocalUser
-            || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
+        if *self != AccessClass::LocalUser {
+            return true;
+        }
+        if lease.keys.is_empty() {
+            return has_tag(id);
+        }
+        !holds_hearth_keys(lease)
     }
 }
 
@@ -85,17 +92,15 @@ impl Node {
         // A member that lags may not know the lease's keys yet.
         self.read_barrier().await?;
         let store = self.shared.store();
-        if ids
-            .iter()
-            .filter_map(|id| store.leases().get(*id))
-            .any(holds_hearth_keys)
-        {
+        let mut leases = ids.iter().filter_map(|id| store.leases().get(*id));
+        if leases.any(holds_hearth_keys) {
             return Err(OpError::LeaseReserved);
         }
         Ok(())
     }
 
-    /// [`Node::check_space`] before a write of `bytes`, with a lower limit for callers outside the reserve.
+    /// Checks that there is space for a write of `bytes`. Unlike [`Node::check_space`], it also keeps
+    /// limited callers out of the reserve.
     pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
         let is_service = matches!(
             credential.access,
@@ -108,16 +113,16 @@ impl Node {
             self.needs_space.notify_one();
         }
         if self.shared.live_bytes() > quota && !self.shared.has_no_space_alarm() {
-            // Raise the alarm first, so that a rejected client can see it. Boxed to keep every write's future
-            // small.
+            // Raise the alarm before the write is refused, so that the refused client can see the alarm. The
+            // future is boxed, because it would otherwise enlarge the future of every write.
             let _ = Box::pin(tokio::time::timeout(
                 self.config.leader_wait_timeout(),
                 crate::quota::update(self),
             ))
             .await;
         }
-        // On a full disk, only services may still write.
-        self.check_space(is_service, bytes)?;
+        let may_write_on_full_disk = is_service;
+        self.check_space(may_write_on_full_disk, bytes)?;
         if intrudes_on_reserve(credential, bytes_after, quota) {
             return Err(OpError::SpaceReserved);
         }
@@ -156,6 +161,7 @@ mod tests {
             );
             assert!(AccessClass::Tool.can_list_lease(1, &mixed), "{prefix}");
         }
+        // `/aegis0` is the first key after the prefix `/aegis/`.
         assert!(!holds_hearth_keys(&lease(&["/a", "/aegis0", "/z"])));
     }
 
@@ -191,23 +197,23 @@ mod tests {
 
     #[test]
     fn local_users_and_tenants_stay_out_of_the_last_fifth_of_the_quota() {
-        let caller = |access, is_outside_reserve| Credential {
+        let credential = |access| Credential {
             access,
             token: None,
             common_name: None,
-            is_outside_reserve,
+            must_avoid_reserve: false,
         };
-        for limited in [
-            caller(AccessClass::LocalUser, false),
-            caller(AccessClass::Unlimited, true),
-        ] {
-            assert!(!intrudes_on_reserve(&limited, 800, 1000), "{limited:?}");
-            assert!(intrudes_on_reserve(&limited, 801, 1000), "{limited:?}");
+        let local_user = credential(AccessClass::LocalUser);
+        let unlimited = credential(AccessClass::Unlimited);
+        let for_tenant = Credential {
+            must_avoid_reserve: true,
+            ..credential(AccessClass::Unlimited)
+        };
+        let quota = 1000;
+        for limited in [local_user, for_tenant] {
+            assert!(!intrudes_on_reserve(&limited, 800, quota), "{limited:?}");
+            assert!(intrudes_on_reserve(&limited, 801, quota), "{limited:?}");
         }
-        assert!(!intrudes_on_reserve(
-            &caller(AccessClass::Unlimited, false),
-            1000,
-            1000
-        ));
+        assert!(!intrudes_on_reserve(&unlimited, quota, quota));
     }
 }

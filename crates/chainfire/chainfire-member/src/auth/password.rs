@@ -46,7 +46,7 @@ impl Drop for WaitingGuard {
 
 impl Hasher {
     pub fn new(cost: u32) -> Hasher {
-        // The salt and digest are all zeros, for which no password is known.
+        // In bcrypt's base64, 53 dots are a salt and a digest of all zeros. No password is known for them.
         let decoy = format!("$2a${cost:02}${}", ".".repeat(53));
         Hasher {
             cost,
@@ -61,13 +61,14 @@ impl Hasher {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let waiting = WaitingGuard(self.waiting.clone());
-        if waiting.0.fetch_add(1, Ordering::Relaxed) >= MAX_WAITING {
+        let waiting_guard = WaitingGuard(self.waiting.clone());
+        let already_waiting = self.waiting.fetch_add(1, Ordering::Relaxed);
+        if already_waiting >= MAX_WAITING {
             return Err(status(OpError::TooManyRequests));
         }
         let permit = self.permits.clone().acquire_owned().await;
         let permit = permit.map_err(|_| status(OpError::Stopped))?;
-        drop(waiting);
+        drop(waiting_guard);
         let task = tokio::task::spawn_blocking(move || {
             let result = work();
             // The blocking task holds the permit, because it keeps running if the caller is cancelled.
@@ -98,9 +99,11 @@ impl Hasher {
         let decoy = self.decoy.clone();
         self.run_with_permit(move || {
             let valid_hash = hash.filter(|hash| hash.parse::<bcrypt::HashParts>().is_ok());
-            let is_match =
-                bcrypt::verify(&password, valid_hash.as_deref().unwrap_or(&decoy)).unwrap_or(false);
-            is_match && valid_hash.is_some() && password.len() <= MAX_PASSWORD_BYTES
+            let hash_or_decoy = valid_hash.as_deref().unwrap_or(&decoy);
+            let is_match = bcrypt::verify(&password, hash_or_decoy).unwrap_or(false);
+            // bcrypt truncates a longer password, which could then match.
+            let is_within_limit = password.len() <= MAX_PASSWORD_BYTES;
+            is_match && valid_hash.is_some() && is_within_limit
         })
         .await
     }
@@ -146,7 +149,7 @@ mod tests {
         let hasher = Hasher::new(8);
         assert!(hasher.decoy.parse::<bcrypt::HashParts>().is_ok());
         let hash = hasher.hash("x".into()).await.unwrap();
-        let time = async |hash: Option<String>| {
+        let fastest_verification = async |hash: Option<String>| {
             let mut best = std::time::Duration::MAX;
             for _ in 0..5 {
                 let start = std::time::Instant::now();
@@ -155,8 +158,8 @@ mod tests {
             }
             best
         };
-        let real = time(Some(hash)).await;
-        let decoy = time(None).await;
+        let real = fastest_verification(Some(hash)).await;
+        let decoy = fastest_verification(None).await;
         assert!(decoy > real / 4, "{decoy:?} against {real:?}");
     }
 }

@@ -203,8 +203,8 @@ const SETTINGS_KEY: &[u8] = b"s";
 const USER_PREFIX: &[u8] = b"u/";
 const ROLE_PREFIX: &[u8] = b"r/";
 
-/// Returns the key that an auth change writes and its new value (`None` deletes the key). Returns `None` for
-/// changes that are not persisted.
+/// Encodes an auth change as a write to the keyspace: `(key, Some(value))` for a put, and `(key, None)` for a
+/// delete. Returns `None` for a change that is not persisted.
 pub(crate) fn encode_change(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     Some(match change {
         AuthChange::Settings => {
@@ -239,6 +239,7 @@ pub(crate) fn encode_change(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>
 
 /// Rebuilds the auth state from all records in the keyspace. Returns `None` if any record is malformed.
 pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth> {
+    // These are the settings of a store that has no settings record yet.
     let mut settings = SettingsRecord {
         enabled: false,
         revision: 1,
@@ -246,10 +247,13 @@ pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth
     let mut users = Vec::new();
     let mut roles = Vec::new();
     for (key, value) in records {
-        let name = |prefix: &[u8]| String::from_utf8(key.strip_prefix(prefix)?.to_vec()).ok();
+        let name_after = |prefix: &[u8]| {
+            let name = key.strip_prefix(prefix)?;
+            String::from_utf8(name.to_vec()).ok()
+        };
         if key == SETTINGS_KEY {
             settings = SettingsRecord::decode(value).ok()?;
-        } else if let Some(name) = name(USER_PREFIX) {
+        } else if let Some(name) = name_after(USER_PREFIX) {
             let record = UserRecord::decode(value).ok()?;
             users.push(User {
                 name,
@@ -258,7 +262,7 @@ pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth
                 roles: record.roles,
                 credential_revision: record.since,
             });
-        } else if let Some(name) = name(ROLE_PREFIX) {
+        } else if let Some(name) = name_after(ROLE_PREFIX) {
             let record = RoleRecord::decode(value).ok()?;
             let permissions = record.permissions.into_iter().map(permission);
             roles.push(Role {

@@ -21,8 +21,8 @@ pub(super) const HEARTH_PREFIXES: &[&str] =
     &["/aegis/", "/plasmavmc/", "/flashdns/", "/flaredb/", "/kindling/"];
 /// Prefix of a node's identity. The node's name follows it.
 const NODE_IDENTITY_PREFIX: &str = "node/";
-/// A node may access exactly these keys, each followed by its name: its agent's session, and its fencing
-/// guard's record and lease.
+/// A node may access exactly these keys, each followed by the node's name. The first is the session of its
+/// agent. The others are the record and the lease of its guard, the process that fences the node's VMs.
 const NODE_KEY_PREFIXES: [&str; 3] = [
     "/plasmavmc/v1/sessions/",
     "/plasmavmc/v1/guards/",
@@ -42,8 +42,8 @@ pub enum AccessClass {
     },
     /// A node, which may access only its own keys.
     Node { keys: [String; NODE_KEY_PREFIXES.len()] },
-    /// A plain-text loopback connection from the user who owns the cluster, or a certificate with only a
-    /// common name.
+    /// A client such as `etcdctl`: a plain-text loopback connection from the user who owns the cluster, or a
+    /// certificate with only a common name.
     Tool,
     /// A plain-text connection from any other user of the host. It may use keys outside Hearth's prefixes,
     /// and cannot administer the cluster.
@@ -51,7 +51,7 @@ pub enum AccessClass {
     /// TLS without a client certificate. It is treated as a tool once it authenticates as a user, and is
     /// rejected until then.
     Anonymous,
-    /// Any client of a standalone member: only etcd's users and roles restrict it.
+    /// Any client of a member that runs outside Hearth. Only etcd's users and roles restrict it.
     Standalone,
     /// An identity that is not in the table. It has no access.
     Denied,
@@ -91,11 +91,8 @@ impl AccessClass {
         if path == OPERATOR {
             return AccessClass::Unlimited;
         }
-        match ROLES
-            .iter()
-            .find(|role| role.identity == path)
-            .map(|role| role.store)
-        {
+        let role = ROLES.iter().find(|role| role.identity == path);
+        match role.map(|role| role.store) {
             Some(StoreAccess::Full) => return AccessClass::Unlimited,
             Some(StoreAccess::Prefixes { write, read }) => {
                 return AccessClass::Service {
@@ -104,7 +101,7 @@ impl AccessClass {
                     changes_members: path == MEMBERSHIP_SERVICE,
                 };
             }
-            // A node is recognised by its prefix below. Any other identity is denied there.
+            // The match below accepts a node and denies every other identity.
             Some(StoreAccess::Node | StoreAccess::None) | None => {}
         }
         match path.strip_prefix(NODE_IDENTITY_PREFIX) {
@@ -117,30 +114,32 @@ impl AccessClass {
 
     /// Checks that every key in the range may be read.
     pub fn check_read(&self, keys: &KeyRange) -> Result<(), OpError> {
-        allow_if(match self {
+        match self {
             AccessClass::Unlimited | AccessClass::Standalone | AccessClass::Tool | AccessClass::Anonymous => {
-                true
+                Ok(())
             }
-            AccessClass::LocalUser => return check_outside_hearth_prefixes(keys),
+            AccessClass::LocalUser => check_outside_hearth_prefixes(keys),
             AccessClass::Service { read_write, read, .. } => {
-                within_any_prefix(read_write, keys) || within_any_prefix(read, keys)
+                allow_if(within_any_prefix(read_write, keys) || within_any_prefix(read, keys))
             }
-            AccessClass::Node { keys: node_keys } => node_keys.iter().any(|key| is_exactly_key(key, keys)),
-            AccessClass::Denied => false,
-        })
+            AccessClass::Node { keys: node_keys } => allow_if(is_one_of(node_keys, keys)),
+            AccessClass::Denied => Err(OpError::PermissionDenied),
+        }
     }
 
     /// Checks that every key in the range may be written.
     pub fn check_write(&self, keys: &KeyRange) -> Result<(), OpError> {
-        allow_if(match self {
-            AccessClass::Unlimited | AccessClass::Standalone => true,
-            AccessClass::Tool | AccessClass::Anonymous => check_outside_hearth_prefixes(keys).is_ok(),
+        match self {
+            AccessClass::Unlimited | AccessClass::Standalone => Ok(()),
+            AccessClass::Tool | AccessClass::Anonymous => {
+                allow_if(check_outside_hearth_prefixes(keys).is_ok())
+            }
             // The same rule as for a tool, but with an error that explains the restriction.
-            AccessClass::LocalUser => return check_outside_hearth_prefixes(keys),
-            AccessClass::Service { read_write, .. } => within_any_prefix(read_write, keys),
-            AccessClass::Node { keys: node_keys } => node_keys.iter().any(|key| is_exactly_key(key, keys)),
-            AccessClass::Denied => false,
-        })
+            AccessClass::LocalUser => check_outside_hearth_prefixes(keys),
+            AccessClass::Service { read_write, .. } => allow_if(within_any_prefix(read_write, keys)),
+            AccessClass::Node { keys: node_keys } => allow_if(is_one_of(node_keys, keys)),
+            AccessClass::Denied => Err(OpError::PermissionDenied),
+        }
     }
 
     /// Checks every comparison and operation of a transaction, on both branches.
@@ -160,7 +159,8 @@ impl AccessClass {
         Ok(())
     }
 
-    /// Checks that cluster-wide operations, such as compaction and moving the leader, are allowed.
+    /// Checks that cluster-wide operations, such as compaction and moving the leader, are allowed. An
+    /// anonymous connection passes here, because the check of etcd's users and roles restricts it.
     pub fn check_admin(&self) -> Result<(), OpError> {
         // Checked separately, so that a local user gets a more specific error.
         self.check_not_local_user()?;
@@ -189,7 +189,8 @@ impl AccessClass {
         }
     }
 
-    /// Checks that requests which name no keys are allowed: member list, status and leases.
+    /// Rejects an identity that is not in the table. Requests that name no keys (member list, status and
+    /// leases) need no other check against the table.
     pub fn check_known_identity(&self) -> Result<(), OpError> {
         allow_if(*self != AccessClass::Denied)
     }
@@ -219,8 +220,12 @@ fn within_any_prefix(prefixes: &[&str], keys: &KeyRange) -> bool {
         .any(|prefix| keys.within_prefix(prefix.as_bytes()))
 }
 
-fn is_exactly_key(key: &str, keys: &KeyRange) -> bool {
-    keys.is_single() && keys.start().as_ref() == key.as_bytes()
+/// Whether `keys` selects a single key, and that key is in `allowed_keys`.
+fn is_one_of(allowed_keys: &[String], keys: &KeyRange) -> bool {
+    keys.is_single()
+        && allowed_keys
+            .iter()
+            .any(|key| keys.start().as_ref() == key.as_bytes())
 }
 
 #[cfg(test)]
@@ -229,7 +234,8 @@ mod tests {
 
     use super::*;
 
-    /// Parses `a` (one key), `a..c` (exclusive end) or `a..*` (unbounded).
+    /// Parses `a` (one key), `a..c` (exclusive end) or `a..*` (unbounded). The text is not a path, so in
+    /// `/a/../b` the range runs from `/a/` to `/b`.
     fn keys(text: &'static str) -> KeyRange {
         let (key, end) = text.split_once("..").unwrap_or((text, ""));
         let end = if end == "*" { "\0" } else { end };
@@ -239,7 +245,18 @@ mod tests {
         )
     }
 
-    /// Each row is a key range and each column an identity: `r` for read, `w` for write, `-` for denied.
+    /// Formats the rights on `keys` as two characters: `r` for read, `w` for write, `-` for denied.
+    fn rights(access: &AccessClass, keys: &KeyRange) -> String {
+        let read = if access.check_read(keys).is_ok() { 'r' } else { '-' };
+        let write = if access.check_write(keys).is_ok() {
+            'w'
+        } else {
+            '-'
+        };
+        format!("{read}{write}")
+    }
+
+    /// Each row is a key range, followed by the [`rights`] of each of the `callers`, in order.
     #[test]
     fn access_matrix() {
         let callers = [
@@ -252,7 +269,7 @@ mod tests {
             AccessClass::Tool,
             AccessClass::Denied,
         ];
-        //                                        chainfire root aegis dns vmc node tool nobody
+        // Columns: chainfire, operator, aegis, flashdns, plasmavmc, node n1, tool, denied.
         let table = [
             ("/aegis/v1/secret/x", "rw rw rw -- -- -- r- --"),
             ("/aegis/v1/public/x", "rw rw rw r- r- -- r- --"),
@@ -278,34 +295,15 @@ mod tests {
             ("\0..*", "rw rw -- -- -- -- r- --"),
         ];
         for (range, expected) in table {
-            let keys = match range.split_once("/../") {
-                Some((key, end)) => {
-                    KeyRange::new(Bytes::from(format!("{key}/")), Bytes::from(format!("/{end}")))
-                }
-                None => keys(range),
-            };
-            let actual: Vec<String> = callers
-                .iter()
-                .map(|caller| {
-                    let read = if caller.check_read(&keys).is_ok() {
-                        'r'
-                    } else {
-                        '-'
-                    };
-                    let write = if caller.check_write(&keys).is_ok() {
-                        'w'
-                    } else {
-                        '-'
-                    };
-                    format!("{read}{write}")
-                })
-                .collect();
+            let keys = keys(range);
+            let actual: Vec<String> = callers.iter().map(|caller| rights(caller, &keys)).collect();
             assert_eq!(actual.join(" "), expected, "{range}");
         }
     }
 
     #[test]
     fn local_user_cannot_access_service_keys() {
+        // Every prefix that a service writes is reserved, and the error message names the reserved prefix.
         for role in ROLES {
             let StoreAccess::Prefixes { write, .. } = role.store else {
                 continue;
@@ -320,6 +318,7 @@ mod tests {
                 );
             }
         }
+
         let refused = Err(OpError::KeyReserved);
         for (range, expected) in [
             // Each of these overlaps a service's prefix. `0` is the byte after `/`.

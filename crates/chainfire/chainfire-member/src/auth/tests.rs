@@ -2,12 +2,15 @@
 
 use bytes::Bytes;
 use chainfire_core::{
-    Store,
+    Command, Leases, Op, Range, Reply, Store,
     auth::{Access, AuthCommand, Permission},
     storage::MemoryStore,
 };
 
 use super::*;
+
+/// The log index at which the tests publish a changed auth state. Its value does not matter.
+const ANY_LOG_INDEX: u64 = 1;
 
 fn key(text: &'static str) -> KeyRange {
     KeyRange::single(Bytes::from_static(text.as_bytes()))
@@ -55,10 +58,8 @@ fn auth_state(enabled: bool) -> Arc<AuthState> {
         commands.push(AuthCommand::Enable);
     }
     for command in &commands {
-        let applied = store
-            .apply(&chainfire_core::Command::Auth(command.clone()))
-            .unwrap();
-        assert_eq!(applied.reply, chainfire_core::Reply::Auth, "{command:?}");
+        let applied = store.apply(&Command::Auth(command.clone())).unwrap();
+        assert_eq!(applied.reply, Reply::Auth, "{command:?}");
     }
     Arc::new(AuthState::new(store.auth().clone(), 0))
 }
@@ -90,7 +91,7 @@ fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> C
     };
     Caller {
         credential: Credential {
-            is_outside_reserve: false,
+            must_avoid_reserve: false,
             access: access.clone(),
             token: None,
             common_name: None,
@@ -98,7 +99,7 @@ fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> C
         principal,
         credential_revision: None,
         auth,
-        state: state.clone(),
+        live_state: state.clone(),
     }
 }
 
@@ -133,11 +134,17 @@ fn attempt_operations(caller: &Caller) -> Vec<(&'static str, Result<(), OpError>
 #[derive(Clone, Copy)]
 enum Rights {
     All,
+    /// Everything except writes to the prefixes of Hearth's services.
     AllButServiceWrites,
+    /// What alice's role permits; see [`auth_state`].
     Alice,
+    /// The FlashDNS service's own prefix, and requests that name no keys.
     FlashDns,
+    /// Only requests that name no keys, such as the member list.
     KeylessOnly,
+    /// Nothing, because the caller has not named a user.
     MustSignIn,
+    /// Only requests that name no keys, because the caller's user does not exist.
     UnknownUser,
     Nothing,
 }
@@ -166,6 +173,7 @@ impl Rights {
                 _ => denied,
             },
             Rights::MustSignIn => match operation {
+                // The access table refuses these before the user is looked at.
                 "write /aegis/x" | "write /flashdns/x" => denied,
                 _ => Err(OpError::UserEmpty),
             },
@@ -243,16 +251,21 @@ fn watcher_is_rejected_when_it_loses_permission() {
         watcher.recheck_read(&denied_range),
         Err(OpError::PermissionDenied)
     );
+
+    // Each change is applied to a copy of the auth state, and then published to the watcher.
     let mut store = Store::new(MemoryStore::default());
     store.restore_auth(state.current().as_ref().clone());
     let mut change = |command| {
-        store.apply(&chainfire_core::Command::Auth(command)).unwrap();
-        state.publish(store.auth(), 1);
+        store.apply(&Command::Auth(command)).unwrap();
+        state.publish(store.auth(), ANY_LOG_INDEX);
     };
+
     // An unrelated change does not affect the watcher, although its auth revision is now stale.
     change(AuthCommand::RoleAdd { name: "x".into() });
     assert_eq!(watcher.recheck_read(&allowed_range), Ok(()));
     assert!(!watcher.is_auth_unchanged(), "a reader must be resolved again");
+
+    // A new password invalidates the token.
     change(AuthCommand::UserChangePassword {
         name: "alice".into(),
         password: Bytes::new(),
@@ -268,6 +281,8 @@ fn watcher_is_rejected_when_it_loses_permission() {
         Ok(()),
         "a certificate is unaffected by a password change"
     );
+
+    // Losing the role ends the access. Disabling auth then permits every range.
     change(AuthCommand::UserRevokeRole {
         user: "alice".into(),
         role: "r".into(),
@@ -300,7 +315,7 @@ fn enabling_auth_rejects_readers_and_watchers_without_a_user() {
     assert!(tool.is_auth_unchanged());
     assert_eq!(tool.recheck_read(&key("a")), Ok(()));
     // Enabling auth does not increment the auth revision.
-    state.publish(&auth_enabled().current(), 1);
+    state.publish(&auth_enabled().current(), ANY_LOG_INDEX);
     assert!(!tool.is_auth_unchanged());
     assert_eq!(tool.recheck_read(&key("a")), Err(OpError::UserEmpty));
 }
@@ -310,24 +325,27 @@ fn disabling_auth_invalidates_tokens_and_rejects_anonymous_watchers() {
     let state = auth_enabled();
     let watcher = caller(&AccessClass::Anonymous, Some("alice"), &state);
     assert_eq!(watcher.recheck_read(&key("a")), Ok(()));
-    state.publish(&auth_disabled().current(), 1);
+    state.publish(&auth_disabled().current(), ANY_LOG_INDEX);
     assert_eq!(watcher.recheck_read(&key("a")), Err(OpError::PermissionDenied));
 
+    // Applying the change that disables auth clears the token table.
     let now = std::time::Instant::now();
-    state.tokens.insert("t.1".into(), "alice".into(), 1, now);
+    let credential_revision = 1;
+    state
+        .tokens
+        .insert("t.1".into(), "alice".into(), credential_revision, now);
     assert!(state.tokens.lookup_and_refresh("t.1", now).is_some());
-    state.apply_token_changes(2, &[chainfire_core::auth::AuthChange::Disabled]);
+    state.apply_token_changes(ANY_LOG_INDEX + 1, &[chainfire_core::auth::AuthChange::Disabled]);
     assert!(state.tokens.lookup_and_refresh("t.1", now).is_none());
 }
 
 #[test]
 fn transactions_and_member_changes_check_both_access_class_and_user() {
     let state = auth_enabled();
-    let leases = chainfire_core::Leases::default();
+    let leases = Leases::default();
+    // Neither alice's role nor the FlashDNS service may read `z`.
     let read = Txn {
-        success: vec![chainfire_core::Op::Range(chainfire_core::Range::for_keys(key(
-            "z",
-        )))],
+        success: vec![Op::Range(Range::for_keys(key("z")))],
         ..Txn::default()
     };
     let service = AccessClass::from_identity("service/flashdns");

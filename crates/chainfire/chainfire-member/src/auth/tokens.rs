@@ -83,6 +83,7 @@ impl TokenProvider {
 /// Generates the random part of a new token.
 pub fn random_token() -> String {
     let mut random = rand::rng();
+    // The index is always in range, so `filter_map` drops nothing.
     (0..TOKEN_LETTERS)
         .filter_map(|_| LETTERS.get(random.random_range(0..LETTERS.len())))
         .map(|letter| char::from(*letter))
@@ -95,7 +96,8 @@ pub(crate) fn token_index(token: &str) -> Option<u64> {
     index.parse().ok()
 }
 
-/// The simple tokens that this member knows, each with its user and that user's credential revision.
+/// The simple tokens that this member knows. Each is stored with its user and that user's *credential
+/// revision*: the auth revision at which the user was created or last changed password.
 ///
 /// Tokens are issued through the log, so every member learns them. Each member tracks expiry on its own clock
 /// and keeps the tokens only in memory. After a restart, clients authenticate again automatically.
@@ -104,13 +106,13 @@ pub struct Tokens(Mutex<TokenTable>);
 
 #[derive(Debug)]
 struct TokenTable {
-    tokens: HashMap<String, Token>,
+    tokens: HashMap<String, TokenEntry>,
     ttl: Duration,
     last_sweep: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Token {
+struct TokenEntry {
     user: String,
     credential_revision: u64,
     expires_at: Instant,
@@ -143,19 +145,20 @@ impl Tokens {
             .last_sweep
             .is_none_or(|last_sweep| now.duration_since(last_sweep) > SWEEP_INTERVAL);
         if sweep_due || table.tokens.len() >= MAX_TOKENS {
-            table.tokens.retain(|_, token| token.expires_at > now);
+            table.tokens.retain(|_, entry| entry.expires_at > now);
             table.last_sweep = Some(now);
         }
         if table.tokens.len() >= MAX_TOKENS {
-            let next_to_expire = table.tokens.iter().min_by_key(|(_, token)| token.expires_at);
-            if let Some(next_to_expire) = next_to_expire.map(|(token, _)| token.clone()) {
-                table.tokens.remove(&next_to_expire);
+            let next_to_expire = table.tokens.iter().min_by_key(|(_, entry)| entry.expires_at);
+            if let Some((evicted, _)) = next_to_expire {
+                let evicted = evicted.clone();
+                table.tokens.remove(&evicted);
             }
         }
         let expires_at = now + table.ttl;
         table.tokens.insert(
             token,
-            Token {
+            TokenEntry {
                 user,
                 credential_revision,
                 expires_at,
@@ -167,10 +170,10 @@ impl Tokens {
     pub fn lookup_and_refresh(&self, token: &str, now: Instant) -> Option<(String, u64)> {
         let mut table = self.lock();
         let ttl = table.ttl;
-        let entry = table
-            .tokens
-            .get_mut(token)
-            .filter(|token| token.expires_at > now)?;
+        let entry = table.tokens.get_mut(token)?;
+        if entry.expires_at <= now {
+            return None;
+        }
         entry.expires_at = now + ttl;
         Some((entry.user.clone(), entry.credential_revision))
     }
@@ -207,6 +210,7 @@ mod tests {
         let mut now = Instant::now();
         tokens.insert("t.1".into(), "alice".into(), 3, now);
         tokens.insert("u.2".into(), "bob".into(), 4, now);
+        // Alice uses her token just before each expiry. Bob never uses his.
         let step = Duration::from_secs(DEFAULT_TTL_S - 1);
         for _ in 0..2 {
             now += step;
@@ -231,23 +235,15 @@ mod tests {
                 start + Duration::from_micros(n),
             );
         }
-        assert!(
-            tokens
-                .lookup_and_refresh("t.0", start + Duration::from_secs(1))
-                .is_some()
-        );
-        tokens.insert("new".into(), "bob".into(), 1, start + Duration::from_secs(1));
+        // Refreshing `t.0` leaves `t.1` as the token that is closest to expiry.
+        let refresh_time = start + Duration::from_secs(1);
+        assert!(tokens.lookup_and_refresh("t.0", refresh_time).is_some());
+        tokens.insert("new".into(), "bob".into(), 1, refresh_time);
         assert_eq!(tokens.lock().tokens.len(), MAX_TOKENS);
-        assert!(
-            tokens
-                .lookup_and_refresh("t.0", start + Duration::from_secs(2))
-                .is_some()
-        );
-        assert!(
-            tokens
-                .lookup_and_refresh("t.1", start + Duration::from_secs(2))
-                .is_none()
-        );
+
+        let check_time = start + Duration::from_secs(2);
+        assert!(tokens.lookup_and_refresh("t.0", check_time).is_some());
+        assert!(tokens.lookup_and_refresh("t.1", check_time).is_none());
     }
 
     #[test]

@@ -18,22 +18,7 @@ const UNCOMPRESSED: u8 = 0;
 
 /// Encodes a JSON object as a gRPC frame. Empty input and `null` yield the default message.
 pub(super) fn to_frame(descriptor: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
-    let parse = |text: &[u8]| {
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
-        let mut reader = serde_json::Deserializer::from_slice(text);
-        DynamicMessage::deserialize_with_options(descriptor.clone(), &mut reader, &options)
-            .map_err(|error| Status::invalid_argument(error.to_string()))
-    };
-    let message = if matches!(text.trim_ascii(), b"" | b"null") {
-        DynamicMessage::new(descriptor.clone())
-    } else {
-        // The parser rejects line breaks in base64, so after a failure try again without them.
-        parse(text).or_else(|error| {
-            let mut value: Value = serde_json::from_slice(text).map_err(|_| error)?;
-            strip_base64_line_breaks(descriptor, &mut value);
-            parse(value.to_string().as_bytes())
-        })?
-    };
+    let message = parse_message(descriptor, text)?;
     let length = message.encoded_len();
     let length_prefix =
         u32::try_from(length).map_err(|_| Status::invalid_argument("the message is too large"))?;
@@ -44,20 +29,48 @@ pub(super) fn to_frame(descriptor: &MessageDescriptor, text: &[u8]) -> Result<By
     Ok(frame.freeze())
 }
 
-/// Removes the line breaks that `base64(1)` and MIME encoders put into long values. Go's decoder skips them.
+fn parse_message(descriptor: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
+    if matches!(text.trim_ascii(), b"" | b"null") {
+        return Ok(DynamicMessage::new(descriptor.clone()));
+    }
+    let parse = |text: &[u8]| {
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let mut reader = serde_json::Deserializer::from_slice(text);
+        DynamicMessage::deserialize_with_options(descriptor.clone(), &mut reader, &options)
+            .map_err(|error| Status::invalid_argument(error.to_string()))
+    };
+    let first_error = match parse(text) {
+        Ok(message) => return Ok(message),
+        Err(error) => error,
+    };
+    // The parser rejects line breaks in base64, so try again without them.
+    let mut value: Value = serde_json::from_slice(text).map_err(|_| first_error)?;
+    strip_base64_line_breaks(descriptor, &mut value);
+    parse(value.to_string().as_bytes())
+}
+
+/// Removes the line breaks that `base64(1)` and MIME encoders put into long values. etcd accepts such values,
+/// because Go's base64 decoder skips line breaks.
 fn strip_base64_line_breaks(descriptor: &MessageDescriptor, message: &mut Value) {
-    for (name, value) in message.as_object_mut().into_iter().flatten() {
+    let Some(fields) = message.as_object_mut() else {
+        return;
+    };
+    for (name, value) in fields {
         let field = descriptor
             .get_field_by_name(name)
             .or_else(|| descriptor.get_field_by_json_name(name));
+        let Some(field) = field else {
+            continue;
+        };
+        // A repeated field has an array of values, and any other field has one value.
         let values = match value {
             Value::Array(values) => values.as_mut_slice(),
             value => std::slice::from_mut(value),
         };
         for value in values {
-            match (field.as_ref().map(|field| field.kind()), value) {
-                (Some(Kind::Bytes), Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
-                (Some(Kind::Message(inner)), value) => strip_base64_line_breaks(&inner, value),
+            match (field.kind(), value) {
+                (Kind::Bytes, Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
+                (Kind::Message(inner), value) => strip_base64_line_breaks(&inner, value),
                 _ => {}
             }
         }
@@ -120,19 +133,19 @@ mod tests {
 
     use super::*;
 
-    fn kind(name: &str) -> MessageDescriptor {
+    fn message_descriptor(name: &str) -> MessageDescriptor {
         let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS).unwrap();
         pool.get_message_by_name(name).unwrap()
     }
 
     /// Asserts that `input` becomes `expected` when converted to a frame and back.
     fn assert_round_trip(name: &str, input: &str, expected: &str) {
-        let kind = kind(name);
-        let mut frame = BytesMut::from(to_frame(&kind, input.as_bytes()).unwrap().as_ref());
+        let descriptor = message_descriptor(name);
+        let mut frame = BytesMut::from(to_frame(&descriptor, input.as_bytes()).unwrap().as_ref());
         let message = take_message(&mut frame).unwrap().unwrap();
         assert!(frame.is_empty());
         assert_eq!(
-            String::from_utf8(to_json(&kind, message).unwrap()).unwrap(),
+            String::from_utf8(to_json(&descriptor, message).unwrap()).unwrap(),
             expected
         );
     }
@@ -149,6 +162,7 @@ mod tests {
             r#"{"success":[{"requestPut":{"key":"YWJj\r\nZA==\n"}}]}"#,
             r#"{"success":[{"request_put":{"key":"YWJjZA=="}}]}"#,
         );
+        // Default values are omitted.
         assert_round_trip(range, r#"{"key":"","limit":0,"sort_order":"NONE"}"#, "{}");
         // camelCase, URL-safe base64, unquoted integers, an enum by number, and an unknown field.
         assert_round_trip(
@@ -179,7 +193,8 @@ mod tests {
             r#"{"limit":"x"}"#,
             "nothing",
         ] {
-            let error = to_frame(&kind("etcdserverpb.RangeRequest"), text.as_bytes()).unwrap_err();
+            let error =
+                to_frame(&message_descriptor("etcdserverpb.RangeRequest"), text.as_bytes()).unwrap_err();
             assert_eq!(error.code(), tonic::Code::InvalidArgument, "{text}");
         }
     }

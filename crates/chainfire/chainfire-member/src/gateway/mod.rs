@@ -30,7 +30,7 @@ use hearth_service::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::BodyExt;
-use prost_reflect::{DescriptorError, DescriptorPool, MethodDescriptor};
+use prost_reflect::{DescriptorError, DescriptorPool, MessageDescriptor, MethodDescriptor};
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Status, service::Routes};
@@ -60,9 +60,10 @@ pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, De
     let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS)?;
     let mut methods_by_path = BTreeMap::new();
     for endpoint in endpoints::ENDPOINTS {
-        let service = pool.get_service_by_name(endpoint.service);
-        let method =
-            service.and_then(|service| service.methods().find(|method| method.name() == endpoint.method));
+        let Some(service) = pool.get_service_by_name(endpoint.service) else {
+            continue;
+        };
+        let method = service.methods().find(|method| method.name() == endpoint.method);
         if let Some(method) = method {
             methods_by_path.insert(endpoint.path, method);
         }
@@ -94,6 +95,7 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         Ok(headers) => headers,
         Err(status) => return error_reply(&status),
     };
+    // The policy returns CORS headers exactly if the request has an `Origin`, as a browser's requests do.
     let is_from_browser = !cors_headers.is_empty();
     if is_from_browser {
         // A browser presents its client certificate whichever page makes the request, so a page must
@@ -113,13 +115,9 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         // A CORS preflight, which needs only the headers that are added below.
         StatusCode::OK.into_response()
     } else {
-        let error_reply = error_reply(&Status::unimplemented("Method Not Allowed"));
-        (
-            StatusCode::METHOD_NOT_ALLOWED,
-            [(header::ALLOW, "POST")],
-            error_reply,
-        )
-            .into_response()
+        let reply = error_reply(&Status::unimplemented("Method Not Allowed"));
+        let allow_header = [(header::ALLOW, "POST")];
+        (StatusCode::METHOD_NOT_ALLOWED, allow_header, reply).into_response()
     };
     response.headers_mut().extend(cors_headers);
     response
@@ -147,6 +145,7 @@ impl Call<'_> {
             Body::from(json::to_frame(&self.method.input(), &text)?)
         };
         let grpc = self.grpc_request(parts, body)?;
+        // The router cannot fail. A failed call arrives as a gRPC status in the reply.
         let Ok(reply) = self.gateway.routes.clone().oneshot(grpc).await;
         let mut replies = GrpcResponseReader::new(reply);
         if self.method.is_server_streaming() {
@@ -158,10 +157,8 @@ impl Call<'_> {
                 .ok_or_else(|| Status::internal("no answer"))?;
             // Read to the end, because the status follows the message.
             while replies.next().await?.is_some() {}
-            Ok(json_response(
-                StatusCode::OK,
-                Body::from(json::to_json(&self.method.output(), message)?),
-            ))
+            let text = json::to_json(&self.method.output(), message)?;
+            Ok(json_response(StatusCode::OK, Body::from(text)))
         }
     }
 
@@ -198,26 +195,8 @@ impl Call<'_> {
         self.gateway
             .tasks
             .spawn("gateway requests", Kind::Background, async move {
-                if let Some(first) = first
-                    && frames.send(Ok(first)).await.is_err()
-                {
-                    return Ok(());
-                }
-                loop {
-                    let next = tokio::select! {
-                        () = frames.closed() => return Ok(()),
-                        next = objects.next() => next,
-                    };
-                    let frame = match next {
-                        Ok(Some(text)) => json::to_frame(&descriptor, &text),
-                        Ok(None) => return Ok(()),
-                        Err(error) => Err(error),
-                    };
-                    let is_last = frame.is_err();
-                    if frames.send(frame).await.is_err() || is_last {
-                        return Ok(());
-                    }
-                }
+                forward_requests(first, objects, descriptor, frames).await;
+                Ok(())
             });
         Ok(Body::from_stream(ReceiverStream::new(stream)))
     }
@@ -238,32 +217,76 @@ impl Call<'_> {
         self.gateway
             .tasks
             .spawn("gateway answers", Kind::Background, async move {
-                let mut next = Ok(first);
-                loop {
-                    let text = match next {
-                        Ok(Some(message)) => json::to_json(&descriptor, message),
-                        Ok(None) => return Ok(()),
-                        Err(status) => Err(status),
-                    };
-                    let is_last = text.is_err();
-                    let line = match text {
-                        Ok(text) => result_line(&text),
-                        Err(status) => error_line(&status),
-                    };
-                    if lines.send(Ok(line)).await.is_err() || is_last {
-                        return Ok(());
-                    }
-                    // No shutdown branch is needed: a stopping member ends the underlying gRPC stream.
-                    next = tokio::select! {
-                        () = lines.closed() => return Ok(()),
-                        next = replies.next() => next,
-                    };
-                }
+                forward_responses(first, replies, descriptor, lines).await;
+                Ok(())
             });
         Ok(json_response(
             StatusCode::OK,
             Body::from_stream(ReceiverStream::new(stream)),
         ))
+    }
+}
+
+/// Sends `first_frame`, and then each further JSON object as a gRPC frame. Returns when the request body
+/// ends, when the service stops reading, or after sending an error.
+async fn forward_requests(
+    first_frame: Option<Bytes>,
+    mut objects: JsonObjectReader,
+    descriptor: MessageDescriptor,
+    frames: mpsc::Sender<Result<Bytes, Status>>,
+) {
+    if let Some(first_frame) = first_frame
+        && frames.send(Ok(first_frame)).await.is_err()
+    {
+        return;
+    }
+    loop {
+        let next = tokio::select! {
+            () = frames.closed() => return,
+            next = objects.next() => next,
+        };
+        let frame = match next {
+            Ok(Some(text)) => json::to_frame(&descriptor, &text),
+            Ok(None) => return,
+            Err(error) => Err(error),
+        };
+        let is_error = frame.is_err();
+        let is_receiver_gone = frames.send(frame).await.is_err();
+        if is_receiver_gone || is_error {
+            return;
+        }
+    }
+}
+
+/// Sends `first_message`, and then each further gRPC response, as a line of JSON. Returns when the gRPC
+/// stream ends, when the client disconnects, or after sending an error.
+async fn forward_responses(
+    first_message: Option<Bytes>,
+    mut replies: GrpcResponseReader,
+    descriptor: MessageDescriptor,
+    lines: mpsc::Sender<Result<Bytes, Status>>,
+) {
+    let mut next = Ok(first_message);
+    loop {
+        let text = match next {
+            Ok(Some(message)) => json::to_json(&descriptor, message),
+            Ok(None) => return,
+            Err(status) => Err(status),
+        };
+        let is_error = text.is_err();
+        let line = match text {
+            Ok(text) => result_line(&text),
+            Err(status) => error_line(&status),
+        };
+        let is_receiver_gone = lines.send(Ok(line)).await.is_err();
+        if is_receiver_gone || is_error {
+            return;
+        }
+        // No shutdown branch is needed: a stopping member ends the underlying gRPC stream.
+        next = tokio::select! {
+            () = lines.closed() => return,
+            next = replies.next() => next,
+        };
     }
 }
 
@@ -275,6 +298,7 @@ struct JsonObjectReader {
 }
 
 impl JsonObjectReader {
+    /// Returns the text of the next object, or `None` at the end of the body.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(text) = json::take_value(&mut self.buffer)? {
@@ -310,6 +334,7 @@ impl GrpcResponseReader {
         }
     }
 
+    /// Returns the next message, or `None` once the response has ended successfully.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(status) = self.final_status.take() {
@@ -324,6 +349,7 @@ impl GrpcResponseReader {
             };
             match frame.into_data() {
                 Ok(data) => self.buffer.extend_from_slice(&data),
+                // A frame without data holds the trailers.
                 Err(frame) => self.final_status = frame.trailers_ref().and_then(Status::from_header_map),
             }
         }
@@ -343,12 +369,10 @@ fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
 fn grpc_headers(http_headers: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in http_headers {
-        let metadata_name = name
-            .as_str()
-            .strip_prefix(METADATA_HEADER_PREFIX)
-            .map(HeaderName::try_from);
-        if let Some(Ok(name)) = metadata_name {
-            headers.append(name, value.clone());
+        if let Some(metadata_name) = name.as_str().strip_prefix(METADATA_HEADER_PREFIX)
+            && let Ok(metadata_name) = HeaderName::try_from(metadata_name)
+        {
+            headers.append(metadata_name, value.clone());
         }
     }
     if let Some(token) = http_headers.get(header::AUTHORIZATION) {
@@ -364,7 +388,8 @@ fn json_response(status: StatusCode, body: Body) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// Builds an error response with the fields of both old gateways (`error`) and new ones (`code`, `message`).
+/// Builds an error response. It has the field that older etcd gateways send (`error`), and those that newer
+/// ones send (`code`, `message`).
 fn error_reply(status: &Status) -> Response {
     let message = serde_json::Value::from(status.message());
     let code = i32::from(status.code());
@@ -380,11 +405,11 @@ fn result_line(text: &[u8]) -> Bytes {
 fn error_line(status: &Status) -> Bytes {
     let message = serde_json::Value::from(status.message());
     let code = i32::from(status.code());
-    let http = http_status(status.code());
-    let reason = http.canonical_reason().unwrap_or_default();
-    let http = http.as_u16();
+    let status_code = http_status(status.code());
+    let reason = status_code.canonical_reason().unwrap_or_default();
+    let http_code = status_code.as_u16();
     let text = format!(
-        "{{\"error\":{{\"grpc_code\":{code},\"http_code\":{http},\"message\":{message},\"http_status\":\"{reason}\",\"code\":{code}}}}}\n"
+        "{{\"error\":{{\"grpc_code\":{code},\"http_code\":{http_code},\"message\":{message},\"http_status\":\"{reason}\",\"code\":{code}}}}}\n"
     );
     text.into()
 }

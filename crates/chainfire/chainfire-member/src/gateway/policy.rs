@@ -19,7 +19,8 @@ impl Policy {
     /// Matches every origin or host.
     pub const ANY: &str = "*";
 
-    /// The policy of Hearth's own members.
+    /// The policy of Hearth's own members: programs may call the gateway under any host name, and browsers
+    /// may not call it at all.
     pub fn no_browsers() -> Policy {
         Policy {
             enabled: true,
@@ -28,29 +29,19 @@ impl Policy {
         }
     }
 
-    /// Checks the request's `Host` and `Origin`, and returns the CORS headers for the response.
+    /// Checks the request's `Host` and `Origin`, and returns the CORS headers for the response. A request
+    /// without an `Origin` does not come from a web page, and gets no CORS headers.
     pub(super) fn check(&self, request: &Parts) -> Result<HeaderMap, Status> {
-        let allows = |list: &[String], value: &[u8]| {
-            list.iter()
-                .any(|item| item == Policy::ANY || item.as_bytes().eq_ignore_ascii_case(value))
-        };
-        let encrypted = request
-            .extensions
-            .get()
-            .is_some_and(|client: &ExternalClient| client.encrypted);
-        let host_header = request
-            .headers
-            .get(header::HOST)
-            .and_then(|host| Authority::try_from(host.as_bytes()).ok());
-        let host = host_header
-            .as_ref()
-            .or(request.uri.authority())
-            .map_or("", Authority::host);
-        if !encrypted && !allows(&self.plaintext_hosts, host.trim_matches(['[', ']']).as_bytes()) {
+        // Only a member that runs outside Hearth marks its connections with `ExternalClient`. Every other
+        // connection is checked as if it were plain text.
+        let client = request.extensions.get::<ExternalClient>();
+        let is_encrypted = client.is_some_and(|client| client.encrypted);
+        if !is_encrypted && !is_listed(&self.plaintext_hosts, requested_host(request).as_bytes()) {
             return Err(Status::permission_denied(
                 "the request's Host is not in --host-whitelist",
             ));
         }
+
         let Some(origin) = request.headers.get(header::ORIGIN) else {
             return Ok(HeaderMap::new());
         };
@@ -59,31 +50,48 @@ impl Policy {
                 "Chainfire does not accept requests from browsers; call it from a program",
             ));
         }
-        if !allows(&self.origins, origin.as_bytes()) {
+        if !is_listed(&self.origins, origin.as_bytes()) {
             return Err(Status::permission_denied("the request's Origin is not in --cors"));
         }
+
         let allows_any_origin = self.origins.iter().any(|item| item == Policy::ANY);
-        let static_value = HeaderValue::from_static;
+        let allowed_origin = if allows_any_origin {
+            HeaderValue::from_static(Policy::ANY)
+        } else {
+            origin.clone()
+        };
         Ok(HeaderMap::from_iter([
-            (
-                header::ACCESS_CONTROL_ALLOW_ORIGIN,
-                if allows_any_origin {
-                    static_value(Policy::ANY)
-                } else {
-                    origin.clone()
-                },
-            ),
+            (header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed_origin),
             (
                 header::ACCESS_CONTROL_ALLOW_METHODS,
-                static_value("POST, GET, OPTIONS"),
+                HeaderValue::from_static("POST, GET, OPTIONS"),
             ),
             (
                 header::ACCESS_CONTROL_ALLOW_HEADERS,
-                static_value("accept, content-type, authorization"),
+                HeaderValue::from_static("accept, content-type, authorization"),
             ),
-            (header::VARY, static_value("origin")),
+            (header::VARY, HeaderValue::from_static("origin")),
         ]))
     }
+}
+
+/// Whether `list` has `value`, in any letter case, or the wildcard.
+fn is_listed(list: &[String], value: &[u8]) -> bool {
+    list.iter()
+        .any(|item| item == Policy::ANY || item.as_bytes().eq_ignore_ascii_case(value))
+}
+
+/// Returns the host from the `Host` header, or else from the URI, without a port or IPv6 brackets. It is
+/// empty if the request names no valid host.
+fn requested_host(request: &Parts) -> String {
+    let host_header = request
+        .headers
+        .get(header::HOST)
+        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let Some(authority) = host_header.as_ref().or(request.uri.authority()) else {
+        return String::new();
+    };
+    authority.host().trim_matches(['[', ']']).to_owned()
 }
 
 #[cfg(test)]
@@ -111,7 +119,7 @@ mod tests {
 
     #[test]
     fn plain_text_needs_a_listed_host() {
-        for (host, is_listed) in [
+        for (host, is_allowed) in [
             (Some("db.test"), true),
             (Some("DB.test:2379"), true),
             (Some("db.test.other.test"), false),
@@ -120,9 +128,9 @@ mod tests {
             (None, false),
         ] {
             let mut parts = request(host, None);
-            assert_eq!(strict().check(&parts).is_ok(), is_listed, "{host:?}");
+            assert_eq!(strict().check(&parts).is_ok(), is_allowed, "{host:?}");
             parts.extensions.insert(ExternalClient { encrypted: false });
-            assert_eq!(strict().check(&parts).is_ok(), is_listed, "{host:?}");
+            assert_eq!(strict().check(&parts).is_ok(), is_allowed, "{host:?}");
             parts.extensions.insert(ExternalClient { encrypted: true });
             assert!(strict().check(&parts).is_ok(), "{host:?}");
         }
@@ -130,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_browser_needs_a_listed_origin_even_with_tls() {
-        for (origin, is_listed) in [
+        for (origin, is_allowed) in [
             ("https://app.test", true),
             ("http://app.test", false),
             ("https://app.test.other.test", false),
@@ -140,7 +148,7 @@ mod tests {
             let mut parts = request(Some("db.test"), Some(origin));
             parts.extensions.insert(ExternalClient { encrypted: true });
             let outcome = strict().check(&parts);
-            assert_eq!(outcome.is_ok(), is_listed, "{origin}");
+            assert_eq!(outcome.is_ok(), is_allowed, "{origin}");
             if let Ok(headers) = outcome {
                 assert_eq!(headers[header::ACCESS_CONTROL_ALLOW_ORIGIN], origin);
             }

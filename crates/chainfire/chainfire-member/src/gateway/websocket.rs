@@ -1,4 +1,5 @@
-//! Gateway calls over WebSocket: each message from the client is a request, and each line of the response is a message.
+//! Gateway calls over WebSocket: each message from the client is a request, and each line of the response is
+//! a message.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -50,26 +51,32 @@ pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut 
 /// member stops.
 async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescriptor, request: Parts) {
     let (mut outgoing, mut incoming) = socket.split();
-    let (requests, queue) = mpsc::channel::<Result<Bytes, Infallible>>(STREAM_QUEUE_CAPACITY);
+    let (body_sender, body_receiver) = mpsc::channel::<Result<Bytes, Infallible>>(STREAM_QUEUE_CAPACITY);
+
+    // Turns the client's messages into the body of the request. Ends when the client disconnects.
     let receive = async {
-        let mut requests = Some(requests);
+        // `None` once the request body has ended.
+        let mut body_sender = Some(body_sender);
         while let Some(Ok(message)) = incoming.next().await {
             let is_data = matches!(message, Message::Text(_) | Message::Binary(_));
-            if is_data && let Some(sender) = &requests {
-                let result = sender.send(Ok(message.into_data())).await;
-                if result.is_err() || !method.is_client_streaming() {
+            if is_data && let Some(sender) = &body_sender {
+                let is_receiver_gone = sender.send(Ok(message.into_data())).await.is_err();
+                let takes_one_request = !method.is_client_streaming();
+                if is_receiver_gone || takes_one_request {
                     // Dropping the sender ends the request body. The loop continues, to notice a disconnect.
-                    requests = None;
+                    body_sender = None;
                 }
             }
         }
     };
+
+    // Runs the call and sends each line of its response. Ends with the response.
     let respond = async {
         let call = Call {
             gateway: &gateway,
             method: &method,
         };
-        let request = Request::from_parts(request, Body::from_stream(ReceiverStream::new(queue)));
+        let request = Request::from_parts(request, Body::from_stream(ReceiverStream::new(body_receiver)));
         let response = call
             .run(request)
             .await
@@ -83,6 +90,7 @@ async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescripto
         }
         let _ = outgoing.send(Message::Close(None)).await;
     };
+
     tokio::select! {
         () = receive => {}
         () = respond => {}

@@ -1,6 +1,7 @@
 //! Counts gRPC calls by method and status, under the metric names that dashboards and alerts for etcd expect.
 //!
-//! The table is built once from the descriptors; a call costs one lookup and a few atomic additions.
+//! The counters of all methods are created once, from the protobuf descriptors. A call then costs one lookup
+//! and a few atomic additions.
 
 use std::{
     collections::HashMap,
@@ -62,8 +63,10 @@ const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 struct MethodMetrics {
     service: String,
     name: String,
+    /// The `grpc_type` label, such as `unary`.
     kind: &'static str,
     started: AtomicU64,
+    /// The number of completed calls, indexed by status code.
     handled: [AtomicU64; CODE_NAMES.len()],
     seconds: Histogram,
 }
@@ -71,6 +74,7 @@ struct MethodMetrics {
 /// Metrics of all gRPC methods. Clones share the counters.
 #[derive(Clone, Debug)]
 pub(crate) struct CallMetrics {
+    /// Keyed by the method's URL path.
     methods: Arc<HashMap<String, Arc<MethodMetrics>>>,
     received_bytes: Counter,
     sent_bytes: Counter,
@@ -118,8 +122,8 @@ impl CallMetrics {
         Some(TrackedCall {
             metrics: self.clone(),
             method: method.clone(),
-            started: Instant::now(),
-            ended: false,
+            started_at: Instant::now(),
+            has_ended: false,
         })
     }
 }
@@ -128,26 +132,26 @@ impl CallMetrics {
 pub(super) struct TrackedCall {
     metrics: CallMetrics,
     method: Arc<MethodMetrics>,
-    started: Instant,
-    ended: bool,
+    started_at: Instant,
+    has_ended: bool,
 }
 
 impl TrackedCall {
     fn end(&mut self, code: Code) {
         // Only the first status counts, because dropping the call always reports a cancellation.
-        if self.ended {
+        if self.has_ended {
             return;
         }
-        self.ended = true;
+        self.has_ended = true;
         let method = &self.method;
-        method.seconds.observe(self.started.elapsed().as_secs_f64());
+        method.seconds.observe(self.started_at.elapsed().as_secs_f64());
         if let Some(count) = method.handled.get(code as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Records the result of a call that bypassed the router, and with it the [`count`] middleware.
-    /// `request_bytes` is the size of its request message.
+    /// Records the result and the bytes of a unary call that was served directly. Such a call bypasses the
+    /// router, so the [`count`] middleware does not see it. `request_bytes` is the size of the request.
     pub(super) fn end_unary(mut self, request_bytes: usize, reply: &Result<UnaryReply, Status>) {
         let response_bytes = reply.as_ref().map_or(0, UnaryReply::wire_len);
         self.metrics
@@ -179,20 +183,27 @@ pub(crate) async fn count(State(metrics): State<CallMetrics>, request: Request, 
     let Some(mut call) = metrics.start(request.uri().path()) else {
         return next.run(request).await;
     };
+
+    // Count the request's bytes as the service reads them.
     let received_bytes = metrics.received_bytes;
     let request = request.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            received_bytes.inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
+            if let Some(data) = frame.data_ref() {
+                received_bytes.inc_by(data.len() as u64);
+            }
             frame
         }))
     });
     let response = next.run(request).await;
+
+    // A call that fails at once has its status in the headers. Any other call has it in the trailers, so the
+    // response body takes over `call` and records the status when the trailers pass.
     call.end_from_headers(response.headers());
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            call.metrics
-                .sent_bytes
-                .inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
+            if let Some(data) = frame.data_ref() {
+                call.metrics.sent_bytes.inc_by(data.len() as u64);
+            }
             if let Some(trailers) = frame.trailers_ref() {
                 call.end_from_headers(trailers);
             }
@@ -223,7 +234,8 @@ impl Collector for CallMetrics {
                 &self.sent_bytes,
             ),
         ] {
-            bytes.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
+            let metric_encoder = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            bytes.encode(metric_encoder)?;
         }
         Ok(())
     }
@@ -312,14 +324,20 @@ mod tests {
         let metrics = CallMetrics::new().unwrap();
         assert!(metrics.start("/etcdserverpb.KV/Nothing").is_none());
         let put = "/etcdserverpb.KV/Put";
-        let mut successful_call = metrics.start(put).unwrap();
-        let headers =
+        let status_headers =
             |code: &str| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())]);
+        let ok = status_headers("0");
+        let unavailable = status_headers("14");
+
+        // One put succeeds. Its headers have no status, and its trailers do.
+        let mut successful_call = metrics.start(put).unwrap();
         successful_call.end_from_headers(&HeaderMap::new());
-        successful_call.end_from_headers(&headers("0"));
+        successful_call.end_from_headers(&ok);
         drop(successful_call);
-        metrics.start(put).unwrap().end_from_headers(&headers("14"));
+        // A second put fails, and a watch is dropped without a status.
+        metrics.start(put).unwrap().end_from_headers(&unavailable);
         drop(metrics.start("/etcdserverpb.Watch/Watch").unwrap());
+
         let text = encode_metrics(&metrics);
         let line = |start: &str| {
             text.lines()
