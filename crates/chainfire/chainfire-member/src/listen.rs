@@ -1,4 +1,5 @@
-//! The listening sockets of a standalone member: TCP or Unix, with TLS, plain text or both.
+//! The listening sockets of a standalone member, which runs outside a Hearth cluster: TCP or Unix, with TLS,
+//! plain text or both.
 
 use std::{
     io,
@@ -142,11 +143,11 @@ impl Service {
                 tls,
             } = &listener.port;
             tracing::info!(%address, plaintext, tls, "{name} is listening");
-            let acceptor = service.clone();
+            let port_service = service.clone();
             service.tasks.spawn(name, Kind::Critical, async move {
                 tokio::select! {
-                    () = acceptor.tasks.stopping() => {}
-                    () = acceptor.clone().accept_all(listener) => {}
+                    () = port_service.tasks.stopping() => {}
+                    () = port_service.clone().accept_all(listener) => {}
                 }
                 Ok(())
             });
@@ -166,6 +167,7 @@ impl Service {
             let service = self.clone();
             let port = listener.port.clone();
             self.tasks.spawn("connection", Kind::Background, async move {
+                // The connection counts against the limit until this task ends.
                 let _slot = slot;
                 let handshake =
                     tokio::time::timeout(HANDSHAKE_TIMEOUT, service.handshake(&port, stream, remote));
@@ -193,10 +195,12 @@ impl Service {
     ) -> Option<ExternalConnection> {
         // A one-byte buffer is enough to peek at the first byte. Later, larger reads bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
-        let encrypted = *stream.fill_buf().await.ok()?.first()? == TLS_HANDSHAKE_RECORD;
+        let first_byte = *stream.fill_buf().await.ok()?.first()?;
+        let encrypted = first_byte == TLS_HANDSHAKE_RECORD;
+        // Plain text on a TLS-only port is also given to TLS, so that it is logged as a failed handshake.
+        let use_tls = port.tls && (encrypted || !port.plaintext);
         let (stream, common_name): (Box<dyn Stream>, _) = match &self.tls {
-            // Plain text on a TLS-only port also goes here, and is logged as a failed handshake.
-            Some(tls) if port.tls && (encrypted || !port.plaintext) => {
+            Some(tls) if use_tls => {
                 let stream = TlsAcceptor::from(tls.server_config()).accept(stream).await;
                 let stream = stream
                     .inspect_err(|error| log_failed_handshake(&remote, error))

@@ -77,11 +77,11 @@ pub struct NodeInner {
     /// Becomes true once the member has the cluster's state.
     pub(crate) caught_up: watch::Sender<bool>,
     pub peers: Peers,
-    /// The tasks that serve clients. Raft and the peer connections run in their dependency group, and so
-    /// stop only after these tasks have ended.
+    /// The tasks that serve clients. Raft and the peer connections run in a separate group of tasks, which
+    /// stops only after these tasks have ended.
     pub tasks: Tasks,
     pub(crate) is_disk_full: AtomicBool,
-    /// Requests an on-demand compaction.
+    /// Notified to request a compaction ahead of schedule.
     pub(crate) needs_space: tokio::sync::Notify,
     /// Serializes updates of the quota alarm.
     pub(crate) updating_alarm: tokio::sync::Mutex<()>,
@@ -177,7 +177,8 @@ impl Node {
     /// Reads a range from the local state.
     pub async fn read(&self, range: &Range) -> Result<RangeOutcome, Status> {
         self.shared.activity.ranges.inc();
-        // The previous page of a list leaves the count of the remaining keys, which saves a scan.
+        // If this range continues a paged list, the previous page has cached the number of remaining keys.
+        // That saves a scan to count them.
         let outcome = match self.continuations.take_count(range) {
             Some(count) => self.read_page(range, count).await?,
             None => self.read_and_count(range).await?,
@@ -190,12 +191,16 @@ impl Node {
     async fn read_page(&self, range: &Range, count: i64) -> Result<RangeOutcome, Status> {
         let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
         let keys_only = range.keys_only;
-        let page = self.shared.store().page(&range.keys, range.revision, limit);
-        let page = page.map_err(status)?;
+        let page = self
+            .shared
+            .store()
+            .page(&range.keys, range.revision, limit)
+            .map_err(status)?;
         let revision = page.store_revision;
         let max_bytes = usize::MAX;
         let fetch = move |tables: &Tables| page.fetch(tables, keys_only, max_bytes);
         let fetched = self.scan(fetch).await?;
+        // `None` means that a compaction has removed the list's revision.
         let (kvs, more) = fetched.ok_or_else(|| status(OpError::Compacted))?;
         Ok(RangeOutcome {
             revision,
@@ -208,6 +213,7 @@ impl Node {
     /// Reads a range and counts all of its keys, including those beyond the limit.
     async fn read_and_count(&self, range: &Range) -> Result<RangeOutcome, Status> {
         for _ in 0..MAX_REPLANS {
+            // The plan is made in memory, under the store's lock. The values are fetched without the lock.
             let plan = self.shared.store().plan(range).map_err(status)?;
             let fetched = if plan.cost() <= MAX_INLINE_PAIRS {
                 plan.fetch(&self.shared.tables)
@@ -227,7 +233,7 @@ impl Node {
     ///
     /// This member may have authenticated the caller against an auth state that lags behind the log. The
     /// state machine then refuses the command. By that time the local auth state has caught up, so the caller
-    /// is authenticated again and the command is retried. Each retry requires another auth change.
+    /// is authenticated again and the command is retried. The loop ends unless users or roles keep changing.
     pub async fn propose_for(&self, caller: &Caller, body: LogBody) -> Result<ReplyBody, OpError> {
         let mut record = LogRecord {
             body: Some(body),
@@ -238,10 +244,11 @@ impl Node {
                 Err(refusal @ (OpError::AuthOldRevision | OpError::UserEmpty)) => refusal,
                 result => return result,
             };
-            let current_caller =
-                CallerRecord::from_principal(self.caller(caller.credential()).await?.principal());
+            let refreshed = self.caller(caller.credential()).await?;
+            let current_caller = CallerRecord::from_principal(refreshed.principal());
             if current_caller == record.caller {
-                // Nothing changed: the caller has a signed token of an old revision, or is in fact anonymous.
+                // A retry would be refused again: the caller's signed token predates an auth change, or the
+                // caller is in fact anonymous.
                 return Err(refusal);
             }
             record.caller = current_caller;
@@ -263,9 +270,10 @@ impl Node {
         if data.len() > self.config.max_request_bytes {
             return Err(OpError::RequestTooLarge);
         }
-        let proposal = self.proposals.begin();
-        let reply = ReplyRecord::decode(self.replicate(data).await?).map_err(|_| OpError::Corrupt)?;
-        proposal.mark_applied();
+        let pending_proposal = self.proposals.begin();
+        let encoded_reply = self.replicate(data).await?;
+        let reply = ReplyRecord::decode(encoded_reply).map_err(|_| OpError::Corrupt)?;
+        pending_proposal.mark_applied();
         match reply.body.ok_or(OpError::Corrupt)? {
             ReplyBody::Refused(error_index) => Err(ReplyBody::error(error_index)),
             body => Ok(body),
@@ -313,6 +321,7 @@ impl Node {
             return std::future::pending().await;
         }
         let mut leader = self.leader.clone();
+        // Each time the leader is lost, allow some time for an election.
         while leader.wait_for(|info| info.leader.is_none()).await.is_ok() {
             let new_leader = self.await_leader(self.config.leader_wait_timeout()).await;
             if new_leader.is_err() {
@@ -321,7 +330,7 @@ impl Node {
         }
     }
 
-    /// Refuses a write if the disk is nearly full or the quota is exceeded.
+    /// Refuses a write of `bytes` if the disk is nearly full or the quota is exceeded.
     ///
     /// The state machine enforces the `NoSpace` alarm as well. Checking here avoids a trip through the log,
     /// and keeps writers from getting far beyond the quota before the alarm is raised.
@@ -332,8 +341,11 @@ impl Node {
                 return Err(OpError::NoSpace);
             }
         }
-        let is_full = self.shared.live_bytes() > self.config.quota_bytes || self.shared.has_no_space_alarm();
-        if is_full { Err(OpError::NoSpace) } else { Ok(()) }
+        let is_over_quota = self.shared.live_bytes() > self.config.quota_bytes;
+        if is_over_quota || self.shared.has_no_space_alarm() {
+            return Err(OpError::NoSpace);
+        }
+        Ok(())
     }
 
     /// Returns the active alarms. A full disk is not replicated, so only the affected member reports it.
@@ -399,10 +411,10 @@ impl Node {
 
     /// Waits until this member has reclaimed the space of the history before `compacted`.
     pub(crate) async fn wait_until_reclaimed(&self, compacted: i64) -> Result<(), OpError> {
-        let mut reclaimed_revision = self.shared.reclaimer.subscribe_progress();
+        let mut progress = self.shared.reclaimer.subscribe_progress();
         tokio::select! {
-            reached = reclaimed_revision.wait_for(|reclaimed_revision| *reclaimed_revision >= compacted) => {
-                reached.map(|_| ()).map_err(|_| OpError::Stopped)
+            reached = progress.wait_for(|reclaimed| *reclaimed >= compacted) => {
+                if reached.is_ok() { Ok(()) } else { Err(OpError::Stopped) }
             }
             () = self.tasks.stopping() => Err(OpError::Stopped),
         }

@@ -21,7 +21,10 @@ pub fn allow_connections(requested: usize) -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return requested;
     };
-    let limit = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard);
+    let limit = match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
+        Ok(()) => hard,
+        Err(_) => soft,
+    };
     // Under a very low limit, clients still get half of it.
     let available = limit.saturating_sub(RESERVED_FILES).max(limit / 2);
     let allowed = requested.min(usize::try_from(available).unwrap_or(requested));
@@ -54,13 +57,15 @@ impl Collector for ProcessMetrics {
         // The lines look like `VmRSS: 1234 kB`.
         let status_bytes = |field: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(field))?;
-            Some(rest.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+            let kibibytes: u64 = rest.split_whitespace().next()?.parse().ok()?;
+            Some(kibibytes * 1024)
         };
         let open_files = fs::read_dir("/proc/self/fd")
             .ok()
             .map(|files| files.count() as u64);
         let max_files = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft);
-        for (name, help, value) in [
+        // A gauge whose value cannot be read is left out.
+        let gauges = [
             (
                 "process_resident_memory_bytes",
                 "Resident memory",
@@ -80,13 +85,15 @@ impl Collector for ProcessMetrics {
                 "Start time since the Unix epoch",
                 Some(self.started_s),
             ),
-        ] {
+        ];
+        for (name, help, value) in gauges {
             if let Some(value) = value.and_then(|value| i64::try_from(value).ok()) {
                 encoder
                     .encode_descriptor(name, help, None, MetricType::Gauge)?
                     .encode_gauge(&value)?;
             }
         }
+
         let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else {
             return Ok(());
         };

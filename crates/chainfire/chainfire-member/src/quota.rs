@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often an idle member checks. It must still check, because an operator can raise the alarm without a
 /// write.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The alarm is cleared only when usage is below the quota by at least the quota divided by this.
+/// The alarm is cleared only when usage is at least `quota / MARGIN_DIVISOR` below the quota.
 const MARGIN_DIVISOR: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +53,8 @@ pub(crate) fn alarm_request(action: AlarmAction, alarm: Alarm) -> LogBody {
     })
 }
 
-/// Raises or clears this member's alarm as needed. Returns `true` if the alarm is inactive and needs no
-/// change.
+/// Raises or clears this member's alarm as needed. Returns whether the member is idle, which means that the
+/// alarm is not raised and need not be.
 pub(crate) async fn update(node: &Node) -> bool {
     let _guard = node.updating_alarm.lock().await;
     let quota = node.config.quota_bytes;
@@ -69,8 +69,8 @@ pub(crate) async fn update(node: &Node) -> bool {
         Some(AlarmTransition::Raise) => Some(AlarmAction::Activate),
         Some(AlarmTransition::Clear) => Some(AlarmAction::Deactivate),
     };
-    // A member of an earlier release would stop on this log entry, so propose it only if every member
-    // supports it.
+    // A member of an earlier release would stop on this log entry. The cluster's feature level shows whether
+    // every member supports the entry.
     if let Some(action) = action
         && node.shared.members().level() >= MEMBER_ENTRIES_LEVEL
     {
@@ -97,6 +97,7 @@ pub(crate) async fn run(node: &Node) {
         let is_idle = update(node).await;
         if is_idle {
             tokio::select! {
+                // After a write, still wait for `CHECK_INTERVAL`, so that not every write causes a check.
                 Ok(()) = revisions.changed() => {}
                 () = next_tick(IDLE_CHECK_INTERVAL) => continue,
             }
@@ -111,6 +112,7 @@ mod tests {
 
     #[test]
     fn the_alarm_is_raised_above_the_quota_and_cleared_below_the_margin() {
+        // The margin is 6400 / 64 = 100 bytes. The last argument is whether the alarm is raised.
         let quota = 6400;
         assert_eq!(next_transition(6400, quota, false), None);
         assert_eq!(next_transition(6401, quota, false), Some(AlarmTransition::Raise));

@@ -2,13 +2,16 @@
 //! operator could not free any space.
 //!
 //! Any process can take free space, so the member does not rely on it. It preallocates blocks in the two
-//! files that it appends to. It also holds a ballast file, `reserve`, which it shrinks to preallocate more
-//! blocks and to give a little space to Hearth's other processes:
+//! files that it appends to: the Raft log and the storage engine's journal. It also holds a ballast file,
+//! `reserve`, which it shrinks to preallocate more blocks and to give a little space to the *services*,
+//! Hearth's other processes on this node. Each purpose may shrink the 64 MiB reserve to a different size:
 //!
-//! ```text
-//!   64 MiB ── released when the disk fills up ──> 48 MiB ── in small steps, when a service writes ──> 32 MiB
-//!          ── only for the member's own files, and to start processes ──> 12 MiB ── when the whole node starts ──> 0
-//! ```
+//! | Purpose                                      | Smallest reserve |
+//! |----------------------------------------------|------------------|
+//! | keep some space free as the disk fills up    | 48 MiB           |
+//! | a service writes (in small steps)            | 32 MiB           |
+//! | the member's own files, and a process start  | 12 MiB           |
+//! | a start of the whole node                    | 0                |
 
 use std::fs::{self, File};
 use std::io;
@@ -31,7 +34,7 @@ const GROW_THRESHOLD_BYTES: u64 = 2 * FULL_SIZE_BYTES;
 /// cannot use it up.
 const LAST_RESORT_BYTES: u64 = 12 << 20;
 /// Largest write that may rely on preallocated space. Larger writes soon make the engine create new files,
-/// which have none.
+/// and a new file has no preallocated space.
 const SMALL_WRITE_BYTES: usize = 32 << 10;
 /// The unit in which `stat` counts a file's blocks.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -39,6 +42,8 @@ const STAT_BLOCK_BYTES: u64 = 512;
 const LOG_GROWTH_BYTES: u64 = 2 << 20;
 /// Minimum preallocated space in each file.
 const MIN_PREALLOCATED_BYTES: u64 = 2 * LOG_GROWTH_BYTES;
+/// A file that falls below the minimum is topped up to this much.
+const TARGET_PREALLOCATED_BYTES: u64 = MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES;
 /// The directory and extension of each kind of file that is appended to. The file with the highest number is
 /// the active one.
 const APPENDED_FILES: [(&str, &str); 2] = [(LOG_DIR, "raftlog"), (STATE_DIR, "jnl")];
@@ -62,15 +67,20 @@ const FOR_SERVICES: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 256 << 10,
     min_reserve_bytes: 32 << 20,
 };
-/// Frees just enough to start another process of the node.
+/// Frees just enough to write the PID file of another process of the node.
 const FOR_PID_FILE: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 64 << 10,
     min_reserve_bytes: LAST_RESORT_BYTES,
 };
 /// Frees what the member needs to open its data.
-const FOR_START: ReleasePolicy = ReleasePolicy {
+const FOR_MEMBER_START: ReleasePolicy = ReleasePolicy {
     target_free_bytes: MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES,
     min_reserve_bytes: LAST_RESORT_BYTES,
+};
+/// Frees what all processes of the node need to start. Only this policy may use up the reserve.
+const FOR_NODE_START: ReleasePolicy = ReleasePolicy {
+    target_free_bytes: 2 * LAST_RESORT_BYTES,
+    min_reserve_bytes: 0,
 };
 
 impl ReleasePolicy {
@@ -106,12 +116,8 @@ impl ReleasePolicy {
         if new_size < size {
             return file.set_len(new_size);
         }
-        Ok(fallocate(
-            &file,
-            FallocateFlags::empty(),
-            0,
-            new_size.cast_signed(),
-        )?)
+        fallocate(&file, FallocateFlags::empty(), 0, new_size.cast_signed())?;
+        Ok(())
     }
 }
 
@@ -133,16 +139,16 @@ fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(blocks * stat.fragment_size())
 }
 
+/// Returns the number in a file name of the form `NUMBER.EXTENSION`.
+fn file_number(name: &str, extension: &str) -> Option<u64> {
+    let number = name.strip_suffix(extension)?.strip_suffix('.')?;
+    number.parse().ok()
+}
+
 /// Opens the file `NUMBER.EXTENSION` that has the highest number.
 fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
     let numbered = fs::read_dir(dir)?.flatten().filter_map(|entry| {
-        let name = entry.file_name();
-        let number: u64 = name
-            .to_str()?
-            .strip_suffix(extension)?
-            .strip_suffix('.')?
-            .parse()
-            .ok()?;
+        let number = file_number(entry.file_name().to_str()?, extension)?;
         Some((number, entry.path()))
     });
     let (_, path) = numbered.max().ok_or(io::ErrorKind::NotFound)?;
@@ -153,23 +159,26 @@ fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
 fn preallocate(dir: &Path) -> io::Result<()> {
     for (subdirectory, extension) in APPENDED_FILES {
         let file = open_newest(&dir.join(subdirectory), extension)?;
-        // The file is longer than its data, so find the first hole. The call fails for an empty file.
+        // The file is longer than its data, which ends at the first hole. `lseek` fails for an empty file.
         let data_end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
-        let preallocated =
-            (file.metadata()?.blocks() * STAT_BLOCK_BYTES).saturating_sub(data_end.cast_unsigned());
+        let allocated = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
+        let preallocated = allocated.saturating_sub(data_end.cast_unsigned());
         if preallocated >= MIN_PREALLOCATED_BYTES {
             continue;
         }
+
         // On a full disk, take the space from the reserve, because other processes need what is still free.
-        let target_bytes = MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES;
-        let missing_bytes = target_bytes - preallocated;
+        // The release covers the missing bytes on top of the present free space, kept within these bounds.
+        let missing_bytes = TARGET_PREALLOCATED_BYTES - preallocated;
         let bytes_to_leave_free =
             free_bytes(dir)?.clamp(FOR_SERVICES.target_free_bytes, MIN_PREALLOCATED_BYTES);
-        ReleasePolicy {
+        let for_preallocation = ReleasePolicy {
             target_free_bytes: bytes_to_leave_free + missing_bytes,
             min_reserve_bytes: LAST_RESORT_BYTES,
-        }
-        .apply(dir);
+        };
+        for_preallocation.apply(dir);
+
+        // Never take the last bytes, which a starting process needs for its PID file.
         if free_bytes(dir)? < missing_bytes + FOR_PID_FILE.target_free_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -177,7 +186,7 @@ fn preallocate(dir: &Path) -> io::Result<()> {
             &file,
             FallocateFlags::FALLOC_FL_KEEP_SIZE,
             data_end,
-            target_bytes.cast_signed(),
+            TARGET_PREALLOCATED_BYTES.cast_signed(),
         )?;
     }
     Ok(())
@@ -196,6 +205,7 @@ pub(crate) fn adjust(dir: &Path) {
 /// service's own files.
 pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
     if bytes > SMALL_WRITE_BYTES {
+        // A large write cannot rely on preallocated space, so it needs plenty of free space.
         return free_bytes(dir).is_ok_and(|free| free >= 2 * WHEN_FULL.target_free_bytes);
     }
     let mut last_release = lock();
@@ -204,14 +214,14 @@ pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
         FOR_SERVICES.apply(dir);
         *last_release = Some(Instant::now());
     }
-    // Not every file system can preallocate. The same amount of free space will do.
+    // Not every file system can preallocate. On those, the same amount of free space is enough.
     is_allocated || free_bytes(dir).is_ok_and(|free| free >= MIN_PREALLOCATED_BYTES)
 }
 
 /// On a full disk, releases the space that the member needs to open its data. Does not create a reserve, so
 /// an empty directory stays empty.
 pub fn release_for_start(dir: &Path) {
-    release_existing(dir, FOR_START);
+    release_existing(dir, FOR_MEMBER_START);
 }
 
 /// On a full disk, releases enough of the reserve of the member in `dir` to start another process of the node.
@@ -219,19 +229,13 @@ pub fn release_for_pid_file(dir: &Path) {
     release_existing(dir, FOR_PID_FILE);
 }
 
-/// On a full disk, releases the last-resort part of the reserve in `dir`, if the rest is too small to start
-/// the node.
+/// On a full disk, releases the last-resort part of the reserve in `dir`. It does so only if the part above
+/// that is too small to start the node.
 pub fn release_for_node_start(dir: &Path) {
     let reserve = dir.join(RESERVE_FILE).metadata();
     let is_nearly_spent = reserve.is_ok_and(|file| file.len() < 2 * LAST_RESORT_BYTES);
     if is_nearly_spent {
-        release_existing(
-            dir,
-            ReleasePolicy {
-                target_free_bytes: 2 * LAST_RESORT_BYTES,
-                min_reserve_bytes: 0,
-            },
-        );
+        release_existing(dir, FOR_NODE_START);
     }
 }
 
@@ -249,6 +253,7 @@ mod tests {
 
     #[test]
     fn the_reserve_shrinks_as_needed_and_grows_only_above_the_threshold() {
+        // The arguments are the reserve's present size and the free space.
         assert_eq!(
             WHEN_FULL.target_size(0, GROW_THRESHOLD_BYTES + 2 * FULL_SIZE_BYTES),
             FULL_SIZE_BYTES
@@ -262,11 +267,15 @@ mod tests {
             WHEN_FULL.target_size(FULL_SIZE_BYTES, 0),
             FULL_SIZE_BYTES - WHEN_FULL.target_free_bytes
         );
-        assert_eq!(FOR_START.target_size(LAST_RESORT_BYTES + 1, 0), LAST_RESORT_BYTES);
+        assert_eq!(
+            FOR_MEMBER_START.target_size(LAST_RESORT_BYTES + 1, 0),
+            LAST_RESORT_BYTES
+        );
     }
 
     #[test]
     fn a_runaway_writer_cannot_consume_the_members_share() {
+        // The disk stays full (0 bytes free) however often the two policies release space.
         let remaining = (0..1000).fold(FULL_SIZE_BYTES, |size, _| {
             FOR_SERVICES.target_size(WHEN_FULL.target_size(size, 0), 0)
         });

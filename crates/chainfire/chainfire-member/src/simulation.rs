@@ -2,6 +2,9 @@
 //!
 //! It runs the real state machine on an in-memory engine, and exposes each step that the services would take
 //! as a non-blocking call.
+//!
+//! A *read barrier* waits until a member has applied every acknowledged write. A lease *checkpoint* stores
+//! the remaining TTL in the log for the next leader. The *feature level* is the version of the log's entries.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -34,6 +37,8 @@ use crate::{
 const RING_BYTES: usize = 4 << 10;
 /// Maximum number of revisions in one page that is read for a watcher.
 const PAGE_REVISIONS: usize = 16;
+/// The multiplier that [`Member::digest`] mixes with.
+const FNV_PRIME: u64 = 0x0100_0000_01B3;
 
 /// A command that the simulator proposes to Raft.
 #[derive(Clone, Debug, PartialEq)]
@@ -225,21 +230,20 @@ impl Member {
 
     /// Checksum of everything that is replicated.
     pub fn digest(&self) -> Result<u64, String> {
-        let state_hash = hash_all(&self.shared.tables).map_err(|e| e.to_string())?;
+        let checksum = hash_all(&self.shared.tables).map_err(|e| e.to_string())?;
         let store = self.shared.store();
-        let mut digest = u64::from(state_hash.hash);
-        let mut mix = |number: u64| digest = (digest ^ number).wrapping_mul(0x0100_0000_01B3).rotate_left(17);
+        // Start with the checksum of the stored tables, and mix in the state that is held in memory.
+        let mut digest = u64::from(checksum.hash);
+        let mut mix = |number: u64| digest = (digest ^ number).wrapping_mul(FNV_PRIME).rotate_left(17);
         mix(store.revision().cast_unsigned());
         mix(store.compacted().cast_unsigned());
         for (id, lease) in store.leases().iter() {
             mix(id.cast_unsigned());
             mix(lease.ttl_s.cast_unsigned());
             mix(lease.remaining_s.cast_unsigned());
-            lease
-                .keys
-                .iter()
-                .flat_map(|key| key.iter())
-                .for_each(|byte| mix(u64::from(*byte)));
+            for byte in lease.keys.iter().flat_map(|key| key.iter()) {
+                mix(u64::from(*byte));
+            }
         }
         Ok(digest)
     }
@@ -247,7 +251,11 @@ impl Member {
     /// Returns the running hash of all entries up to `index`, if it is still retained.
     pub fn state_hash(&self, index: u64) -> Option<u64> {
         let hash = self.shared.state_hash_at(index)?;
-        (hash.index == index).then(|| hash.digest.value())
+        // For an index that is not applied yet, `state_hash_at` returns the latest hash instead.
+        if hash.index != index {
+            return None;
+        }
+        Some(hash.digest.value())
     }
 
     /// Runs one step of reclaiming space after a compaction. Returns false if there was nothing to do.
@@ -316,7 +324,11 @@ impl Member {
     /// [`OpError::NotLeader`] is also returned when the renewal must be retried after the next [`LeaseStep`].
     pub fn renew(&self, id: i64, info: LeaderInfo) -> Result<i64, OpError> {
         let ttls = self.shared.renew(&[id], info)?;
-        ttls.first().copied().flatten().ok_or(OpError::NotLeader)
+        match ttls.first() {
+            Some(Some(ttl_s)) => Ok(*ttl_s),
+            // The lease has a checkpoint, which the next step clears.
+            _ => Err(OpError::NotLeader),
+        }
     }
 
     /// Returns a lease's remaining TTL. The caller must pass a read barrier first.
@@ -367,6 +379,7 @@ impl ChangeSource for Member {
         self.shared.ring().page(from, until, PAGE_REVISIONS)
     }
 
+    /// Reads up to [`PAGE_REVISIONS`] revisions from storage. Returns `None` if `from` has been compacted.
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, ReadError> {
         if from < self.compacted() {
             return Ok(None);
@@ -375,21 +388,25 @@ impl ChangeSource for Member {
             .shared
             .tables
             .scan(EventRevision { main: from, sub: 0 }, usize::MAX)?;
+
+        // Group the events by revision (`position.main`). A page ends only between revisions.
         let mut changes: Vec<(i64, Vec<Event>)> = Vec::new();
         for (position, event) in events {
             let same_revision = changes
                 .last()
                 .is_some_and(|(revision, _)| *revision == position.main);
-            if !same_revision && (position.main > until || changes.len() == PAGE_REVISIONS) {
-                break;
-            }
             if !same_revision {
+                if position.main > until || changes.len() == PAGE_REVISIONS {
+                    break;
+                }
                 changes.push((position.main, Vec::new()));
             }
             if let Some((_, events)) = changes.last_mut() {
                 events.push(event);
             }
         }
+
+        // A full page covers the revisions through its last one. Any other page covers the whole request.
         let page_is_full = changes.len() == PAGE_REVISIONS;
         let through = match changes.last() {
             Some((revision, _)) if page_is_full => *revision,

@@ -1,7 +1,8 @@
 //! Member startup: opens the state, starts Raft, spawns the background tasks and builds the gRPC services.
 //!
 //! The *lessor* renews and expires leases. The *watch hub* wakes the watch streams that a change affects.
-//! Tasks in the *dependency group* stop only after those that serve clients.
+//! Raft and the peer connections run in the *dependency group* of tasks, which stops only after the tasks
+//! that serve clients. A *critical* task stops the process if it fails.
 
 use std::{sync::Arc, time::Duration};
 
@@ -121,6 +122,7 @@ pub async fn start(
         progress_ms: node.config.watch_progress_notify_interval_ms,
     };
     let hub = Hub::new(node.shared.clone(), limits);
+
     spawn_raft_supervisor(tasks, &node);
     spawn_maintenance_tasks(tasks, &node, &health, &reporter);
     spawn_lessor(tasks, &lessor, renewals);
@@ -133,13 +135,14 @@ pub async fn start(
     let routes = Routes::new(kv)
         .add_service(WatchServer::new(WatchService::new(node.clone(), hub)))
         .add_service(LeaseServer::new(LeaseService::new(node.clone(), lessor.clone())));
-    let peer_service = PeerServer::new(PeerService::new(node.clone(), lessor, changer.clone()));
+    let peer_service = PeerServer::new(PeerService::new(node.clone(), lessor, changer.clone()))
+        .max_decoding_message_size(MAX_FRAME_BYTES);
     Ok(RunningMember {
         node,
         changer,
         health,
         routes,
-        peer_router: Routes::new(peer_service.max_decoding_message_size(MAX_FRAME_BYTES)).into_axum_router(),
+        peer_router: Routes::new(peer_service).into_axum_router(),
         drain_timeout,
     })
 }
@@ -153,7 +156,9 @@ async fn open_node(
     storage: LogStorage,
 ) -> Result<(Node, MemberFile), ServerError> {
     let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
+    // On a full disk, shrink the ballast file so that the data can be opened.
     crate::reserve::release_for_start(&config.service.data_dir);
+
     // The incarnation is the suffix that a restore adds to the cluster's name. A joining member has to ask
     // the cluster for it.
     adopt::learn_incarnation(&config, &dialer).await?;
@@ -166,14 +171,16 @@ async fn open_node(
     config.chainfire = incarnation::apply_to_config(&config.chainfire, &current_incarnation);
     let identity = bootstrap::load_identity(&config, &dialer).await?;
     let member_id = identity.file.id;
-    let sender = Sender {
+
+    // Start Raft, with the identity that this member presents to its peers.
+    let own_identity = Sender {
         cluster: config.chainfire.cluster_id(),
         member: member_id,
         disk: identity.disk,
         level: FEATURE_LEVEL,
         address: join::own_address(&config.chainfire),
     };
-    let peers = Peers::new(sender, dialer.clone());
+    let peers = Peers::new(own_identity, dialer.clone());
     let (raft, shared) = open_state_and_log(&config, &identity, Outbox(peers.clone()), storage).await?;
     let no_group = || ServerError::State("the group does not run".to_owned());
     let leader = raft.leader(GROUP).ok_or_else(no_group)?;
@@ -184,6 +191,7 @@ async fn open_node(
         let members = bootstrap::fetch_members(&config, &dialer, &identity).await?;
         peers.set_members(&members, &raft, &shared, &tasks.dependency_group());
     }
+
     let node = Node::new(NodeInner {
         id: member_id,
         config: config.chainfire.clone(),
@@ -269,6 +277,7 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
 
 /// Spawns the tasks that track cluster membership, leadership and peer connectivity.
 fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
+    // Keeps the connections to the peers in line with Raft's configuration.
     let member = node.clone();
     let dependency_tasks = tasks.dependency_group();
     let stop = dependency_tasks.clone();
@@ -280,6 +289,7 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
         Ok(())
     });
 
+    // Admits clients once this member has the cluster's state.
     let member = node.clone();
     tasks.spawn("catch up", Kind::Background, async move {
         tokio::select! {
@@ -289,12 +299,14 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
         Ok(())
     });
 
+    // Publishes this member's name, client URLs and disk id through the log.
     let member = node.clone();
     tasks.spawn("publish", Kind::Critical, async move {
         publish::run(&member).await;
         Ok(())
     });
 
+    // Transfers leadership if this member leads and its disk is slow.
     let member = node.clone();
     tasks.spawn("slow disk", Kind::Critical, async move {
         handover::run(&member).await;
@@ -316,6 +328,7 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
         Ok(())
     });
 
+    // Stops the member if it is removed from the cluster.
     let member = node.clone();
     tasks.spawn("membership", Kind::Critical, async move {
         Ok(bootstrap::watch_for_removal(&member, file).await?)
@@ -325,20 +338,20 @@ fn spawn_membership_tasks(tasks: &Tasks, node: &Node, file: MemberFile) {
 /// Wraps the services in admission checks: the member must have caught up with the cluster, and a learner
 /// rejects the calls that it does not serve.
 pub fn with_admission(node: &Node, routes: Routes) -> Routes {
-    let refuse = middleware::from_fn_with_state(node.clone(), learner::reject_unsupported);
+    let reject_on_learner = middleware::from_fn_with_state(node.clone(), learner::reject_unsupported);
     let require_state = middleware::from_fn_with_state(node.clone(), catch_up::require_state);
-    let translate = middleware::map_response(oversize::translate);
+    let translate_oversize_error = middleware::map_response(oversize::translate);
     Routes::from(
         routes
             .into_axum_router()
-            .layer(refuse)
+            .layer(reject_on_learner)
             .layer(require_state)
-            .layer(translate),
+            .layer(translate_oversize_error),
     )
 }
 
-/// Wraps the services in call metrics, which also count rejected calls. Also returns the direct KV dispatch
-/// path, which shares the counters.
+/// Wraps the services in call metrics, which also count rejected calls. Also returns the dispatcher that
+/// serves simple KV calls without the router. It updates the same counters.
 pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Routes, Dispatch), ServerError> {
     let calls = CallMetrics::new()
         .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
@@ -386,7 +399,8 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
     });
 }
 
-/// Spawns the task that fails if the Raft thread does, and that stops the thread at shutdown.
+/// Spawns the task that supervises the Raft thread. The task fails if the thread fails, and stops the thread
+/// at shutdown.
 fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
     let raft = node.raft.clone();
     let dependency_tasks = tasks.dependency_group();
@@ -395,7 +409,7 @@ fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
         let mut failed = raft.failed();
         tokio::select! {
             () = stop.stopping() => {}
-            // An error means that the Raft thread exited without reporting a reason.
+            // The wait fails if the Raft thread exits without reporting a reason.
             ended = failed.wait_for(Option::is_some) => {
                 let reason = ended.map(|fatal| fatal.clone());
                 return Err(match reason {
@@ -405,7 +419,7 @@ fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
             }
         }
         raft.shutdown();
-        // The channel closes when the Raft thread has exited, and with it closed the log and the state.
+        // Wait until the channel closes. The Raft thread has then exited and closed the log and the state.
         while failed.changed().await.is_ok() {}
         Ok(())
     });
@@ -438,6 +452,7 @@ fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter
         Ok(())
     });
 
+    // Deletes compacted history from storage.
     let member = node.clone();
     let stop = tasks.clone();
     tasks.spawn("reclaim", Kind::Critical, async move {
@@ -447,6 +462,8 @@ fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter
         }
     });
 
+    // Compacts history automatically, and frees the disk space of the Raft log and the engine. Neither of the
+    // two loops ever returns.
     let member = node.clone();
     let stop = tasks.clone();
     tasks.spawn("history", Kind::Critical, async move {
@@ -457,6 +474,7 @@ fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter
         }
         Ok(())
     });
+
     let node = node.clone();
     let health = health.clone();
     let reporter = reporter.clone();

@@ -24,6 +24,8 @@ pub(crate) struct DirectKv {
 
 impl DirectKv {
     /// Decodes the request and starts `handler`. Returns `None` to fall back to the router.
+    ///
+    /// `origin` holds what the listener knows about the connection, such as the client's certificate.
     fn start<Request, Reply, Call>(
         &self,
         request: &mut Parts,
@@ -36,7 +38,7 @@ impl DirectKv {
         Reply: Message,
         Call: Future<Output = Result<Reply, Status>> + Send + 'static,
     {
-        let length = message.len();
+        let request_bytes = message.len();
         let decoded = Request::decode(message).ok()?;
         let tracked_call = self.metrics.start(request.uri.path())?;
         let metadata = MetadataMap::from_headers(std::mem::take(&mut request.headers));
@@ -50,7 +52,7 @@ impl DirectKv {
             };
             let encode = |reply: Reply| UnaryReply::new(reply.encoded_len(), |bytes| reply.encode_raw(bytes));
             let reply = reply.and_then(encode);
-            tracked_call.end_unary(length, &reply);
+            tracked_call.end_unary(request_bytes, &reply);
             reply
         }))
     }
@@ -65,10 +67,10 @@ impl UnaryService for DirectKv {
     }
 
     fn call(&self, request: &mut Parts, origin: &Extensions, message: Bytes) -> Option<UnaryFuture> {
-        if !self.node.has_state()
-            || self.node.is_learner()
-            || message.len() > self.node.config.max_message_bytes()
-        {
+        let is_catching_up = !self.node.has_state();
+        let needs_router =
+            is_catching_up || self.node.is_learner() || message.len() > self.node.config.max_message_bytes();
+        if needs_router {
             return None;
         }
         match request.uri.path().strip_prefix(SERVICE)? {

@@ -2,6 +2,10 @@
 //! Raft log.
 //!
 //! A *read barrier* waits until this member has applied every write that was acknowledged before it.
+//!
+//! A request is authorized in two steps. `credential.access()` is the connection's entry in a fixed access
+//! table, which can reject a request without waiting. `node.caller()` then resolves the etcd user, whose
+//! roles are replicated state. For a write, the state machine checks those roles when it applies the entry.
 
 use std::pin::Pin;
 
@@ -56,11 +60,11 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
         })
 }
 
-/// Whether either branch has a put. Deletes do not count, because they must work in a full store.
-fn writes_data(txn: &Txn) -> bool {
+/// Whether either branch has a put, and so needs free space. Deletes must work even in a full store.
+fn contains_put(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
-        Op::Txn(txn) => writes_data(txn),
+        Op::Txn(txn) => contains_put(txn),
         Op::Range(_) | Op::Delete(_) | Op::Unset => false,
     })
 }
@@ -75,10 +79,10 @@ pub(super) async fn range(
     let range = convert::range(message).map_err(status)?;
     check::range(&range).map_err(status)?;
     credential.access().check_read(&range.keys).map_err(status)?;
-    if !serializable && node.is_learner() {
-        return Err(status(OpError::NotSupportedForLearner));
-    }
     if !serializable {
+        if node.is_learner() {
+            return Err(status(OpError::NotSupportedForLearner));
+        }
         node.read_barrier().await.map_err(status)?;
     }
     let outcome = loop {
@@ -103,6 +107,7 @@ pub(super) async fn put(
 ) -> Result<pb::PutResponse, Status> {
     let _timer = SlowRequestTimer::start(&node, "put", &message.key);
     check::put(&convert::put(message.clone())).map_err(status)?;
+
     let caller = node.caller(&credential).await.map_err(status)?;
     caller
         .check_propose_write(&KeyRange::single(message.key.clone()))
@@ -113,6 +118,7 @@ pub(super) async fn put(
     node.check_space_for(&credential, message.encoded_len())
         .await
         .map_err(status)?;
+
     let command = LogBody::Put(message);
     let reply = node.propose_for(&caller, command).await.map_err(status)?;
     let ReplyBody::Put(mut reply) = reply else {
@@ -151,6 +157,7 @@ pub(super) async fn txn(
     let txn = convert::txn(message.clone()).map_err(status)?;
     check::txn_with_limit(&txn, node.config.max_txn_ops).map_err(status)?;
     credential.access().check_txn(&txn).map_err(status)?;
+
     let mut reply = if txn.is_read_only() {
         node.shared.activity.txns.inc();
         if !is_serializable(&message) {
@@ -183,7 +190,7 @@ async fn read_txn(node: &Node, credential: &Credential, txn: &Txn) -> Result<pb:
     Ok(convert::txn_reply(outcome))
 }
 
-/// Runs a transaction that may write through the Raft log. `txn` is the converted form of `message`.
+/// Replicates a transaction that is not read-only. `txn` is the converted form of `message`.
 async fn propose_txn(
     node: &Node,
     credential: &Credential,
@@ -192,7 +199,7 @@ async fn propose_txn(
 ) -> Result<pb::TxnResponse, Status> {
     let caller = node.caller(credential).await.map_err(status)?;
     caller.check_propose_txn(txn).map_err(status)?;
-    if writes_data(txn) {
+    if contains_put(txn) {
         node.check_leases(credential, &leases_in(txn))
             .await
             .map_err(status)?;
@@ -274,6 +281,7 @@ impl Kv for KvService {
             .await
             .map_err(status)?;
         caller.check_admin().map_err(status)?;
+
         let message = request.into_inner();
         let compact_revision = message.revision;
         let physical = message.physical;

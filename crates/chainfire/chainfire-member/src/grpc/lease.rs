@@ -2,6 +2,9 @@
 //!
 //! Grants and revocations go through the Raft log. Renewals and TTL queries go through the [`Lessor`] to the
 //! leader, which has the lease timers.
+//!
+//! `credential.access()` is the connection's entry in a fixed access table, and `node.caller()` resolves the
+//! etcd user. `node.check_leases()` keeps local users away from the leases of Hearth's own services.
 
 use std::pin::Pin;
 
@@ -26,6 +29,9 @@ const REPLY_QUEUE_CAPACITY: usize = 16;
 
 /// Maximum number of renewals in flight on one stream.
 const MAX_IN_FLIGHT_RENEWALS: usize = 256;
+
+/// etcd reports a missing lease with this TTL, not with an error.
+const TTL_IF_MISSING: i64 = -1;
 
 /// A renewal that has been submitted, with the data that its response needs.
 struct InFlightRenewal {
@@ -91,8 +97,8 @@ impl LeaseService {
     /// Returns the keys of a lease. Fails unless the caller may read all of them.
     async fn readable_keys_of(&self, id: i64, credential: &Credential) -> Result<Vec<bytes::Bytes>, Status> {
         loop {
-            // Repeat if auth changes, so that the permissions checked are those of the state that the
-            // keys come from.
+            // Users and roles may change while the keys are read. The check is then repeated, so that
+            // the permissions and the keys come from the same state.
             let caller = self.node.caller(credential).await.map_err(status)?;
             let keys = self.keys_of(id).unwrap_or_default();
             for key in &keys {
@@ -106,6 +112,7 @@ impl LeaseService {
         }
     }
 
+    /// Returns the keys that are attached to a lease, or `None` if the lease does not exist.
     fn keys_of(&self, id: i64) -> Option<Vec<bytes::Bytes>> {
         self.node
             .shared
@@ -136,11 +143,13 @@ impl Lease for LeaseService {
         caller.check_authenticated().map_err(status)?;
         // A grant adds no bytes to the quota, but is refused once the store is full.
         self.node.check_space_for(&credential, 0).await.map_err(status)?;
+
         let mut message = request.into_inner();
         if message.ttl > chainfire_core::MAX_LEASE_TTL_S {
             return Err(status(OpError::LeaseTtlTooLarge));
         }
         message.ttl = message.ttl.max(self.node.config.min_lease_ttl_s());
+        // With id 0, the client leaves the choice of the id to the server.
         let generate_id = message.id == 0;
         loop {
             if generate_id {
@@ -200,6 +209,7 @@ impl Lease for LeaseService {
         self.node.require_leader(request.metadata())?;
         let credential = Credential::from_request(&request);
         credential.access().check_known_identity().map_err(status)?;
+        // Resolves only if the client requires a leader and this member has been without one for too long.
         let leader_lost = self.node.clone().leader_lost(requires_leader(request.metadata()));
         let requests = request.into_inner();
         let (replies, stream) = mpsc::channel(REPLY_QUEUE_CAPACITY);
@@ -217,12 +227,14 @@ impl Lease for LeaseService {
                         send_replies(in_flight_rx, &replies)
                     );
                 };
-                tokio::select! {
-                    () = serve => {}
-                    () = stop.stopping() => drop(replies.try_send(Err(status(OpError::Stopped)))),
-                    () = leader_lost => drop(replies.try_send(Err(status(OpError::NoLeader)))),
-                    () = replies.closed() => {}
-                }
+                let error = tokio::select! {
+                    () = serve => return Ok(()),
+                    () = stop.stopping() => OpError::Stopped,
+                    () = leader_lost => OpError::NoLeader,
+                    () = replies.closed() => return Ok(()),
+                };
+                // If the client's queue is full, the stream ends without the error.
+                let _ = replies.try_send(Err(status(error)));
                 Ok(())
             });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -241,7 +253,7 @@ impl Lease for LeaseService {
             .check_leases(&credential, &[message.id])
             .await
             .map_err(status)?;
-        let ttl = self.lessor.remaining(message.id).await.map_err(status)?;
+        let remaining_ttl = self.lessor.remaining(message.id).await.map_err(status)?;
         // The leader's response may be newer than this member's state.
         self.node.read_barrier().await.map_err(status)?;
         let granted_ttl = self
@@ -251,11 +263,15 @@ impl Lease for LeaseService {
             .leases()
             .get(message.id)
             .map(|lease| lease.ttl_s);
+        let lease_exists = granted_ttl.is_some();
         let mut reply = pb::LeaseTimeToLiveResponse {
             header: self.node.header(),
             id: message.id,
-            // etcd reports a missing lease with a TTL of -1, not with an error.
-            ttl: if granted_ttl.is_some() { ttl } else { -1 },
+            ttl: if lease_exists {
+                remaining_ttl
+            } else {
+                TTL_IF_MISSING
+            },
             granted_ttl: granted_ttl.unwrap_or(0),
             keys: Vec::new(),
         };

@@ -52,8 +52,8 @@ pub(crate) fn check(message: pb::RangeRequest) -> Result<Range, Status> {
     Ok(range)
 }
 
-/// Spawns the task that streams the range. It runs until the client has received everything or disconnects,
-/// even during shutdown.
+/// Spawns the task that streams the range. The task runs until the client has received everything or has
+/// disconnected, even during shutdown.
 pub(crate) fn start(
     node: &Node,
     caller: Caller,
@@ -70,15 +70,17 @@ pub(crate) fn start(
 }
 
 async fn stream_chunks(node: &Node, caller: &Caller, range: Range, sender: &mpsc::Sender<ChunkResult>) {
+    // A limit of 0 or less means no limit.
+    let remaining_limit = if range.limit > 0 {
+        range.limit.cast_unsigned()
+    } else {
+        u64::MAX
+    };
     let mut cursor = RangeCursor {
         node,
         remaining_keys: range.keys.clone(),
         revision: range.revision,
-        // A limit of 0 or less means no limit.
-        remaining_limit: u64::try_from(range.limit)
-            .ok()
-            .filter(|limit| *limit > 0)
-            .unwrap_or(u64::MAX),
+        remaining_limit,
         range,
         header_revision: 0,
         sent_pairs: 0,
@@ -125,6 +127,7 @@ struct RangeCursor<'a> {
 }
 
 impl RangeCursor<'_> {
+    /// Reads the next chunk and advances the cursor past it.
     async fn next(&mut self) -> Result<Chunk, Status> {
         if self.range.count_only {
             let outcome = self.count(self.range.keys.clone()).await?;
@@ -132,13 +135,15 @@ impl RangeCursor<'_> {
             let more = false;
             return Ok(self.final_chunk(Vec::new(), more, outcome.count));
         }
-        // A sort target without an order implies ascending order, which requires reading all pairs at once.
+        // With a sort target other than the key, etcd sorts in ascending order even if the request names no
+        // order. Sorting needs all pairs at once, so they are sent in a single chunk.
         if self.range.sort_target != SortTarget::Key {
             let all = self.node.read(&self.range).await?;
             self.header_revision = all.revision;
             return Ok(self.final_chunk(all.kvs, all.more, all.count));
         }
-        let (kvs, more) = self.page().await?;
+
+        let (kvs, more) = self.read_page().await?;
         let pairs = u64::try_from(kvs.len()).unwrap_or(u64::MAX);
         self.remaining_limit = self.remaining_limit.saturating_sub(pairs);
         self.sent_pairs += i64::try_from(kvs.len()).unwrap_or(0);
@@ -155,6 +160,7 @@ impl RangeCursor<'_> {
                 is_last: false,
             });
         }
+
         // The final count covers the whole range, including the keys that the limit cut off.
         let unsent = if more {
             self.count(self.remaining_keys.clone()).await?.count
@@ -175,7 +181,7 @@ impl RangeCursor<'_> {
     }
 
     /// Reads the next pairs on a blocking thread. Also returns whether more follow.
-    async fn page(&mut self) -> Result<(Vec<KeyValue>, bool), Status> {
+    async fn read_page(&mut self) -> Result<(Vec<KeyValue>, bool), Status> {
         let limit = usize::try_from(self.remaining_limit)
             .unwrap_or(usize::MAX)
             .min(MAX_CHUNK_PAIRS);
@@ -188,16 +194,18 @@ impl RangeCursor<'_> {
         let is_first_chunk = self.header_revision == 0;
         if is_first_chunk {
             self.header_revision = page.store_revision;
-            if self.revision <= 0 {
+            let wants_latest = self.revision <= 0;
+            if wants_latest {
                 self.revision = page.store_revision;
             }
         }
         let keys_only = self.range.keys_only;
         let fetched = self
             .node
-            .scan(move |tables| page.fetch(tables, keys_only, TARGET_CHUNK_BYTES));
-        // Data at the pinned revision can only disappear through a compaction past it.
-        fetched.await?.ok_or_else(|| status(OpError::Compacted))
+            .scan(move |tables| page.fetch(tables, keys_only, TARGET_CHUNK_BYTES))
+            .await?;
+        // `None` means that the pinned revision has been compacted since the stream began.
+        fetched.ok_or_else(|| status(OpError::Compacted))
     }
 
     fn final_chunk(&self, kvs: Vec<KeyValue>, more: bool, count: i64) -> Chunk {

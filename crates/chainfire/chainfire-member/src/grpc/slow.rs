@@ -10,11 +10,12 @@ use crate::node::Node;
 
 const MAX_LOGGED_KEY_BYTES: usize = 256;
 
-/// When each message was last logged. A slow disk delays every request, so each is logged once a second at most.
+/// The second in which each warning was last logged. A slow disk delays every request, so each warning is
+/// logged at most once a second.
 #[derive(Default)]
 pub(crate) struct Warnings {
-    apply_s: AtomicU64,
-    request_s: AtomicU64,
+    slow_apply_logged_at_s: AtomicU64,
+    slow_request_logged_at_s: AtomicU64,
 }
 
 /// Times a request until it is dropped, so cancelled requests are measured too.
@@ -36,8 +37,8 @@ impl<'a> SlowRequestTimer<'a> {
     }
 
     fn warn_if_slow(&self, took: Duration, expected: Duration, last_logged_s: &AtomicU64, message: &str) {
-        // Only standalone members log these. In Hearth, keys contain the names of tenants' resources, and
-        // health checks already report slow disks.
+        // Only a standalone member, which runs outside a Hearth cluster, logs these warnings. In Hearth, keys
+        // contain the names of tenants' resources, and health checks already report slow disks.
         if took <= expected || !self.node.config.is_standalone() {
             return;
         }
@@ -64,13 +65,13 @@ impl Drop for SlowRequestTimer<'_> {
         self.warn_if_slow(
             took,
             node.tuning.slow_apply,
-            &node.warnings.apply_s,
+            &node.warnings.slow_apply_logged_at_s,
             "apply request took too long",
         );
         self.warn_if_slow(
             took,
             node.tuning.slow_request,
-            &node.warnings.request_s,
+            &node.warnings.slow_request_logged_at_s,
             "request stats",
         );
     }

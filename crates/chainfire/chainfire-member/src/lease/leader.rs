@@ -3,10 +3,11 @@
 //! ```text
 //!   elected ──barrier──> begin_leading ──> next_lease_action / renew / remaining ... ──deposed──> end_leading
 //! ```
-//! Renewals and TTL queries are answered only after a read barrier in the same term.
+//! Renewals and TTL queries are answered only after a read barrier in the same term. The barrier proves that
+//! this member still leads and has applied every acknowledged write.
 //!
-//! The caller of [`SharedState::next_lease_action`] proposes the returned action before calling it again, so checkpoints and their clearing
-//! appear in the log in the order in which they were decided.
+//! The caller of [`SharedState::next_lease_action`] proposes the returned action before it asks for the next
+//! one. Entries therefore appear in the log in the order in which they were decided.
 //!
 //! A *checkpoint* stores a lease's remaining TTL in the log, so that the next leader does not restart the
 //! full TTL. A *clear* is a checkpoint of 0 seconds, which removes the stored value.
@@ -65,8 +66,8 @@ impl From<CheckpointLeases> for LogBody {
     }
 }
 
-/// Returns the log index of each lease's grant, so that a decision is not applied to a later lease with the
-/// same id.
+/// Returns the log index of each lease's grant, which a lease stores as its `generation`. An entry carries
+/// these indexes, so that it is not applied to a later lease with the same id.
 fn grant_indexes(leases: &Leases, ids: &[i64]) -> Vec<u64> {
     ids.iter()
         .map(|id| leases.get(*id).map_or(0, |lease| lease.generation))
@@ -91,14 +92,14 @@ impl LeaderLeases {
     /// Builds the entry that stores the remaining TTL of the leases that are due for a checkpoint, if there
     /// are any.
     fn next_checkpoint(&mut self, leases: &Leases, now_ms: u64) -> Option<CheckpointLeases> {
-        if now_ms < self.checkpoint_at_ms {
+        if now_ms < self.earliest_checkpoint_ms {
             return None;
         }
         let due = self.timers.checkpoint(now_ms, MAX_LEASES_PER_CHECKPOINT);
         if due.is_empty() {
             return None;
         }
-        self.checkpoint_at_ms = now_ms + CHECKPOINT_INTERVAL_MS;
+        self.earliest_checkpoint_ms = now_ms + CHECKPOINT_INTERVAL_MS;
         let (ids, remaining_s): (Vec<i64>, _) = due.into_iter().unzip();
         Some(CheckpointLeases {
             grant_indexes: grant_indexes(leases, &ids),
@@ -110,12 +111,15 @@ impl LeaderLeases {
 
     /// The time of the next expiry or checkpoint.
     fn next_due_ms(&self) -> Option<u64> {
-        let checkpoint = self.timers.next_checkpoint_ms();
-        let checkpoint = checkpoint.map(|at| at.max(self.checkpoint_at_ms));
-        [self.timers.next_deadline_ms(), checkpoint]
-            .into_iter()
-            .flatten()
-            .min()
+        let due_checkpoint_ms = self.timers.next_checkpoint_ms();
+        let checkpoint_ms = due_checkpoint_ms.map(|due_ms| due_ms.max(self.earliest_checkpoint_ms));
+        let expiry_ms = self.timers.next_deadline_ms();
+        [expiry_ms, checkpoint_ms].into_iter().flatten().min()
+    }
+
+    /// Whether this state belongs to the term that this member leads according to Raft.
+    fn is_current(&self, info: LeaderInfo) -> bool {
+        info.role == Role::Leader && self.term == info.term
     }
 }
 
@@ -131,7 +135,7 @@ impl SharedState {
             term,
             timers,
             to_clear: BTreeSet::new(),
-            checkpoint_at_ms: 0,
+            earliest_checkpoint_ms: 0,
         });
     }
 
@@ -166,9 +170,11 @@ impl SharedState {
         if let Some(checkpoint) = leading.next_checkpoint(store.leases(), now_ms) {
             return LeaseAction::Checkpoint(checkpoint);
         }
-        let wait = leading.next_due_ms().map_or(MAX_WAIT, |next| {
-            Duration::from_millis(next.saturating_sub(now_ms) + 1)
-        });
+        let wait = match leading.next_due_ms() {
+            // The extra millisecond makes sure that the due time has passed when the wait ends.
+            Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(now_ms) + 1),
+            None => MAX_WAIT,
+        };
         LeaseAction::Wait(wait.min(MAX_WAIT))
     }
 
@@ -182,8 +188,8 @@ impl SharedState {
 
     /// Records that a checkpoint entry was applied. Leases whose checkpoint it cleared can be renewed again.
     ///
-    /// A failed proposal needs no report. It may still be in the log, so its leases continue to count as
-    /// checkpointed, and its clears remain due.
+    /// The caller does not report a failed proposal, because the entry may still reach the log. The leases in
+    /// it continue to count as checkpointed, and a failed clear is proposed again.
     pub(crate) fn on_checkpoint_applied(&self, checkpoint: &CheckpointLeases) {
         let mut leading = self.leading();
         let Some(leading) = leading.as_mut().filter(|leading| leading.term == checkpoint.term) else {
@@ -200,34 +206,36 @@ impl SharedState {
     /// Renews leases. The caller must pass a read barrier first.
     ///
     /// Returns for each lease the granted TTL in seconds, 0 if it does not exist, or `None` if the caller
-    /// must retry. `None` means that the lease has a checkpoint, which this call schedules for clearing.
-    /// Renewing before that would let the next leader expire the lease earlier than promised.
+    /// must retry.
+    ///
+    /// `None` means that the lease has a checkpoint, which this call schedules for clearing. The next leader
+    /// would resume from that checkpoint, and so expire the lease earlier than a renewal has promised.
     pub(crate) fn renew(&self, ids: &[i64], info: LeaderInfo) -> Result<Vec<Option<i64>>, OpError> {
         let now_ms = self.now_ms();
         let store = self.store();
         let mut leading = self.leading();
         let leading = leading
             .as_mut()
-            .filter(|leading| info.role == Role::Leader && leading.term == info.term)
+            .filter(|leading| leading.is_current(info))
             .ok_or(OpError::NotLeader)?;
         let mut needs_clear = false;
-        let ttls = ids
-            .iter()
-            .map(|id| {
-                let Some(lease) = store.leases().get(*id) else {
-                    return Some(RENEWED_TTL_IF_MISSING);
-                };
-                match leading.timers.renew(*id, now_ms) {
-                    Renewal::Renewed => Some(lease.ttl_s),
-                    Renewal::Unknown => Some(RENEWED_TTL_IF_MISSING),
-                    Renewal::Checkpointed => {
-                        leading.to_clear.insert(*id);
-                        needs_clear = true;
-                        None
-                    }
+        let mut ttls = Vec::with_capacity(ids.len());
+        for id in ids {
+            let Some(lease) = store.leases().get(*id) else {
+                ttls.push(Some(RENEWED_TTL_IF_MISSING));
+                continue;
+            };
+            let ttl = match leading.timers.renew(*id, now_ms) {
+                Renewal::Renewed => Some(lease.ttl_s),
+                Renewal::Unknown => Some(RENEWED_TTL_IF_MISSING),
+                Renewal::Checkpointed => {
+                    leading.to_clear.insert(*id);
+                    needs_clear = true;
+                    None
                 }
-            })
-            .collect();
+            };
+            ttls.push(ttl);
+        }
         if needs_clear {
             self.leases_changed.notify_one();
         }
@@ -242,7 +250,7 @@ impl SharedState {
         let leading = self.leading();
         let leading = leading
             .as_ref()
-            .filter(|leading| info.role == Role::Leader && leading.term == info.term)
+            .filter(|leading| leading.is_current(info))
             .ok_or(OpError::NotLeader)?;
         match leading.timers.remaining_s(id, now_ms) {
             Some(ttl_s) if exists => Ok(ttl_s),
@@ -271,8 +279,16 @@ mod tests {
         record::LogRecord,
     };
 
-    /// A member whose clock and log the test controls. The methods take the Raft term first:
-    /// `grant(1, 7, 60)` grants lease 7 for 60 s in term 1.
+    const TERM_1: u64 = 1;
+    const TERM_2: u64 = 2;
+    const TERM_3: u64 = 3;
+    const LEASE_A: i64 = 7;
+    const LEASE_B: i64 = 8;
+    const MISSING_LEASE: i64 = 9;
+
+    /// A member whose clock and log the test controls. Times and TTLs are in seconds.
+    ///
+    /// A lease is due for a checkpoint when half of its TTL is left, and again when a quarter is left.
     struct Fixture {
         disk: MemoryDisk,
         clock: Arc<AtomicU64>,
@@ -319,7 +335,8 @@ mod tests {
             self.index += entries.len() as u64;
         }
 
-        /// Raises the cluster's feature level to this release's.
+        /// Raises the cluster's feature level (the version of its log entries) to this release's. Leases
+        /// record the log index of their grant only after that.
         fn with_current_level(mut self) -> Fixture {
             let raise = RaiseLevel {
                 level: FEATURE_LEVEL,
@@ -332,6 +349,11 @@ mod tests {
 
         fn grant(&mut self, term: u64, id: i64, ttl: i64) {
             self.apply(term, grant(id, ttl));
+        }
+
+        /// Opens the state again from the disk, as a restart does.
+        fn reopen(&mut self) {
+            (self.machine, self.shared) = open(&self.disk, &self.clock);
         }
 
         /// Applies the next due checkpoint in `term`, and returns its lease ids and remaining TTLs.
@@ -394,130 +416,153 @@ mod tests {
     #[test]
     fn remaining_ttl_survives_leader_changes_and_restarts() {
         let mut fixture = Fixture::new();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 60);
-        fixture.grant(1, 8, 60);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 60);
+        fixture.grant(TERM_1, LEASE_B, 60);
+        // Only lease B is renewed, so only lease A is down to half of its TTL at 30 s.
         fixture.set_time(20);
-        assert_eq!(fixture.renew(1, 8), Some(60));
+        assert_eq!(fixture.renew(TERM_1, LEASE_B), Some(60));
         fixture.set_time(30);
-        assert_eq!(fixture.checkpoint(1), [(7, 30)]);
-        // The leader fails at 35 s, and its successor takes over at 40 s.
+        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 30)]);
+        // The successor takes over at 40 s. Lease A resumes from its checkpoint; lease B gets its full TTL.
         fixture.set_time(40);
-        fixture.shared.begin_leading(2);
-        assert_eq!(fixture.remaining_ttl(2, 7), 30);
-        assert_eq!(fixture.remaining_ttl(2, 8), 60);
+        fixture.shared.begin_leading(TERM_2);
+        assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_A), 30);
+        assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_B), 60);
         fixture.set_time(55);
-        assert_eq!(fixture.checkpoint(2), [(7, 15)]);
+        assert_eq!(fixture.checkpoint(TERM_2), [(LEASE_A, 15)]);
         // The member restarts and immediately leads again.
         fixture.machine.persist().unwrap();
-        (fixture.machine, fixture.shared) = open(&fixture.disk, &fixture.clock);
-        fixture.shared.begin_leading(3);
-        assert_eq!(fixture.remaining_ttl(3, 7), 15);
-        assert_eq!(fixture.remaining_ttl(3, 8), 60);
+        fixture.reopen();
+        fixture.shared.begin_leading(TERM_3);
+        assert_eq!(fixture.remaining_ttl(TERM_3, LEASE_A), 15);
+        assert_eq!(fixture.remaining_ttl(TERM_3, LEASE_B), 60);
+        // Lease A had 15 s left at 55 s, so it expires at 70 s.
         fixture.set_time(69);
         assert!(fixture.expired().is_empty());
         fixture.set_time(70);
-        assert_eq!(fixture.expired(), [7]);
+        assert_eq!(fixture.expired(), [LEASE_A]);
     }
 
     #[test]
     fn renewal_waits_until_the_checkpoint_is_cleared() {
         let mut fixture = Fixture::new();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 60);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 60);
         fixture.set_time(45);
-        assert_eq!(fixture.checkpoint(1), [(7, 15)]);
+        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 15)]);
         fixture.set_time(50);
-        assert_eq!(fixture.renew(1, 7), None, "the checkpoint must be cleared first");
-        assert_eq!(fixture.checkpoint(1), [(7, 0)]);
-        assert_eq!(fixture.renew(1, 7), Some(60));
+        assert_eq!(
+            fixture.renew(TERM_1, LEASE_A),
+            None,
+            "the checkpoint must be cleared first"
+        );
+        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 0)]);
+        assert_eq!(fixture.renew(TERM_1, LEASE_A), Some(60));
         // The renewal promised the lease until 110 s, so no later leader may expire it earlier.
         fixture.set_time(52);
-        fixture.shared.begin_leading(2);
+        fixture.shared.begin_leading(TERM_2);
         fixture.set_time(109);
-        assert_eq!(fixture.remaining_ttl(2, 7), 3);
+        assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_A), 3);
         assert!(fixture.expired().is_empty());
     }
 
     #[test]
     fn expiry_does_not_revoke_a_later_lease_with_the_same_id() {
         let mut fixture = Fixture::new().with_current_level();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 10);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 10);
         fixture.set_time(10);
         let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() else {
             panic!("expected an expiry")
         };
         // Before the expiry is applied, the owner revokes the lease and grants a new one with the same id.
-        fixture.apply_batch(1, vec![revoke(7), grant(7, 10), expire.into()]);
-        assert!(fixture.shared.store().leases().get(7).is_some());
+        fixture.apply_batch(TERM_1, vec![revoke(LEASE_A), grant(LEASE_A, 10), expire.into()]);
+        assert!(fixture.shared.store().leases().get(LEASE_A).is_some());
         // The new lease has its full TTL, even after a restart.
-        (fixture.machine, fixture.shared) = open(&fixture.disk, &fixture.clock);
-        fixture.shared.begin_leading(1);
-        assert_eq!(fixture.remaining_ttl(1, 7), 10);
+        fixture.reopen();
+        fixture.shared.begin_leading(TERM_1);
+        assert_eq!(fixture.remaining_ttl(TERM_1, LEASE_A), 10);
         fixture.set_time(20);
         let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() else {
             panic!("expected an expiry")
         };
-        fixture.apply(1, expire.into());
+        fixture.apply(TERM_1, expire.into());
         assert!(fixture.shared.store().leases().is_empty());
     }
 
     #[test]
     fn lease_revoked_and_granted_in_one_batch_still_expires() {
         let mut fixture = Fixture::new();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 10);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 10);
         fixture.set_time(5);
-        fixture.apply_batch(1, vec![revoke(7), grant(7, 10)]);
-        assert_eq!(fixture.remaining_ttl(1, 7), 10);
+        fixture.apply_batch(TERM_1, vec![revoke(LEASE_A), grant(LEASE_A, 10)]);
+        assert_eq!(fixture.remaining_ttl(TERM_1, LEASE_A), 10);
         fixture.set_time(14);
         assert!(fixture.expired().is_empty());
         fixture.set_time(15);
-        assert_eq!(fixture.expired(), [7]);
+        assert_eq!(fixture.expired(), [LEASE_A]);
     }
 
     #[test]
     fn decisions_of_a_deposed_leader_are_ignored() {
         let mut fixture = Fixture::new();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 10);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 10);
         // The leader was paused for twice the lease's TTL, and another member now leads term 2.
         fixture.set_time(20);
         let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() else {
             panic!("expected an expiry on the deposed leader's clock")
         };
-        fixture.apply(2, expire.into());
+        // Its expiry and its checkpoint are committed in term 2, and leave the lease unchanged.
+        fixture.apply(TERM_2, expire.into());
         let stale = CheckpointLeases {
-            ids: vec![7],
+            ids: vec![LEASE_A],
             remaining_s: vec![1],
             grant_indexes: Vec::new(),
-            term: 1,
+            term: TERM_1,
         };
-        fixture.apply(2, stale.into());
-        let lease = fixture.shared.store().leases().get(7).cloned().unwrap();
+        fixture.apply(TERM_2, stale.into());
+        let lease = fixture.shared.store().leases().get(LEASE_A).cloned().unwrap();
         assert_eq!(lease.ttl_s, 10);
         assert_eq!(lease.remaining_s, 0);
-        assert_eq!(fixture.shared.renew(&[7], leader(2)), Err(OpError::NotLeader));
+        // The timers of term 1 answer only while Raft reports this member as the leader of term 1.
+        assert_eq!(
+            fixture.shared.renew(&[LEASE_A], leader(TERM_2)),
+            Err(OpError::NotLeader)
+        );
         let follower = LeaderInfo {
             role: Role::Follower,
-            ..leader(1)
+            ..leader(TERM_1)
         };
-        assert_eq!(fixture.shared.renew(&[7], follower), Err(OpError::NotLeader));
-        assert_eq!(fixture.shared.remaining(7, follower), Err(OpError::NotLeader));
-        assert_eq!(fixture.shared.renew(&[9], leader(1)), Ok(vec![Some(0)]));
+        assert_eq!(
+            fixture.shared.renew(&[LEASE_A], follower),
+            Err(OpError::NotLeader)
+        );
+        assert_eq!(
+            fixture.shared.remaining(LEASE_A, follower),
+            Err(OpError::NotLeader)
+        );
+        assert_eq!(
+            fixture.shared.renew(&[MISSING_LEASE], leader(TERM_1)),
+            Ok(vec![Some(RENEWED_TTL_IF_MISSING)])
+        );
     }
 
     #[test]
     fn mass_expiry_is_split_into_bounded_entries() {
         let mut fixture = Fixture::new();
-        fixture.shared.begin_leading(1);
-        (1..=1200).for_each(|id| fixture.grant(1, id, 5));
+        fixture.shared.begin_leading(TERM_1);
+        // Enough leases for two full entries and a third with 200.
+        for id in 1..=1200 {
+            fixture.grant(TERM_1, id, 5);
+        }
         fixture.set_time(5);
         let mut entries = Vec::new();
         while let LeaseAction::Expire(expire) = fixture.shared.next_lease_action() {
             entries.push(expire.ids.len());
-            fixture.apply(1, expire.into());
+            fixture.apply(TERM_1, expire.into());
         }
         assert_eq!(entries, [MAX_LEASES_PER_EXPIRY, MAX_LEASES_PER_EXPIRY, 200]);
         assert!(fixture.shared.store().leases().is_empty());
@@ -526,52 +571,62 @@ mod tests {
     #[test]
     fn a_checkpoint_does_not_shorten_the_next_lease_with_the_same_id() {
         let mut fixture = Fixture::new().with_current_level();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 60);
-        fixture.grant(1, 8, 60);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 60);
+        fixture.grant(TERM_1, LEASE_B, 60);
         fixture.set_time(30);
         let LeaseAction::Checkpoint(checkpoint) = fixture.shared.next_lease_action() else {
             panic!("no checkpoint is due")
         };
-        fixture.apply_batch(1, vec![revoke(7), grant(7, 60), checkpoint.into()]);
-        fixture.shared.begin_leading(2);
-        assert_eq!(fixture.remaining_ttl(2, 7), 60);
-        assert_eq!(fixture.remaining_ttl(2, 8), 30);
+        // Lease A is replaced before the checkpoint of both leases is applied, so only lease B is shortened.
+        fixture.apply_batch(
+            TERM_1,
+            vec![revoke(LEASE_A), grant(LEASE_A, 60), checkpoint.into()],
+        );
+        fixture.shared.begin_leading(TERM_2);
+        assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_A), 60);
+        assert_eq!(fixture.remaining_ttl(TERM_2, LEASE_B), 30);
     }
 
     #[test]
     fn only_a_clear_of_the_current_term_allows_renewals_again() {
         let mut fixture = Fixture::new().with_current_level();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 60);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 60);
         fixture.set_time(30);
-        assert_eq!(fixture.checkpoint(1), [(7, 30)]);
-        fixture.shared.begin_leading(2);
+        assert_eq!(fixture.checkpoint(TERM_1), [(LEASE_A, 30)]);
+        fixture.shared.begin_leading(TERM_2);
+        // A clear from term 1 is reported late. The lease still counts as checkpointed.
         let earlier_clear = CheckpointLeases {
-            ids: vec![7],
+            ids: vec![LEASE_A],
             remaining_s: vec![0],
             grant_indexes: Vec::new(),
-            term: 1,
+            term: TERM_1,
         };
         fixture.shared.on_checkpoint_applied(&earlier_clear);
-        assert_eq!(fixture.renew(2, 7), None);
-        assert_eq!(fixture.shared.remaining(7, leader(1)), Err(OpError::NotLeader));
+        assert_eq!(fixture.renew(TERM_2, LEASE_A), None);
+        assert_eq!(
+            fixture.shared.remaining(LEASE_A, leader(TERM_1)),
+            Err(OpError::NotLeader)
+        );
 
-        assert_eq!(fixture.checkpoint(2), [(7, 0)]);
-        assert_eq!(fixture.renew(2, 7), Some(60));
-        fixture.shared.begin_leading(3);
-        assert_eq!(fixture.remaining_ttl(3, 7), 60);
+        // After the clear of term 2, the lease can be renewed, and the next leader gives it its full TTL.
+        assert_eq!(fixture.checkpoint(TERM_2), [(LEASE_A, 0)]);
+        assert_eq!(fixture.renew(TERM_2, LEASE_A), Some(60));
+        fixture.shared.begin_leading(TERM_3);
+        assert_eq!(fixture.remaining_ttl(TERM_3, LEASE_A), 60);
     }
 
     #[test]
     fn expiring_lease_is_not_renewed_and_a_former_leader_expires_nothing() {
         let mut fixture = Fixture::new();
-        fixture.shared.begin_leading(1);
-        fixture.grant(1, 7, 5);
-        fixture.grant(1, 8, 6);
+        fixture.shared.begin_leading(TERM_1);
+        fixture.grant(TERM_1, LEASE_A, 5);
+        fixture.grant(TERM_1, LEASE_B, 6);
         fixture.set_time(5);
-        assert_eq!(fixture.expired(), [7]);
-        assert_eq!(fixture.renew(1, 7), Some(0));
+        assert_eq!(fixture.expired(), [LEASE_A]);
+        assert_eq!(fixture.renew(TERM_1, LEASE_A), Some(RENEWED_TTL_IF_MISSING));
+        // Lease B is due at 6 s, but by then this member no longer leads.
         fixture.shared.end_leading();
         fixture.set_time(6);
         assert!(fixture.expired().is_empty());

@@ -1,5 +1,6 @@
-//! The lessor: on the leader it renews leases, checkpoints their remaining TTL for the next leader, and proposes their
-//! expiry. [`crate::lease::leader`] makes the decisions; this module does the waiting.
+//! The lessor. On the leader it renews leases, proposes their expiry, and writes *checkpoints*: log entries
+//! that store the remaining TTLs for the next leader. [`crate::lease::leader`] makes the decisions; this
+//! module does the waiting.
 //!
 //! ```text
 //!   elected ──read barrier──> timers (checkpointed TTL, else full TTL) ──deposed──> no timers
@@ -55,20 +56,24 @@ impl Lessor {
                 if info.role == Role::Leader {
                     self.lead(info.term).await;
                 } else {
+                    // A follower has nothing to do until its role changes.
                     std::future::pending::<()>().await;
                 }
             };
-            // Keep the timers for the whole term, because proposals in flight rely on their state.
-            let deposed = leader.wait_for(|latest| latest.role != info.role || latest.term != info.term);
+            // Only a new role or term restarts `lead`. Other updates must keep the timers, because proposals
+            // in flight rely on their state.
+            let role_or_term_change =
+                leader.wait_for(|latest| latest.role != info.role || latest.term != info.term);
             tokio::select! {
                 () = self.node.tasks.stopping() => return,
                 () = lead => {}
-                changed = deposed => if changed.is_err() { return },
+                changed = role_or_term_change => if changed.is_err() { return },
             }
             self.node.shared.end_leading();
         }
     }
 
+    /// Starts the lease timers for `term`, and acts on them until the future is dropped.
     async fn lead(&self, term: u64) {
         // The barrier passes only once this term's first entry is applied, and with it all entries of earlier
         // terms.
@@ -101,7 +106,8 @@ impl Lessor {
                 // Pause for as long as the proposal took, to let other writes through.
                 started.elapsed().min(MAX_EXPIRE_PAUSE)
             }
-            // A member that runs an earlier release cannot apply checkpoint entries and would stop.
+            // Until the cluster's feature level is this high, some member may run an earlier release. That
+            // member cannot apply a checkpoint entry and would stop.
             LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES_LEVEL => {
                 PROPOSAL_RETRY_DELAY
             }
@@ -134,6 +140,8 @@ impl Lessor {
         }
     }
 
+    /// Asks the leader for a lease's remaining TTL. Every failed call counts as `NotLeader`, because the
+    /// caller retries regardless of the cause.
     async fn request_remaining(&self, leader: NodeId, id: i64) -> Result<i64, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
         let request = LeaseRemainingRequest { id };

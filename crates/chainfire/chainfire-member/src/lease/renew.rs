@@ -1,5 +1,5 @@
 //! Batches lease renewals, so that one read barrier on the leader, or one call to it, serves all waiting
-//! renewals.
+//! renewals. The barrier is a round trip to a quorum, which proves that the leader still leads.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,8 +20,7 @@ pub(crate) const MAX_RENEWALS: usize = 4096;
 /// Minimum time between two batches, because every read barrier involves all members. On an idle member, a
 /// renewal is sent immediately.
 const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Several batches run concurrently, so that one waiting for a checkpoint to be cleared does not block the
-/// others.
+/// Several batches run concurrently, so that a batch that has to be retried does not block the others.
 const MAX_CONCURRENT_BATCHES: usize = 4;
 /// The TTL value in the leader's response that tells the peer to retry the renewal.
 const RETRY_TTL: i64 = -1;
@@ -52,8 +51,7 @@ impl Lessor {
             if is_queue_closed {
                 return;
             }
-            // Skip the timer if the deadline has passed, because it would still wait for the next millisecond
-            // tick.
+            // Sleep only if the time is still ahead. Even an expired timer waits for the next millisecond.
             if Instant::now() < next_batch_at {
                 sleep_until(next_batch_at).await;
             }
@@ -75,8 +73,8 @@ impl Lessor {
         }
     }
 
-    /// Sends a batch to the current leader, and retries until every renewal has a result or [`LEADER_RETRY_TIMEOUT`] has
-    /// elapsed.
+    /// Sends a batch to the current leader, and retries until every renewal has a result or
+    /// [`LEADER_RETRY_TIMEOUT`] has elapsed.
     async fn renew_batch(&self, mut batch: Vec<RenewalRequest>) {
         let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         loop {
@@ -94,17 +92,7 @@ impl Lessor {
             };
             // After an error, the whole batch is retried.
             if let Ok(ttls) = ttls {
-                let mut unresolved = Vec::new();
-                for (request, ttl) in batch.into_iter().zip(ttls) {
-                    match ttl {
-                        // The requester may have gone away.
-                        Some(ttl_s) => drop(request.result_tx.send(Ok(ttl_s))),
-                        // The lease has a checkpoint (its remaining TTL in the log), which the leader must
-                        // clear before it can renew.
-                        None => unresolved.push(request),
-                    }
-                }
-                batch = unresolved;
+                batch = answer_requests(batch, ttls);
             }
             if batch.is_empty() {
                 return;
@@ -130,19 +118,15 @@ impl Lessor {
             // A stopped leader never responds, so switch to its successor as soon as one is known.
             _ = leader_changes.wait_for(|info| info.leader != Some(leader)) => return Err(OpError::NotLeader),
         };
-        match response {
-            Ok(Ok(reply)) => {
-                let ttls = reply.into_inner().ttl_s;
-                if ttls.len() != lease_count {
-                    return Err(OpError::NotLeader);
-                }
-                Ok(ttls
-                    .into_iter()
-                    .map(|ttl_s| (ttl_s != RETRY_TTL).then_some(ttl_s))
-                    .collect())
-            }
-            Ok(Err(_)) | Err(_) => Err(OpError::NotLeader),
+        let Ok(Ok(reply)) = response else {
+            return Err(OpError::NotLeader);
+        };
+        let ttls = reply.into_inner().ttl_s;
+        if ttls.len() != lease_count {
+            return Err(OpError::NotLeader);
         }
+        let decode_ttl = |ttl_s: i64| if ttl_s == RETRY_TTL { None } else { Some(ttl_s) };
+        Ok(ttls.into_iter().map(decode_ttl).collect())
     }
 
     /// Handles a batch that another member has forwarded to the leader.
@@ -150,4 +134,22 @@ impl Lessor {
         let ttls = self.renew_as_leader(ids).await?;
         Ok(ttls.into_iter().map(|ttl| ttl.unwrap_or(RETRY_TTL)).collect())
     }
+}
+
+/// Sends each granted TTL to its requester, and returns the requests that must be retried.
+///
+/// A TTL of `None` means that the log holds a checkpoint of the lease's remaining TTL. The leader has to
+/// clear that checkpoint before it can renew the lease.
+fn answer_requests(batch: Vec<RenewalRequest>, ttls: Vec<Option<i64>>) -> Vec<RenewalRequest> {
+    let mut to_retry = Vec::new();
+    for (request, ttl) in batch.into_iter().zip(ttls) {
+        match ttl {
+            Some(ttl_s) => {
+                // The requester may have gone away.
+                let _ = request.result_tx.send(Ok(ttl_s));
+            }
+            None => to_retry.push(request),
+        }
+    }
+    to_retry
 }

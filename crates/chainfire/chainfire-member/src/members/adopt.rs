@@ -50,6 +50,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
         return Ok(());
     }
     // A request without a cluster id is always rejected, and the rejection names the incarnation.
+    // The members are asked in turn until one of them gives a name.
     let request = JoinRequest {
         token: join::read_token(settings.join_token_file.as_deref())?,
         ..JoinRequest::default()
@@ -79,8 +80,8 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
 
 /// Whether this member's data is obsolete and the cluster expects a new member at its address.
 ///
-/// That is the case when the member was removed, or the cluster was restored without it, and it was then
-/// added again.
+/// That is the case after two steps. First the member was removed, or the cluster was restored without it.
+/// Then a member with the same address was added.
 pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, ServerError> {
     let settings = &config.chainfire;
     let Some(file) = MemberFile::read(&config.service.data_dir)? else {
@@ -104,18 +105,21 @@ pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, Se
         };
         let name = cluster_name(&status);
         // Find the running cluster's id. A removal leaves it unchanged, but a restore gives it a new one.
-        let cluster = match (PeerRejection::from_status(&status), name) {
+        let running_cluster_id = match (PeerRejection::from_status(&status), name) {
             (Some(PeerRejection::Removed), _) => file.cluster,
-            (Some(PeerRejection::WrongCluster), Some(name)) => Chainfire {
-                cluster: name.to_owned(),
-                ..settings.clone()
+            (Some(PeerRejection::WrongCluster), Some(name)) => {
+                let restored_settings = Chainfire {
+                    cluster: name.to_owned(),
+                    ..settings.clone()
+                };
+                restored_settings.cluster_id()
             }
-            .cluster_id(),
             _ => continue,
         };
         let new_member_request = JoinRequest {
+            // 0 means that the member has no id yet.
             member: 0,
-            cluster,
+            cluster: running_cluster_id,
             ..old_member_request.clone()
         };
         let reply = join::send_request(&member.peer, dialer, &new_member_request).await;

@@ -1,12 +1,13 @@
 //! Determines a member's identity before any state is opened, and stops the member when it is removed.
 //!
-//! ```text
-//!   DATA/member ── removed ──> refuses to start
-//!        │ none
-//!        ├─ a log, or state `new` ──> id from cluster and name
-//!        └─ state `existing` ──Join──> id from the cluster
-//!   write the id to DATA/member, then create the log directory with its disk id, then the log
-//! ```
+//! The identity is stored in the file `DATA/member`. At startup:
+//!
+//! - If the file says that the member was removed, the member refuses to start.
+//! - Without the file, a member that has a Raft log, or whose initial cluster state is `new`, derives its id
+//!   from the cluster's name and its own. Any other member joins the cluster and is given an id.
+//!
+//! The file is written first, then the log directory with its disk id, and the log last. The *disk id* is a
+//! random number that is lost with the log, so the cluster can detect a member that has lost its votes.
 
 use std::{path::Path, time::Duration};
 
@@ -129,10 +130,10 @@ pub(crate) async fn fetch_members(
 
 /// Runs until shutdown. Fails if this member is removed, or if the cluster knows it with a different disk id.
 pub(crate) async fn watch_for_removal(node: &Node, file: MemberFile) -> Result<(), ServerError> {
-    let mut final_refusal = node.peers.fatal_rejection();
+    let mut peer_rejections = node.peers.fatal_rejection();
     let mut membership = node.membership.clone();
-    // The member learns of its removal either from its own state, here, or from a peer's rejection.
-    let removal = async {
+    // The member learns of its removal either from its own applied state or from a peer's rejection.
+    let applied_removal = async {
         loop {
             // The membership is empty until the first snapshot arrives, which does not mean removal.
             let is_member = {
@@ -143,27 +144,30 @@ pub(crate) async fn watch_for_removal(node: &Node, file: MemberFile) -> Result<(
                 await_confirmation(node).await;
                 return PeerRejection::Removed;
             }
+            // If Raft has stopped, no removal can follow. The other branches below end the wait.
             if membership.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     };
-    let refusal = tokio::select! {
+    let rejection = tokio::select! {
         () = node.tasks.stopping() => return Ok(()),
-        refusal = removal => refusal,
-        refused = final_refusal.wait_for(Option::is_some) => match refused.ok().and_then(|refused| *refused) {
-            Some(refusal) => refusal,
-            None => return Ok(()),
+        rejection = applied_removal => rejection,
+        reported = peer_rejections.wait_for(Option::is_some) => match reported.as_deref() {
+            Ok(Some(rejection)) => *rejection,
+            // The connections to the peers are gone, so the member is shutting down.
+            _ => return Ok(()),
         },
     };
-    if refusal == PeerRejection::DiskChanged {
+    if rejection == PeerRejection::DiskChanged {
         return Err(ServerError::LostDisk);
     }
     persist_removal(file, &node.data_dir)?;
     Err(ServerError::Removed)
 }
 
-/// Keeps a removed member voting until a peer rejects it, at which point the caller cancels this wait.
+/// Keeps a removed member voting for a limited time. The pings make a peer that has applied the removal
+/// reject this member, and the caller then cancels this wait.
 ///
 /// The leader may fail while only this member knows that the removal is committed. The others then need its
 /// vote to elect a new leader.

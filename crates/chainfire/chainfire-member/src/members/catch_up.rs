@@ -49,7 +49,8 @@ impl Node {
 /// Waits until the member has the cluster's state, then admits clients.
 pub(crate) async fn run(node: &Node) {
     let cannot_publish = || node.shared.members().level() < FEATURE_LEVEL;
-    let barrier = async {
+    // Completes only if a read barrier passes while the feature level is too low for `Publish` entries.
+    let fallback_barrier = async {
         loop {
             if cannot_publish() {
                 let has_passed_barrier = node.read_barrier().await.is_ok();
@@ -63,7 +64,7 @@ pub(crate) async fn run(node: &Node) {
     };
     tokio::select! {
         () = node.wait_until_published() => {}
-        () = barrier => {}
+        () = fallback_barrier => {}
     }
     node.caught_up.send_replace(true);
 }

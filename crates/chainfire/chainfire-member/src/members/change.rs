@@ -76,6 +76,7 @@ impl MembershipChanger {
                 Some(leader) if leader == self.node.id => self.change_as_leader(change).await,
                 Some(leader) => self.forward(leader, change, deadline).await,
             };
+            // Without a leader nothing was proposed, so a retry is safe.
             match outcome {
                 Err(OpError::NoLeader | OpError::NotLeader) if Instant::now() < deadline => {
                     sleep(RETRY_INTERVAL).await
@@ -126,8 +127,11 @@ impl MembershipChanger {
             let view = self.view().await?;
             self.check(&view, change)?;
             if *change == Change::Remove(view.leader) {
-                return Err(self.transfer_leadership(&view).await);
+                // A leader cannot remove itself. `NotLeader` makes the caller retry on the new leader.
+                self.transfer_leadership(&view).await?;
+                return Err(OpError::NotLeader);
             }
+
             let (id, conf_change) = self.to_conf_change(change);
             let cause = match self.node.raft.conf_change(GROUP, conf_change).await {
                 Ok(members) => {
@@ -137,6 +141,7 @@ impl MembershipChanger {
                 Err(cause) => cause,
             };
             match cause {
+                // The change was definitely not applied, so validate and propose it again.
                 ConfChangeError::Pending | ConfChangeError::Dropped if Instant::now() < deadline => {
                     sleep(RETRY_INTERVAL).await
                 }
@@ -172,8 +177,12 @@ impl MembershipChanger {
         }
         let members = self.node.membership.borrow().clone();
         publish::try_raise_level(&self.node, &members, Some(id)).await;
-        // Wait for the other members to publish themselves, after which they count as started.
-        while has_level() {
+        if !has_level() {
+            // Another member has not responded either. Validation will refuse the removal.
+            return Ok(());
+        }
+        // Wait for the other members to publish their records, after which they count as started.
+        loop {
             let is_removable = self.view().await?.check_remove(id).is_ok();
             if is_removable || Instant::now() >= deadline {
                 break;
@@ -193,15 +202,16 @@ impl MembershipChanger {
         let members = raft.membership.members.into_iter().map(|member| {
             let progress = raft.progress.iter().find(|progress| progress.id == member.id);
             let is_self = member.id == self.node.id;
+            let matched = if is_self {
+                raft.last_index
+            } else {
+                progress.map_or(0, |progress| progress.matched)
+            };
             MemberStatus {
                 id: member.id,
                 started: table.disk(member.id).is_some(),
                 active: is_self || progress.is_some_and(|progress| progress.active),
-                matched: match progress {
-                    _ if is_self => raft.last_index,
-                    Some(progress) => progress.matched,
-                    None => 0,
-                },
+                matched,
                 address: member.address,
                 learner: member.learner,
             }
@@ -227,20 +237,20 @@ impl MembershipChanger {
         }
     }
 
-    /// Transfers leadership, because a leader cannot remove itself. On success it returns `NotLeader`, so
-    /// that the removal is retried on the new leader.
-    async fn transfer_leadership(&self, view: &LeaderView) -> OpError {
+    /// Hands leadership to the preferred successor. Also succeeds if this member no longer leads.
+    async fn transfer_leadership(&self, view: &LeaderView) -> Result<(), OpError> {
         let Some(to) = view.successor() else {
-            return OpError::Unhealthy;
+            return Err(OpError::Unhealthy);
         };
         tracing::info!(to = %format!("{to:x}"), "transferring leadership before removal");
         match self.node.raft.transfer_leader(GROUP, to).await {
-            Ok(()) | Err(TransferError::NotLeader { .. }) => OpError::NotLeader,
-            Err(TransferError::NotVoter(_) | TransferError::TimedOut(_)) => OpError::TimeoutLeaderFailed,
-            Err(TransferError::NoGroup(_) | TransferError::Stopped) => OpError::Stopped,
+            Ok(()) | Err(TransferError::NotLeader { .. }) => Ok(()),
+            Err(TransferError::NotVoter(_) | TransferError::TimedOut(_)) => Err(OpError::TimeoutLeaderFailed),
+            Err(TransferError::NoGroup(_) | TransferError::Stopped) => Err(OpError::Stopped),
         }
     }
 
+    /// Returns the id of the affected member and the change in Raft's form. A new member gets its id here.
     fn to_conf_change(&self, change: &Change) -> (NodeId, ConfChange) {
         match change {
             Change::Add { address, learner } => {
@@ -323,7 +333,16 @@ pub(crate) fn addresses(members: &Membership) -> Vec<MemberAddress> {
     members.members.iter().map(address).collect()
 }
 
-/// Converts an outcome to its wire form. An error is sent as its index in `error::TABLE`.
+/// Returns an error's index in `error::TABLE`, which is its wire form. An error that is not in the table gets
+/// an index past the end.
+fn error_index(refusal: OpError) -> u32 {
+    let position = error::TABLE.iter().position(|(row, _, _)| *row == refusal);
+    position
+        .and_then(|index| u32::try_from(index).ok())
+        .unwrap_or(u32::MAX)
+}
+
+/// Converts an outcome to its wire form.
 pub(crate) fn to_reply(outcome: Result<ChangeOutcome, OpError>) -> ChangeMembersReply {
     match outcome {
         Ok(change_outcome) => ChangeMembersReply {
@@ -331,23 +350,16 @@ pub(crate) fn to_reply(outcome: Result<ChangeOutcome, OpError>) -> ChangeMembers
             member: change_outcome.id,
             members: addresses(&change_outcome.members),
         },
-        Err(refusal) => {
-            let error_index = error::TABLE.iter().position(|(row, _, _)| *row == refusal);
-            ChangeMembersReply {
-                refused: Some(
-                    error_index
-                        .and_then(|error_index| u32::try_from(error_index).ok())
-                        .unwrap_or(u32::MAX),
-                ),
-                ..ChangeMembersReply::default()
-            }
-        }
+        Err(refusal) => ChangeMembersReply {
+            refused: Some(error_index(refusal)),
+            ..ChangeMembersReply::default()
+        },
     }
 }
 
 fn from_reply(reply: ChangeMembersReply) -> Result<ChangeOutcome, OpError> {
-    if let Some(error_index) = reply.refused {
-        return Err(crate::state::record::ReplyBody::error(error_index));
+    if let Some(index) = reply.refused {
+        return Err(crate::state::record::ReplyBody::error(index));
     }
     let member = |member: MemberAddress| raft_host::Member {
         id: member.id,

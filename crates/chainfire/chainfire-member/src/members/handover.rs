@@ -1,7 +1,8 @@
 //! Voluntary leadership transfer: at shutdown, and when the leader's disk is slow (see
 //! [`slow_disk`](super::slow_disk)).
 //!
-//! The leader monitors its own fsync latency, and queries its followers' only when its own is high.
+//! The leader monitors its own fsync latency. Only when that is high does it ask its followers for theirs,
+//! with the `Hello` call.
 
 use std::time::Duration;
 
@@ -36,10 +37,10 @@ pub(crate) async fn transfer_at_shutdown(node: &Node, timeout: Duration) {
             // No other voter is active.
             return;
         };
-        let name = format!("{:x}", target.id);
+        let target_id = format!("{:x}", target.id);
         match node.raft.transfer_leader(GROUP, target.id).await {
-            Ok(()) => tracing::info!("to" = name, "transferred leadership before shutdown"),
-            Err(error) => tracing::warn!("to" = name, %error, "cannot transfer leadership yet"),
+            Ok(()) => tracing::info!("to" = target_id, "transferred leadership before shutdown"),
+            Err(error) => tracing::warn!("to" = target_id, %error, "cannot transfer leadership yet"),
         }
     }
 }

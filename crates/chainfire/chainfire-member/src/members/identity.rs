@@ -60,17 +60,18 @@ impl MemberFile {
     }
 
     fn parse(text: &str) -> Option<MemberFile> {
-        let value = |name: &str| {
+        let field = |name: &str| {
             text.lines()
                 .filter_map(|line| line.split_once('='))
-                .find_map(|(key, value)| (key.trim() == name).then(|| value.trim()))
+                .find(|(key, _)| key.trim() == name)
+                .map(|(_, value)| value.trim())
         };
-        let number = |name: &str| u64::from_str_radix(value(name)?, 16).ok();
+        let hex_field = |name: &str| u64::from_str_radix(field(name)?, 16).ok();
         Some(MemberFile {
-            cluster: number("cluster")?,
-            id: number("id")?,
-            joined: value("joined")?.parse().ok()?,
-            removed: value("removed")?.parse().ok()?,
+            cluster: hex_field("cluster")?,
+            id: hex_field("id")?,
+            joined: field("joined")?.parse().ok()?,
+            removed: field("removed")?.parse().ok()?,
         })
     }
 }
@@ -99,10 +100,14 @@ pub(crate) fn load_or_create_disk_id(log_dir: &Path) -> Result<u64, ServerError>
 
 /// Whether the directory contains a Raft log.
 pub(crate) fn has_log(log_dir: &Path) -> bool {
-    std::fs::read_dir(log_dir).is_ok_and(|mut entries| {
-        entries.any(|entry| {
-            entry.is_ok_and(|entry| entry.path().extension().is_some_and(|suffix| suffix == "raftlog"))
-        })
+    let Ok(entries) = std::fs::read_dir(log_dir) else {
+        return false;
+    };
+    entries.flatten().any(|entry| {
+        entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "raftlog")
     })
 }
 
@@ -133,6 +138,8 @@ mod tests {
         let first = load_or_create_disk_id(dir.path()).unwrap();
         assert_eq!(load_or_create_disk_id(dir.path()).unwrap(), first);
         assert!(!has_log(dir.path()));
+
+        // A member file that lacks fields, and a disk id of 0, are both malformed.
         std::fs::write(dir.path().join(MEMBER_FILE), "id = 7\n").unwrap();
         assert!(
             MemberFile::read(dir.path())

@@ -1,8 +1,8 @@
 //! Both sides of joining a running cluster.
 //!
-//! The new member sends the peer address with which it was added to the members in its configuration, and
-//! receives its id. Both sides present the `service/chainfire` certificate. A join token is also required if
-//! the cluster has one.
+//! An operator first adds the new member's peer address to the cluster. The new member then sends that
+//! address to each member in its configuration, and receives its id. Both sides present the
+//! `service/chainfire` certificate. A join token is also required if the cluster has one.
 //!
 //! The *disk id* is a random number that is stored beside a member's Raft log. A known member with another
 //! disk id has lost its log and its votes, and is rejected. The *feature level* is the version of the log's
@@ -34,7 +34,7 @@ use crate::{
 
 /// How long a joining member retries before it gives up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The shorter timeout that applies when a member responds that this one has not been added.
+/// The shorter timeout that applies once the cluster has answered that the joining member was never added.
 const NOT_ADDED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between rounds of requests to all members.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,10 +76,8 @@ fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Re
             request.address
         )));
     };
-    if table
-        .disk(matching_member.id)
-        .is_some_and(|disk| disk != request.disk)
-    {
+    let published_disk = table.disk(matching_member.id);
+    if published_disk.is_some_and(|disk| disk != request.disk) {
         return Err(PeerRejection::DiskChanged.to_status());
     }
     Ok(JoinReply {
@@ -89,6 +87,7 @@ fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Re
 }
 
 fn check_token(expected_sha256: &str, token: &str) -> Result<(), Status> {
+    // A malformed digest becomes empty, and so matches no token.
     let expected = hex::decode(expected_sha256).unwrap_or_default();
     let actual = Sha256::digest(token.as_bytes());
     if bool::from(expected.as_slice().ct_eq(actual.as_slice())) {
@@ -144,13 +143,15 @@ pub(crate) async fn join_cluster(
                 Err(error) => failures.push((member.peer.clone(), error)),
             }
         }
-        let not_added = failures.iter().any(|(_, error)| error.code() == Code::NotFound);
+
+        // No member has accepted the request in this round. Decide whether to give up.
         if let Some(error) = failures
             .iter()
             .find_map(|(_, error)| permanent_error(error, &address))
         {
             return Err(error);
         }
+        let not_added = failures.iter().any(|(_, error)| error.code() == Code::NotFound);
         let elapsed = started.elapsed();
         if not_added && elapsed >= NOT_ADDED_TIMEOUT {
             return Err(ServerError::NotAdded {
@@ -181,6 +182,7 @@ fn permanent_error(error: &Status, address: &str) -> Option<ServerError> {
         }
         Some(PeerRejection::UnknownMember) | None => {}
     }
+    // A wrong join token, or a feature level that is too low.
     match error.code() {
         Code::Unauthenticated | Code::FailedPrecondition => Some(ServerError::JoinFailed(format!(
             "{address} is refused: {}",
@@ -205,6 +207,7 @@ pub(super) async fn send_request(
     }
 }
 
+/// Reads the join token. Without a token file, the token is empty.
 pub(super) fn read_token(file: Option<&Path>) -> Result<String, ServerError> {
     let Some(path) = file else {
         return Ok(String::new());
@@ -268,8 +271,8 @@ mod tests {
             address: format!("m{id}:1"),
         });
         let members = Membership::initial(&peers);
-        // Member 1 has published disk 7, member 2 has never started, and member 3 was removed. In a request,
-        // 0 is an id that is not assigned yet.
+        // Member 1 has published disk 7, member 2 has never started, and member 3 was removed.
+        // The arguments of `request` are member id, address and disk id. 0 is an id that is not assigned yet.
         let table = MemberTable::example();
         let request = |member: u64, address: &str, disk: u64| JoinRequest {
             member,
@@ -282,6 +285,7 @@ mod tests {
         let rejection = |request: JoinRequest| admit(&request, &table, &members).unwrap_err();
         assert_eq!(admitted_id(request(1, "m1:1", 7)), 1);
         assert_eq!(admitted_id(request(0, "m2:1", 0)), 2);
+        // Member 1 returns with another disk id, with no disk id, and with no ids at all.
         for lost_disk in [
             request(1, "m1:1", 8),
             request(1, "m1:1", 0),

@@ -2,7 +2,7 @@
 //! once every member supports it.
 //!
 //! ```text
-//!   every member answers Hello with a level >= LEVEL ──leader──> Level entry ──each member──> Publish entry
+//!   all members support FEATURE_LEVEL ──leader──> Level entry ──each member──> Publish entry
 //! ```
 //! A new kind of entry is proposed only after every member has reported that it supports it, because a member
 //! that runs an earlier release would stop at such an entry.
@@ -46,6 +46,8 @@ pub(crate) async fn run(node: &Node) {
         } else {
             RETRY_INTERVAL
         };
+        // A published member checks again at once if the membership or the leader changes. A closed channel
+        // means that Raft has stopped.
         tokio::select! {
             () = node.tasks.stopping() => return,
             () = sleep(pause) => {}
@@ -68,7 +70,8 @@ async fn reconcile(node: &Node) -> bool {
     };
     if level < FEATURE_LEVEL {
         if node.is_leader() {
-            try_raise_level(node, &members, None).await;
+            let leaving = None;
+            try_raise_level(node, &members, leaving).await;
         }
         return false;
     }
@@ -82,8 +85,8 @@ async fn reconcile(node: &Node) -> bool {
     });
     match propose(node, publish).await {
         Ok(()) => tracing::info!(id = %format!("{:x}", node.id), level, "published this member's attributes"),
-        // This id was published with another disk id, so the local log lacks the votes and entries that the
-        // member has acknowledged.
+        // The cluster knows this member with another disk id. The local log therefore lacks the votes and
+        // entries that the member has acknowledged. Recording the rejection stops the member.
         Err(OpError::MemberExists) => node.peers.record_rejection(PeerRejection::DiskChanged),
         Err(error) => tracing::debug!(%error, "this member could not be published yet"),
     }
@@ -104,8 +107,9 @@ fn own_record(node: &Node) -> MemberRecord {
     }
 }
 
-/// Raises the cluster's feature level if every member except `leaving` supports it. Members that have not
-/// published their level are queried with `Hello`. Runs on the leader.
+/// Raises the cluster's feature level if every member supports it. `leaving` is a member that is about to be
+/// removed, and need not support it. Members that have not published their level are queried with `Hello`.
+/// Runs on the leader.
 pub(super) async fn try_raise_level(node: &Node, members: &Membership, leaving: Option<u64>) {
     let mut ids = Vec::new();
     for member in &members.members {

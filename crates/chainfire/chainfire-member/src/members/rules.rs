@@ -59,14 +59,16 @@ impl LeaderView {
     pub(crate) fn check_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
         let voters = self.voters().count();
         let started = self.started_voters();
-        // A single voter is never a majority of two, so without an exception it could never grow.
+        // After the addition, one started voter is not a majority of two. Without an exception, a cluster of
+        // one voter could never grow.
         let is_single_voter = voters == 1 && started == 1;
         let is_strict = self.tuning.strict_reconfig_check;
-        if is_strict && !learner && !is_single_voter && started < majority(voters + 1) {
+        // The new member is not running yet, so the present voters alone must reach the new quorum.
+        let new_quorum = majority(voters + 1);
+        if is_strict && !learner && !is_single_voter && started < new_quorum {
             return Err(OpError::MemberNotEnoughStarted);
         }
-        // The new member counts as not running yet.
-        if is_strict && voters > 1 && self.active_voters() < majority(voters + 1) {
+        if is_strict && voters > 1 && self.active_voters() < new_quorum {
             return Err(OpError::Unhealthy);
         }
         if self
@@ -76,8 +78,8 @@ impl LeaderView {
         {
             return Err(OpError::PeerUrlExists);
         }
-        if learner && self.members.iter().filter(|member| member.learner).count() >= self.tuning.max_learners
-        {
+        let learners = self.members.iter().filter(|member| member.learner).count();
+        if learner && learners >= self.tuning.max_learners {
             return Err(OpError::TooManyLearners);
         }
         Ok(())
@@ -86,20 +88,29 @@ impl LeaderView {
     /// Checks that this member can be removed.
     pub(crate) fn check_remove(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
-        // A learner does not affect the quorum. The last voter must stay even without the strict check.
-        if member.learner || (!self.tuning.strict_reconfig_check && self.voters().count() > 1) {
+        // A learner does not affect the quorum.
+        if member.learner {
             return Ok(());
         }
-        let remaining_voters = || self.voters().filter(|voter| voter.id != id);
-        if remaining_voters().filter(|voter| voter.started).count() < majority(remaining_voters().count()) {
+        let remaining_voters = self.voters().count() - 1;
+        // Without the strict check, any voter but the last may be removed.
+        if !self.tuning.strict_reconfig_check && remaining_voters > 0 {
+            return Ok(());
+        }
+        let new_quorum = majority(remaining_voters);
+        let remaining_started = self
+            .voters()
+            .filter(|voter| voter.id != id && voter.started)
+            .count();
+        if remaining_started < new_quorum {
             return Err(OpError::MemberNotEnoughStarted);
         }
         // Removing an inactive voter does not reduce the number of active ones.
         if id != self.leader && !member.active {
             return Ok(());
         }
-        // The remaining active voters must form a majority of the remaining voters.
-        if self.active_voters() - 1 < majority(self.voters().count() - 1) {
+        let remaining_active = self.active_voters() - 1;
+        if remaining_active < new_quorum {
             return Err(OpError::Unhealthy);
         }
         Ok(())
@@ -125,9 +136,9 @@ impl LeaderView {
         if !member.active || !member.started || member.matched < min_matched {
             return Err(OpError::LearnerNotReady);
         }
-        if self.tuning.strict_reconfig_check
-            && self.started_voters() + 1 < majority(self.voters().count() + 1)
-        {
+        // The promoted learner counts both as a voter and as started.
+        let new_quorum = majority(self.voters().count() + 1);
+        if self.tuning.strict_reconfig_check && self.started_voters() + 1 < new_quorum {
             return Err(OpError::MemberNotEnoughStarted);
         }
         Ok(())
@@ -146,8 +157,17 @@ impl LeaderView {
 mod tests {
     use super::*;
 
-    /// Builds a view with one member per letter: `L` the leader, `v` a voter, `d` a voter that is down, `n` a
-    /// voter that never started, `l` a learner that has caught up, `s` a learner that lags.
+    const AS_VOTER: bool = false;
+    const AS_LEARNER: bool = true;
+
+    /// Builds a view with one member per letter. Ids start at 1, and the leader's log has 100 entries.
+    ///
+    /// - `L`: the leader
+    /// - `v`: a voter
+    /// - `d`: a voter that is down
+    /// - `n`: a voter that never started
+    /// - `l`: a learner that has caught up
+    /// - `s`: a slow learner, which lags
     fn view(layout: &str) -> LeaderView {
         let member = |(n, kind): (usize, char)| MemberStatus {
             id: n as u64 + 1,
@@ -168,25 +188,28 @@ mod tests {
     #[test]
     fn additions() {
         use OpError as E;
-        // Each row has the cluster, whether the new member is a learner, and the result.
+        // Each row has the cluster, the new member's role, and the result.
         let table = [
-            ("L", false, Ok(())),
-            ("L", true, Ok(())),
-            ("Lvv", false, Ok(())),
-            ("Lvd", false, Err(E::Unhealthy)),
-            ("Lvd", true, Err(E::Unhealthy)),
-            ("Ln", false, Err(E::MemberNotEnoughStarted)),
-            ("Lvn", false, Err(E::MemberNotEnoughStarted)),
-            ("Lvvvd", false, Ok(())),
-            ("Lvvdd", false, Err(E::Unhealthy)),
-            ("Lvvl", false, Ok(())),
-            ("Lvvl", true, Err(E::TooManyLearners)),
+            ("L", AS_VOTER, Ok(())),
+            ("L", AS_LEARNER, Ok(())),
+            ("Lvv", AS_VOTER, Ok(())),
+            ("Lvd", AS_VOTER, Err(E::Unhealthy)),
+            ("Lvd", AS_LEARNER, Err(E::Unhealthy)),
+            ("Ln", AS_VOTER, Err(E::MemberNotEnoughStarted)),
+            ("Lvn", AS_VOTER, Err(E::MemberNotEnoughStarted)),
+            ("Lvvvd", AS_VOTER, Ok(())),
+            ("Lvvdd", AS_VOTER, Err(E::Unhealthy)),
+            ("Lvvl", AS_VOTER, Ok(())),
+            ("Lvvl", AS_LEARNER, Err(E::TooManyLearners)),
         ];
         for (layout, learner, expected) in table {
             let actual = view(layout).check_add("https://new:1", learner);
             assert_eq!(actual, expected, "{layout} {learner}");
         }
-        assert_eq!(view("Lvv").check_add("http://m2:1", false), Err(E::PeerUrlExists));
+        assert_eq!(
+            view("Lvv").check_add("http://m2:1", AS_VOTER),
+            Err(E::PeerUrlExists)
+        );
     }
 
     #[test]
@@ -200,9 +223,9 @@ mod tests {
             tuning,
             ..view(layout)
         };
-        assert_eq!(relaxed("Lvnl").check_add("https://new:1", true), Ok(()));
+        assert_eq!(relaxed("Lvnl").check_add("https://new:1", AS_LEARNER), Ok(()));
         assert_eq!(
-            relaxed("Lll").check_add("https://new:1", true),
+            relaxed("Lll").check_add("https://new:1", AS_LEARNER),
             Err(OpError::TooManyLearners)
         );
         assert_eq!(relaxed("Lvd").check_remove(2), Ok(()));
@@ -235,6 +258,7 @@ mod tests {
     #[test]
     fn promotions_and_updates() {
         use OpError as E;
+        // Each row has the cluster, the member to promote, and the result.
         let table = [
             ("Ll", 2, Ok(())),
             ("Ls", 2, Err(E::LearnerNotReady)),
@@ -278,15 +302,15 @@ mod tests {
         assert_eq!(view("Lvdl").check_remove(4), Ok(()));
         assert_eq!(view("Ll").check_remove(1), Err(OpError::MemberNotEnoughStarted));
         assert_eq!(
-            view("Lvdl").check_add("https://new:1", false),
+            view("Lvdl").check_add("https://new:1", AS_VOTER),
             Err(OpError::Unhealthy)
         );
         assert_eq!(
-            view("Lvnl").check_add("https://new:1", false),
+            view("Lvnl").check_add("https://new:1", AS_VOTER),
             Err(OpError::MemberNotEnoughStarted)
         );
         assert_eq!(
-            view("Lvvl").check_add("https://m4:1", false),
+            view("Lvvl").check_add("https://m4:1", AS_VOTER),
             Err(OpError::PeerUrlExists)
         );
     }

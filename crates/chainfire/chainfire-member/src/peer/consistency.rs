@@ -1,13 +1,15 @@
-//! The consistency check. Every few seconds each member compares its running state hash with the others' at a common log index.
+//! The consistency check. Each member keeps a *running hash* of the effects of the log entries that it has
+//! applied. Every few seconds it compares that hash with the other members' at a common log index.
 //!
 //! ```text
 //!   last indexes ──> highest index applied here and by a majority ──> hashes at that index ──> verdict
 //! ```
-//! A member that disagrees with a majority stops, because it would serve wrong data. If no majority agrees, the CORRUPT alarm
-//! blocks all writes. Members of a release without this protocol are skipped.
+//! A member that disagrees with a majority stops, because it would serve wrong data. If no majority agrees,
+//! the CORRUPT alarm blocks all writes. Members of a release without this protocol are skipped.
 //!
-//! Hashes are comparable only if they started at the same index. State written before hashes existed starts its own; the
-//! leader then makes all members restart their hashes together.
+//! Hashes are comparable only if they started at the same index, `since`. A member that was upgraded from a
+//! release without hashes starts its hash at its own index. The leader then makes all members restart their
+//! hashes together.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,7 +39,7 @@ const TIE_ATTEMPTS: usize = 10;
 const TIE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait for the alarm to be committed. A diverged member stops afterwards in any case.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests the hash at a member's last applied index, because a higher index is capped to that.
+/// Requests a member's latest hash. A member answers an index beyond its log with its last applied index.
 const LAST_APPLIED: u64 = u64::MAX;
 /// The member ID in an alarm whose cause cannot be attributed to one member.
 const UNKNOWN_MEMBER: NodeId = 0;
@@ -73,10 +75,10 @@ fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: 
     let Some(own_hash) = hashes.get(&own_id) else {
         return Verdict::Incomparable;
     };
-    if hashes
+    let starts_differ = hashes
         .values()
-        .any(|state_hash| state_hash.since != own_hash.since)
-    {
+        .any(|state_hash| state_hash.since != own_hash.since);
+    if starts_differ {
         return Verdict::Incomparable;
     }
     let dissenters: Vec<NodeId> = hashes
@@ -96,12 +98,13 @@ fn compare_hashes(own_id: NodeId, hashes: &BTreeMap<NodeId, StateHash>, voters: 
         votes.count() > voters.len() / 2
     };
     if is_majority(own_hash.digest) {
-        Verdict::OthersDiverged(dissenters)
-    } else if dissenters
+        return Verdict::OthersDiverged(dissenters);
+    }
+    let other_hash_has_majority = dissenters
         .iter()
         .filter_map(|id| hashes.get(id))
-        .any(|state_hash| is_majority(state_hash.digest))
-    {
+        .any(|state_hash| is_majority(state_hash.digest));
+    if other_hash_has_majority {
         Verdict::SelfDiverged
     } else {
         Verdict::NoMajority
@@ -117,8 +120,9 @@ fn common_index(own_index: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[
         .map(|state_hash| state_hash.index)
         .collect();
     indices.sort_unstable_by(|a, b| b.cmp(a));
-    // In descending order, this voter and those before it form a majority.
-    indices.get(voters.len() / 2).map(|index| own_index.min(*index))
+    // In descending order, the voter at this position and those before it form a majority.
+    let majority_index = *indices.get(voters.len() / 2)?;
+    Some(own_index.min(majority_index))
 }
 
 /// Compares hashes periodically. Returns only if this member's state has diverged.
@@ -126,12 +130,12 @@ pub(crate) async fn run(node: &Node) -> Diverged {
     let mut last_agreed_index = None;
     loop {
         next_tick(CHECK_INTERVAL).await;
-        let index = node
+        let applied_index = node
             .shared
             .state_hash_at(LAST_APPLIED)
             .map(|state_hash| state_hash.index);
         // Nothing has been applied since all members last agreed.
-        if index == last_agreed_index {
+        if applied_index == last_agreed_index {
             continue;
         }
         match check(node).await {
@@ -173,6 +177,7 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         .map(|member| member.id)
         .filter(|id| *id != node.id)
         .collect();
+
     // First round: find an index that a majority has applied.
     let mut newest = fetch_hashes(node, &others, LAST_APPLIED).await;
     let all_responded = newest.len() == others.len();
@@ -189,6 +194,7 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
         }
         return Some((index, Verdict::Incomparable));
     }
+
     // Second round: compare the hashes at that index.
     let caught_up: Vec<NodeId> = others
         .into_iter()
@@ -198,19 +204,18 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     hashes.retain(|_, state_hash| state_hash.index == index);
     hashes.insert(node.id, node.shared.state_hash_at(index)?);
     let refetch = |members: Vec<NodeId>| async move { fetch_hashes(node, &members, index).await };
-    let verdict = break_tie(node.id, index, &mut hashes, &voters, refetch).await;
+    let verdict = compare_with_tie_break(node.id, index, &mut hashes, &voters, refetch).await;
     // Agreement counts only if every member was compared. Otherwise this index must be checked again.
-    let verdict = if verdict == Verdict::Agree && hashes.len() < membership.members.len() {
-        Verdict::Incomparable
-    } else {
-        verdict
-    };
+    let all_compared = hashes.len() >= membership.members.len();
+    if verdict == Verdict::Agree && !all_compared {
+        return Some((index, Verdict::Incomparable));
+    }
     Some((index, verdict))
 }
 
-/// Compares the hashes at one index. A tie blocks all writes, so a voter that is merely lagging gets time to
-/// reach the index and break it.
-async fn break_tie<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
+/// Compares the hashes at `index`. If no hash has a majority, fetches the missing voters' hashes a few more
+/// times. A tie blocks all writes, so a voter that merely lags gets time to reach the index and break it.
+async fn compare_with_tie_break<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
     own_id: NodeId,
     index: u64,
     hashes: &mut BTreeMap<NodeId, StateHash>,
@@ -243,7 +248,10 @@ async fn fetch_hashes(node: &Node, members: &[NodeId], index: u64) -> BTreeMap<N
         let mut peer = node.peers.get(*id)?;
         let reply = timeout(REQUEST_TIMEOUT, peer.state_hash(StateHashRequest { index })).await;
         // Skip a member that is down, runs an older release, or no longer has the hash at this index.
-        let reply = reply.ok()?.ok()?.into_inner();
+        let Ok(Ok(response)) = reply else {
+            return None;
+        };
+        let reply = response.into_inner();
         let state_hash = StateHash {
             index: reply.index,
             since: reply.since,
@@ -261,17 +269,16 @@ async fn restart_hashes(node: &Node) {
     }
 }
 
-/// Raises the CORRUPT alarm for a member, unless it is already raised. Member 0 means that the faulty member
-/// is unknown.
+/// Raises the CORRUPT alarm for a member, or for [`UNKNOWN_MEMBER`], unless it is already raised.
 async fn raise_corrupt_alarm(node: &Node, member: NodeId) {
     let alarm = Alarm {
         kind: AlarmKind::Corrupt,
         member,
     };
-    // A member that runs an earlier release cannot apply alarm entries and would stop.
+    // Copy the feature level, so that the member table's lock is released before the store's is taken. The
+    // state machine takes them in the opposite order.
     let level = node.shared.members().level();
-    // The member table's lock is released before the store's is taken, because `apply` takes them in the
-    // opposite order.
+    // Below this level, a member may run an earlier release, which would stop at an alarm entry.
     if level < MEMBER_ENTRIES_LEVEL || node.shared.store().alarms().is_active(alarm) {
         return;
     }
@@ -290,6 +297,11 @@ async fn raise_corrupt_alarm(node: &Node, member: NodeId) {
 mod tests {
     use super::*;
 
+    const HASH_A: u64 = 7;
+    const HASH_B: u64 = 8;
+    const HASH_C: u64 = 9;
+    const LEARNER: NodeId = 9;
+
     /// Builds hashes at index 10 from pairs of member and hash value.
     fn state_hashes(hashes: &[(NodeId, u64)]) -> BTreeMap<NodeId, StateHash> {
         let state_hash = |hash| StateHash {
@@ -304,31 +316,41 @@ mod tests {
     fn majority_hash_decides_the_verdict() {
         let voters = [1, 2, 3];
         let three = |a, b, c| state_hashes(&[(1, a), (2, b), (3, c)]);
-        assert_eq!(compare_hashes(1, &three(7, 7, 7), &voters), Verdict::Agree);
-        assert_eq!(compare_hashes(1, &three(8, 7, 7), &voters), Verdict::SelfDiverged);
         assert_eq!(
-            compare_hashes(1, &three(7, 7, 8), &voters),
-            Verdict::OthersDiverged(vec![3])
-        );
-        assert_eq!(compare_hashes(1, &three(7, 8, 9), &voters), Verdict::NoMajority);
-        // With one member down, two different hashes are a tie and two equal hashes agree.
-        assert_eq!(
-            compare_hashes(1, &state_hashes(&[(1, 7), (2, 8)]), &voters),
-            Verdict::NoMajority
-        );
-        assert_eq!(
-            compare_hashes(1, &state_hashes(&[(1, 7), (2, 7)]), &voters),
+            compare_hashes(1, &three(HASH_A, HASH_A, HASH_A), &voters),
             Verdict::Agree
         );
         assert_eq!(
-            compare_hashes(1, &state_hashes(&[(1, 7)]), &voters),
+            compare_hashes(1, &three(HASH_B, HASH_A, HASH_A), &voters),
+            Verdict::SelfDiverged
+        );
+        assert_eq!(
+            compare_hashes(1, &three(HASH_A, HASH_A, HASH_B), &voters),
+            Verdict::OthersDiverged(vec![3])
+        );
+        assert_eq!(
+            compare_hashes(1, &three(HASH_A, HASH_B, HASH_C), &voters),
+            Verdict::NoMajority
+        );
+        // With one member down, two different hashes are a tie and two equal hashes agree.
+        assert_eq!(
+            compare_hashes(1, &state_hashes(&[(1, HASH_A), (2, HASH_B)]), &voters),
+            Verdict::NoMajority
+        );
+        assert_eq!(
+            compare_hashes(1, &state_hashes(&[(1, HASH_A), (2, HASH_A)]), &voters),
+            Verdict::Agree
+        );
+        assert_eq!(
+            compare_hashes(1, &state_hashes(&[(1, HASH_A)]), &voters),
             Verdict::Agree
         );
     }
 
     #[tokio::test]
     async fn a_voter_that_lags_breaks_a_tie_and_one_that_is_down_does_not() {
-        // The third voter is either at index 8 and applies one entry per request, or is down.
+        // Members 1 and 2 disagree at index 10. The third voter either starts at index 8 and applies one
+        // entry per request, or is down (`None`).
         for (third_index, expected) in [(Some(8), Verdict::SelfDiverged), (None, Verdict::NoMajority)] {
             let applied = std::cell::Cell::new(third_index);
             let fetch = |missing: Vec<NodeId>| {
@@ -337,7 +359,7 @@ mod tests {
                 if let Some(index) = applied.get() {
                     applied.set(Some(index + 1));
                     // The third voter's hash matches member 2's only at index 10.
-                    let digest = Digest::resume(if index == 10 { 7 } else { 1 });
+                    let digest = Digest::resume(if index == 10 { HASH_A } else { 1 });
                     reply.insert(
                         3,
                         StateHash {
@@ -349,33 +371,37 @@ mod tests {
                 }
                 std::future::ready(reply)
             };
-            let mut tied = state_hashes(&[(1, 8), (2, 7)]);
-            assert_eq!(break_tie(1, 10, &mut tied, &[1, 2, 3], fetch).await, expected);
+            let mut tied = state_hashes(&[(1, HASH_B), (2, HASH_A)]);
+            assert_eq!(
+                compare_with_tie_break(1, 10, &mut tied, &[1, 2, 3], fetch).await,
+                expected
+            );
         }
     }
 
     #[test]
     fn learners_are_compared_but_do_not_count() {
         let voters = [1, 2];
-        let all = state_hashes(&[(1, 7), (2, 7), (9, 8)]);
-        assert_eq!(compare_hashes(1, &all, &voters), Verdict::OthersDiverged(vec![9]));
-        assert_eq!(compare_hashes(9, &all, &voters), Verdict::SelfDiverged);
-        let all = state_hashes(&[(1, 7), (2, 8), (9, 8)]);
+        let all = state_hashes(&[(1, HASH_A), (2, HASH_A), (LEARNER, HASH_B)]);
+        assert_eq!(
+            compare_hashes(1, &all, &voters),
+            Verdict::OthersDiverged(vec![LEARNER])
+        );
+        assert_eq!(compare_hashes(LEARNER, &all, &voters), Verdict::SelfDiverged);
+        let all = state_hashes(&[(1, HASH_A), (2, HASH_B), (LEARNER, HASH_B)]);
         assert_eq!(compare_hashes(1, &all, &voters), Verdict::NoMajority);
     }
 
     #[test]
     fn hashes_with_different_start_indexes_are_incomparable() {
-        let mut all = state_hashes(&[(1, 7), (2, 8), (3, 8)]);
-        for state_hash in all.values_mut().take(1) {
-            state_hash.since = 5;
-        }
+        let mut all = state_hashes(&[(1, HASH_A), (2, HASH_B), (3, HASH_B)]);
+        all.get_mut(&1).unwrap().since = 5;
         assert_eq!(compare_hashes(1, &all, &[1, 2, 3]), Verdict::Incomparable);
     }
 
     #[test]
     fn a_member_that_lags_does_not_hold_up_the_others() {
-        let mut newest = state_hashes(&[(1, 7), (2, 7), (3, 7)]);
+        let mut newest = state_hashes(&[(1, HASH_A), (2, HASH_A), (3, HASH_A)]);
         let indices = [100, 90, 3];
         for (state_hash, index) in newest.values_mut().zip(indices) {
             state_hash.index = index;
@@ -387,6 +413,7 @@ mod tests {
             Some(3),
             "as computed on the lagging member"
         );
+        // One reply of three is not a majority.
         newest.remove(&2);
         newest.remove(&3);
         assert_eq!(common_index(100, &newest, &voters), None);

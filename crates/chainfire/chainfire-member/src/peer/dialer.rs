@@ -17,9 +17,9 @@ use crate::{
 
 #[derive(Debug, Clone)]
 enum Security {
-    /// Always uses TLS, regardless of the URL's scheme.
+    /// A member of a Hearth cluster always uses TLS, regardless of the URL's scheme.
     Hearth(Identity),
-    /// The URL's scheme selects TLS or plain text, as in etcd.
+    /// Outside a Hearth cluster, the URL's scheme selects TLS or plain text, as in etcd.
     Standalone(Option<ExternalTls>),
 }
 
@@ -60,19 +60,25 @@ impl Dialer {
     /// Whether a server listens at the address and rejects the peer protocol. A member that is still starting
     /// does not respond at all, so it does not count.
     pub async fn finds_other_server(&self, address: &str) -> bool {
-        let probe = async {
+        let is_rejected = async {
+            let Some(endpoint) = urls::endpoints(address).next() else {
+                return false;
+            };
             // Connect first, so that a closed port is not mistaken for a rejection.
-            tokio::net::TcpStream::connect(urls::endpoints(address).next()?)
-                .await
-                .ok()?;
-            let mut peer = PeerClient::new(self.connect(address).ok()?);
-            peer.hello(HelloRequest {}).await.err()
+            if tokio::net::TcpStream::connect(endpoint).await.is_err() {
+                return false;
+            }
+            let Ok(peer_channel) = self.connect(address) else {
+                return false;
+            };
+            let mut peer = PeerClient::new(peer_channel);
+            peer.hello(HelloRequest {}).await.is_err()
         };
         // Give up before the channel's own timeout, whose error would look like a rejection.
         tokio::select! {
             biased;
             () = tokio::time::sleep(self.connect_timeout / 2) => false,
-            rejection = probe => rejection.is_some(),
+            rejected = is_rejected => rejected,
         }
     }
 

@@ -1,10 +1,12 @@
-//! Outbound Raft transport: one channel and one long-lived stream per member in the current Raft configuration.
+//! Outbound Raft transport. Each member in the current Raft configuration gets a *route*: a channel, a queue
+//! and one long-lived stream.
 //!
 //! ```text
 //!   Raft's thread ──Outbox::send──> queue of the peer ──delivery task──> Deliver stream ──> peer
-//!   membership changes ──follow──> add a queue and a task for each new address, drop those of removed
-//!   members
 //! ```
+//!
+//! The *disk id* is a random number that is stored beside a member's Raft log, and that the member publishes
+//! to the cluster. A member that presents another disk id has lost its log and its votes.
 
 use std::{
     collections::BTreeMap,
@@ -35,8 +37,8 @@ use crate::{
     state::machine::SharedState,
 };
 
-/// Limit on routes to senders outside the configuration. No real cluster is this large; it stops a sender
-/// that invents member ids.
+/// No temporary route is added once there are this many routes. No real cluster is this large; the limit
+/// stops a sender that invents member ids.
 const MAX_ROUTES: usize = 64;
 /// Maximum number of messages queued for one peer. Further messages are dropped, as on a lossy network.
 const PEER_QUEUE_CAPACITY: usize = 4096;
@@ -154,7 +156,7 @@ impl Peers {
         }
     }
 
-    /// Sends an empty message to every peer, so that any peer that rejects this member reports it.
+    /// Sends an empty message to every peer. A peer that rejects this member answers with its reason.
     pub(crate) fn ping(&self) {
         for (id, route) in self.routes().iter() {
             let _ = route.queue.try_send(PeerMessage {
@@ -189,7 +191,7 @@ impl Peers {
         routes.retain(|id, route| {
             members
                 .iter()
-                .any(|(m, address)| m == id && *address == route.address)
+                .any(|(member_id, address)| member_id == id && *address == route.address)
         });
         for (id, address) in members {
             if *id == self.0.identity.member || routes.contains_key(id) {
@@ -204,8 +206,8 @@ impl Peers {
     /// Adds a temporary route to a sender that is not in the local Raft configuration yet. The route lasts
     /// until the next membership change.
     ///
-    /// A member that was added while this one was down may now be the leader. It can bring this member up to
-    /// date only if it receives responses.
+    /// The sender may have been added while this member was down, and may now be the leader. It can bring
+    /// this member up to date only if this member can send responses to it.
     pub(crate) fn add_temporary_route(
         &self,
         sender: &Sender,
@@ -214,8 +216,8 @@ impl Peers {
         tasks: &Tasks,
     ) {
         let mut routes = self.routes();
-        let full = routes.len() >= MAX_ROUTES;
-        if sender.address.is_empty() || routes.contains_key(&sender.member) || full {
+        let has_max_routes = routes.len() >= MAX_ROUTES;
+        if sender.address.is_empty() || routes.contains_key(&sender.member) || has_max_routes {
             return;
         }
         if let Some(route) = self.open_route(sender.member, &sender.address, raft, shared, tasks) {
@@ -223,6 +225,7 @@ impl Peers {
         }
     }
 
+    /// Creates the route to a member and spawns its delivery task. Returns `None` if the address is unusable.
     fn open_route(
         &self,
         id: NodeId,
@@ -340,11 +343,11 @@ impl PeerLink for Link {
             Err(error) if error.code() == Code::Unimplemented => return Ok(()),
             Err(error) => return Err(error),
         };
-        let disk = self.shared.members().disk(self.id);
+        let published_disk = self.shared.members().disk(self.id);
         if peer.member != self.id || peer.cluster != self.peers.identity().cluster {
             return Err(Status::unavailable("another member has its address"));
         }
-        if disk.is_some_and(|disk| disk != peer.disk) {
+        if published_disk.is_some_and(|disk| disk != peer.disk) {
             return Err(Status::unavailable("it lost its log and is no longer waited for"));
         }
         Ok(())
@@ -358,13 +361,11 @@ impl PeerLink for Link {
     }
 
     async fn stream(&self, frames: mpsc::Receiver<Frame>) -> Status {
-        let error = self
-            .client
-            .clone()
-            .deliver(ReceiverStream::new(frames))
-            .await
-            .err();
-        error.unwrap_or_else(|| Status::unavailable("the stream was closed"))
+        let mut client = self.client.clone();
+        match client.deliver(ReceiverStream::new(frames)).await {
+            Ok(_) => Status::unavailable("the stream was closed"),
+            Err(error) => error,
+        }
     }
 
     fn report_failure(&self, error: &Status, is_new: bool) {

@@ -1,8 +1,8 @@
 //! The gRPC service on the peer port.
 //!
-//! Every caller needs the `service/chainfire` certificate or, on a standalone member, whatever its peer
-//! listener requires. A sender of Raft messages must also be a member and present the disk id that it
-//! published.
+//! Every caller needs the `service/chainfire` certificate. A standalone member, which runs outside a Hearth
+//! cluster, leaves that check to its peer listener. A sender of Raft messages must also be a member and
+//! present the disk id that it has published to the cluster.
 //!
 //! The *disk id* is a random number that is stored beside a member's Raft log. If it changes, the member has
 //! lost its log and its votes.
@@ -79,33 +79,34 @@ impl PeerService {
         if self.node.membership.borrow().get(sender.member).is_some() {
             return Ok(());
         }
-        // The sender is not in the local configuration. Accept it if it presents this cluster's id: it has a
-        // member's certificate and is not known to be removed, so either it was added while this member was
-        // down, or this member is still joining. This is safe because Raft does not count nodes outside its
-        // configuration.
+        // The sender is not in the local configuration. Without a cluster id, nothing shows that it belongs
+        // to this cluster.
         if sender.cluster == NO_CLUSTER_ID {
             return Err(PeerRejection::UnknownMember.to_status());
         }
+        // The sender has this cluster's id and a member's certificate, and is not known to be removed. Either
+        // it was added while this member was down, or this member is still joining. Accepting it is safe,
+        // because Raft does not count nodes outside its configuration.
         let node = &self.node;
-        let tasks = node.tasks.dependency_group();
+        let peer_tasks = node.tasks.dependency_group();
         node.peers
-            .add_temporary_route(sender, &node.raft, &node.shared, &tasks);
+            .add_temporary_route(sender, &node.raft, &node.shared, &peer_tasks);
         Ok(())
     }
 
-    /// Passes a frame's messages to Raft. `sender` is the identity of the stream, which its first frame sets.
-    fn handle_frame(&self, frame: Frame, sender: &mut Option<Sender>) -> Result<(), Status> {
+    /// Passes a frame's messages to Raft. The first frame of a stream sets `stream_sender`.
+    fn handle_frame(&self, frame: Frame, stream_sender: &mut Option<Sender>) -> Result<(), Status> {
         if frame.sender.is_some() {
-            *sender = frame.sender;
+            *stream_sender = frame.sender;
         }
         // The sender is checked once per frame, at its first message.
         let mut verified_peer: Option<NodeId> = None;
-        let size = frame.messages.iter().map(|message| message.len()).sum();
+        let frame_bytes = frame.messages.iter().map(|message| message.len()).sum();
         for bytes in frame.messages {
             let message = PeerMessage::decode(bytes)
                 .map_err(|error| Status::invalid_argument(format!("not a peer message: {error}")))?;
             // Earlier releases send no `Sender`, so take the id from the message.
-            let sender = sender.get_or_insert_with(|| Sender {
+            let sender = stream_sender.get_or_insert_with(|| Sender {
                 member: message.from,
                 ..Sender::default()
             });
@@ -120,14 +121,14 @@ impl PeerService {
             let _ = self.node.raft.step(message);
         }
         if let Some(peer) = verified_peer {
-            self.node.peers.traffic().record_received(peer, size);
+            self.node.peers.traffic().record_received(peer, frame_bytes);
         }
         Ok(())
     }
 }
 
 /// Checks that the connection may use the peer port.
-fn check_member<T>(request: &Request<T>) -> Result<(), Status> {
+fn check_connection<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == MEMBER_IDENTITY => Ok(()),
         // A standalone member's listener has already done its own checks.
@@ -141,9 +142,10 @@ fn check_member<T>(request: &Request<T>) -> Result<(), Status> {
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn deliver(&self, request: Request<Streaming<Frame>>) -> Result<Response<Delivered>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let mut frames = request.into_inner();
         let mut sender = None;
+        // Raft's streams stay open at shutdown until the tasks that serve clients have ended.
         let peer_tasks = self.node.tasks.dependency_group();
         loop {
             let frame = tokio::select! {
@@ -160,7 +162,7 @@ impl Peer for PeerService {
         &self,
         request: Request<RenewLeasesRequest>,
     ) -> Result<Response<RenewLeasesReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let ids = request.into_inner().ids;
         if ids.len() > MAX_RENEWALS {
             return Err(Status::invalid_argument("too many leases in one request"));
@@ -169,27 +171,26 @@ impl Peer for PeerService {
         Ok(Response::new(RenewLeasesReply { ttl_s }))
     }
 
+    /// Renews a single lease. Only members of earlier releases call this.
     async fn renew_lease(
         &self,
         request: Request<RenewLeaseRequest>,
     ) -> Result<Response<RenewLeaseReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let id = request.into_inner().id;
         let ttls = self.lessor.renew_for_peer(&[id]).await.map_err(status)?;
-        // A negative TTL means "retry". This call reports that as `NotLeader`.
-        let ttl_s = ttls
-            .first()
-            .copied()
-            .filter(|ttl_s| *ttl_s >= 0)
-            .ok_or_else(|| status(OpError::NotLeader))?;
-        Ok(Response::new(RenewLeaseReply { ttl_s }))
+        match ttls.first() {
+            Some(&ttl_s) if ttl_s >= 0 => Ok(Response::new(RenewLeaseReply { ttl_s })),
+            // A negative TTL means that the renewal must be retried. This call reports that as `NotLeader`.
+            _ => Err(status(OpError::NotLeader)),
+        }
     }
 
     async fn lease_remaining(
         &self,
         request: Request<LeaseRemainingRequest>,
     ) -> Result<Response<LeaseRemainingReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let ttl_s = self
             .lessor
             .remaining_as_leader(request.into_inner().id)
@@ -199,7 +200,7 @@ impl Peer for PeerService {
     }
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let raft = self.node.raft.status(GROUP).await;
         let fsyncs = raft.map(|raft| raft.fsyncs).unwrap_or_default();
         let percentile_us =
@@ -212,7 +213,7 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         join::handle_request(&self.node, &request.into_inner()).map(Response::new)
     }
 
@@ -220,7 +221,7 @@ impl Peer for PeerService {
         &self,
         request: Request<ChangeMembersRequest>,
     ) -> Result<Response<ChangeMembersReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let outcome = match change::from_wire(request.into_inner()) {
             Some(change) => self.changer.change_as_leader(&change).await,
             None => {
@@ -236,7 +237,7 @@ impl Peer for PeerService {
         &self,
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashReply>, Status> {
-        check_member(&request)?;
+        check_connection(&request)?;
         let hash = self
             .node
             .shared
@@ -268,14 +269,14 @@ mod tests {
                 trust_domain: "hearth.internal".to_owned(),
                 path: path.to_owned(),
             });
-            assert_eq!(check_member(&request).is_ok(), is_admitted, "{path}");
+            assert_eq!(check_connection(&request).is_ok(), is_admitted, "{path}");
         }
         let mut request = Request::new(());
-        assert!(check_member(&request).is_err());
+        assert!(check_connection(&request).is_err());
         request
             .extensions_mut()
             .insert(ExternalClient { encrypted: true });
-        assert!(check_member(&request).is_ok());
+        assert!(check_connection(&request).is_ok());
     }
 
     #[test]

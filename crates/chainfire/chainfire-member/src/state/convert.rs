@@ -2,7 +2,10 @@
 
 use chainfire_client::wire::{
     etcdserverpb::{
-        self as pb, compare::TargetUnion, range_request, request_op::Request as OpRequest,
+        self as pb,
+        compare::{CompareTarget as WireTarget, TargetUnion},
+        range_request,
+        request_op::Request as OpRequest,
         response_op::Response as OpResponse,
     },
     mvccpb,
@@ -18,6 +21,7 @@ use crate::{
     state::record::{AlarmRecord, LogBody},
 };
 
+/// Converts a range request. Fails if it has a sort order or target that this release does not know.
 pub(crate) fn range(message: pb::RangeRequest) -> Result<Range, OpError> {
     let sort_order = match range_request::SortOrder::try_from(message.sort_order) {
         Ok(range_request::SortOrder::None) => SortOrder::None,
@@ -76,10 +80,8 @@ fn nested_txn(message: pb::TxnRequest, depth: usize) -> Result<Txn, OpError> {
     if depth > check::MAX_TXN_DEPTH {
         return Err(OpError::TooManyOps);
     }
-    let ops = |ops: Vec<pb::RequestOp>| {
-        ops.into_iter()
-            .map(|op| self::op(op, depth))
-            .collect::<Result<Vec<Op>, _>>()
+    let convert_branch = |branch: Vec<pb::RequestOp>| -> Result<Vec<Op>, OpError> {
+        branch.into_iter().map(|request| op(request, depth)).collect()
     };
     Ok(Txn {
         compare: message
@@ -87,8 +89,8 @@ fn nested_txn(message: pb::TxnRequest, depth: usize) -> Result<Txn, OpError> {
             .into_iter()
             .map(compare)
             .collect::<Result<_, _>>()?,
-        success: ops(message.success)?,
-        failure: ops(message.failure)?,
+        success: convert_branch(message.success)?,
+        failure: convert_branch(message.failure)?,
     })
 }
 
@@ -102,6 +104,8 @@ fn op(message: pb::RequestOp, depth: usize) -> Result<Op, OpError> {
     })
 }
 
+/// Converts a comparison. An unknown operator or target is refused with `KeyNotFound`, the same error that
+/// a transaction gets for an operation that is not set.
 fn compare(message: pb::Compare) -> Result<Compare, OpError> {
     let op = match pb::compare::CompareResult::try_from(message.result) {
         Ok(pb::compare::CompareResult::Equal) => CompareOp::Equal,
@@ -110,32 +114,21 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
         Ok(pb::compare::CompareResult::NotEqual) => CompareOp::NotEqual,
         Err(_) => return Err(OpError::KeyNotFound),
     };
-    // A value whose type does not match the target counts as absent, and an absent value as zero or empty.
-    let number = |extract: fn(&TargetUnion) -> Option<i64>| {
-        message.target_union.as_ref().and_then(extract).unwrap_or(0)
+    let Ok(wire_target) = WireTarget::try_from(message.target) else {
+        return Err(OpError::KeyNotFound);
     };
-    let target = match pb::compare::CompareTarget::try_from(message.target) {
-        Ok(pb::compare::CompareTarget::Version) => CompareTarget::Version(number(|value| match value {
-            TargetUnion::Version(value) => Some(*value),
-            _ => None,
-        })),
-        Ok(pb::compare::CompareTarget::Create) => CompareTarget::Create(number(|value| match value {
-            TargetUnion::CreateRevision(value) => Some(*value),
-            _ => None,
-        })),
-        Ok(pb::compare::CompareTarget::Mod) => CompareTarget::Mod(number(|value| match value {
-            TargetUnion::ModRevision(value) => Some(*value),
-            _ => None,
-        })),
-        Ok(pb::compare::CompareTarget::Lease) => CompareTarget::Lease(number(|value| match value {
-            TargetUnion::Lease(value) => Some(*value),
-            _ => None,
-        })),
-        Ok(pb::compare::CompareTarget::Value) => CompareTarget::Value(match message.target_union {
-            Some(TargetUnion::Value(value)) => value,
-            _ => bytes::Bytes::new(),
-        }),
-        Err(_) => return Err(OpError::KeyNotFound),
+    let target = match (wire_target, message.target_union) {
+        (WireTarget::Version, Some(TargetUnion::Version(version))) => CompareTarget::Version(version),
+        (WireTarget::Create, Some(TargetUnion::CreateRevision(revision))) => CompareTarget::Create(revision),
+        (WireTarget::Mod, Some(TargetUnion::ModRevision(revision))) => CompareTarget::Mod(revision),
+        (WireTarget::Lease, Some(TargetUnion::Lease(lease))) => CompareTarget::Lease(lease),
+        (WireTarget::Value, Some(TargetUnion::Value(value))) => CompareTarget::Value(value),
+        // A value that is absent, or whose type does not match the target, counts as zero or empty.
+        (WireTarget::Version, _) => CompareTarget::Version(0),
+        (WireTarget::Create, _) => CompareTarget::Create(0),
+        (WireTarget::Mod, _) => CompareTarget::Mod(0),
+        (WireTarget::Lease, _) => CompareTarget::Lease(0),
+        (WireTarget::Value, _) => CompareTarget::Value(bytes::Bytes::new()),
     };
     Ok(Compare {
         keys: KeyRange::new(message.key, message.range_end),
@@ -144,7 +137,8 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
     })
 }
 
-/// Pairs each lease id with the log index of its grant, if the entry records one.
+/// Pairs each lease id with the log index of its grant, which the core calls the lease's `generation`. An
+/// entry of an earlier release has no grant indexes.
 fn lease_refs(ids: Vec<i64>, grant_indexes: Vec<u64>) -> impl Iterator<Item = LeaseRef> {
     let mut grant_indexes = grant_indexes.into_iter();
     ids.into_iter().map(move |id| LeaseRef {
@@ -153,7 +147,8 @@ fn lease_refs(ids: Vec<i64>, grant_indexes: Vec<u64>) -> impl Iterator<Item = Le
     })
 }
 
-/// Converts a log record to a command. For an expiry or checkpoint, the caller must check the term first.
+/// Converts a log record to a command. The caller must already have dropped an expiry or checkpoint that a
+/// leader of another term decided.
 ///
 /// If the record grants a lease, `grant_index` distinguishes it from other leases with the same id.
 pub(crate) fn command(body: LogBody, grant_index: u64) -> Result<Command, OpError> {
@@ -290,7 +285,7 @@ pub(crate) fn delete_reply(outcome: DeleteOutcome) -> pb::DeleteRangeResponse {
 }
 
 pub(crate) fn txn_reply(outcome: TxnOutcome) -> pb::TxnResponse {
-    let op = |reply| match reply {
+    let convert_reply = |reply| match reply {
         OpReply::Range(outcome) => OpResponse::ResponseRange(range_reply(outcome)),
         OpReply::Put(outcome) => OpResponse::ResponsePut(put_reply(outcome)),
         OpReply::Delete(outcome) => OpResponse::ResponseDeleteRange(delete_reply(outcome)),
@@ -303,7 +298,7 @@ pub(crate) fn txn_reply(outcome: TxnOutcome) -> pb::TxnResponse {
             .replies
             .into_iter()
             .map(|reply| pb::ResponseOp {
-                response: Some(op(reply)),
+                response: Some(convert_reply(reply)),
             })
             .collect(),
     }

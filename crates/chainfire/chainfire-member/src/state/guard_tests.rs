@@ -1,5 +1,8 @@
 //! Tests that corrupt or stale input stops the state machine, and that a restored state drops everything
 //! specific to the old cluster.
+//!
+//! The *feature level* is the version of the log's entries. From `LEASE_GRANT_INDEX_LEVEL` on, a lease
+//! records the log index of its grant, which distinguishes it from a later lease with the same id.
 
 use std::{sync::Arc, time::Instant};
 
@@ -39,6 +42,7 @@ impl Member {
         })
     }
 
+    /// Creates a member and applies the entries at log indexes 1, 2, and so on.
     fn with_entries(bodies: impl IntoIterator<Item = LogBody>) -> Member {
         let mut member = Member::open(MemoryDisk::new()).unwrap();
         for body in bodies {
@@ -64,6 +68,7 @@ impl Member {
         self.machine.apply(&[entry])
     }
 
+    /// Installs a snapshot of `from`, claiming that it holds the state at log index `index`.
     fn install_snapshot(&mut self, from: &mut Member, index: u64) -> Result<(), MachineError> {
         let mut source = from.machine.snapshot()?;
         let mut sink = self.machine.receive()?;
@@ -84,7 +89,7 @@ fn grant(id: i64) -> LogBody {
     LogBody::Grant(pb::LeaseGrantRequest { id, ttl: 60 })
 }
 
-/// Builds the entry that raises the feature level, which enables newer kinds of records.
+/// Builds the entry that raises the feature level. It also creates the record of member 1.
 fn raise_level(level: u32) -> LogBody {
     let raise = RaiseLevel {
         level,
@@ -96,7 +101,8 @@ fn raise_level(level: u32) -> LogBody {
 
 #[test]
 fn corrupt_record_prevents_startup() {
-    // Each case is a keyspace and the key that gets an unreadable value. `12345678` is an 8-byte id.
+    // Each case is a keyspace and the key that gets an unreadable value. `12345678` is an 8-byte id, and
+    // `short` is too short for one. The `auth` keys are the settings, a user, a role and an unknown kind.
     let cases: [(&str, &'static [u8]); 11] = [
         ("meta", META_KEY),
         ("meta", RECLAIM_KEY),
@@ -110,24 +116,26 @@ fn corrupt_record_prevents_startup() {
         ("auth", b"r/role"),
         ("auth", b"unknown"),
     ];
-    for (name, key) in cases {
+    for (keyspace, key) in cases {
+        // The state opens while it is intact.
         let member = Member::with_entries([grant(1)]);
         Member::open(member.disk.clone()).unwrap();
 
         let engine = &member.shared.tables.engine;
         let mut batch = Batch::new();
-        batch.put(&engine.keyspace(name).unwrap(), key, UNREADABLE);
+        batch.put(&engine.keyspace(keyspace).unwrap(), key, UNREADABLE);
         engine.write(batch).unwrap();
         let error = Member::open(member.disk.clone()).err();
         assert!(
             matches!(error, Some(StorageError::Record { .. })),
-            "{name} {key:?}: {error:?}"
+            "{keyspace} {key:?}: {error:?}"
         );
+        // The check of a backup's records rejects the same value.
         assert!(
             RecordCheck::default()
-                .check_record(name, key, UNREADABLE)
+                .check_record(keyspace, key, UNREADABLE)
                 .is_err(),
-            "{name} {key:?}"
+            "{keyspace} {key:?}"
         );
     }
 }
@@ -136,12 +144,16 @@ fn corrupt_record_prevents_startup() {
 fn backup_check_rejects_corrupt_events_and_events_past_its_revision() {
     let key = |main| encode_revision(EventRevision { main, sub: 0 });
     let mut check = RecordCheck::default();
+    // An empty value is a valid event. The backup's header claims revision 1 and log index 0.
+    let header_revision = 1;
+    let header_index = 0;
     check.check_record("revisions", &key(1), b"").unwrap();
-    // The header claims revision 1 and log index 0.
-    check.check_header(1, 0).unwrap();
+    check.check_header(header_revision, header_index).unwrap();
     check.check_record("revisions", &key(1), UNREADABLE).unwrap_err();
+
+    // An event at revision 2 is readable, but contradicts the header.
     check.check_record("revisions", &key(2), b"").unwrap();
-    check.check_header(1, 0).unwrap_err();
+    check.check_header(header_revision, header_index).unwrap_err();
 
     // A lease's key must have eight bytes.
     check.check_record("leases", b"12345678", &[0; 8]).unwrap();
@@ -157,6 +169,7 @@ fn an_unreadable_log_entry_is_not_skipped() {
         caller: None,
     };
     member.apply_bytes(&unknown_alarm.encode_to_vec()).unwrap_err();
+    // Only the grant has been applied.
     assert_eq!(member.machine.applied_index(), 1);
 }
 
@@ -175,7 +188,8 @@ fn leases_record_their_grant_index_once_the_feature_level_allows() {
     assert_eq!(member.grant_index(2), Some(4));
     assert_eq!(member.grant_index(3), Some(5));
 
-    // The grant index of lease 2 is wrong, so only that lease survives.
+    // The expiry names all three leases, but gives lease 2 the grant index 5 instead of 4. Only lease 2
+    // survives.
     let expire = ExpireLeases {
         ids: vec![1, 2, 3],
         term: 1,
@@ -191,6 +205,7 @@ fn leases_record_their_grant_index_once_the_feature_level_allows() {
 
 #[test]
 fn snapshot_index_must_match_its_applied_index() {
+    // The leader has applied two entries, so its snapshot is valid only for index 2.
     let mut leader = Member::with_entries([grant(1), grant(2)]);
     for index in 1..=3 {
         let outcome = Member::with_entries([]).install_snapshot(&mut leader, index);
@@ -204,7 +219,9 @@ fn snapshot_replaces_members_and_invalidates_tokens() {
     let mut follower = Member::with_entries([]);
     let auth = follower.shared.auth.clone();
     let now = Instant::now();
-    auth.tokens.insert("t.1".into(), "alice".into(), 1, now);
+    let credential_revision = 1;
+    auth.tokens
+        .insert("t.1".into(), "alice".into(), credential_revision, now);
     assert!(auth.tokens.lookup_and_refresh("t.1", now).is_some());
 
     follower.install_snapshot(&mut leader, 1).unwrap();
@@ -218,12 +235,13 @@ fn rebase_resets_members_and_grant_indexes() {
     assert!(member.shared.members().get(1).is_some());
     assert_eq!(member.grant_index(1), Some(2));
 
-    // A restore rebases the state like this.
+    // A restore *rebases* the state: it becomes the initial state of a new cluster with an empty log.
     let new_log_index = 1;
     let skipped_revisions = 1000;
     member.machine.rebase(new_log_index, skipped_revisions).unwrap();
     let reopened = Member::open(member.disk.clone()).unwrap();
     assert!(reopened.shared.members().get(1).is_none());
     assert_eq!(reopened.grant_index(1), Some(0));
+    // The store was at revision 1, and all history before the new revision is compacted.
     assert_eq!(reopened.shared.store().compacted(), 1001);
 }

@@ -1,4 +1,5 @@
-//! Checksums of the stored state, for comparing members. They do not depend on how much space a member has reclaimed.
+//! Checksums of the stored state, for comparing members. They do not depend on how much of the compacted
+//! history a member has already deleted from storage.
 
 use std::ops::Bound;
 
@@ -29,6 +30,8 @@ pub enum HashRevisionError {
 
 /// Hashes all key versions that are readable from the compacted revision up to `revision`. A revision of 0
 /// means the latest.
+///
+/// The outer error is a storage failure. The inner error means that the requested revision is out of range.
 pub fn hash_kv(
     tables: &Tables,
     revision: i64,
@@ -96,36 +99,45 @@ fn add_versions(
     compacted: i64,
     digest: &mut Digest,
 ) -> Result<(), StorageError> {
+    // In etcd's notation, the range from `\0` to `\0` covers every key.
     let all_keys = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-    let mut key = Vec::new();
+    let mut current_key = Vec::new();
     // The current key's latest version so far at or before `compacted`. It is hashed only once the scan has
     // passed all such versions.
-    let mut compacted_version: Option<(EventRevision, HistoryRecord)> = None;
-    let add = |digest: &mut Digest, key: &[u8], (position, record): (EventRevision, HistoryRecord)| {
-        digest.add_version(key, &record.version(position), record.value_crc);
-    };
-    // Version 0 marks a deletion.
-    let is_live = |(_, record): &(EventRevision, HistoryRecord)| record.version != 0;
-    tables.versions_in(snapshot, &all_keys, &mut |prefix, position, record| {
-        // The scan has reached the next key. `prefix` is that key in its escaped form.
-        if key != prefix {
-            if let Some(last) = compacted_version.take().filter(is_live) {
-                add(digest, &key, last);
-            }
-            key.clear();
-            key.extend_from_slice(prefix);
+    let mut base_version: Option<KeyVersion> = None;
+    // The scan is ordered by key, then by revision. Keys are in their escaped, stored form.
+    tables.versions_in(snapshot, &all_keys, &mut |key, position, record| {
+        if current_key != key {
+            add_if_live(digest, &current_key, base_version.take());
+            current_key.clear();
+            current_key.extend_from_slice(key);
         }
         if position.main <= compacted {
-            compacted_version = Some((position, record));
+            base_version = Some((position, record));
         } else if position.main <= revision {
-            if let Some(last) = compacted_version.take().filter(is_live) {
-                add(digest, &key, last);
-            }
-            add(digest, &key, (position, record));
+            add_if_live(digest, &current_key, base_version.take());
+            add_version(digest, &current_key, (position, record));
         }
     })?;
-    if let Some(last) = compacted_version.filter(is_live) {
-        add(digest, &key, last);
-    }
+    add_if_live(digest, &current_key, base_version);
     Ok(())
+}
+
+/// One version of a key, with the revision that wrote it.
+type KeyVersion = (EventRevision, HistoryRecord);
+
+fn add_version(digest: &mut Digest, key: &[u8], version: KeyVersion) {
+    let (position, record) = version;
+    digest.add_version(key, &record.version(position), record.value_crc);
+}
+
+/// Adds `version` to the digest, unless it is absent or a deletion.
+fn add_if_live(digest: &mut Digest, key: &[u8], version: Option<KeyVersion>) {
+    let Some((position, record)) = version else {
+        return;
+    };
+    let is_deletion = record.version == 0;
+    if !is_deletion {
+        add_version(digest, key, (position, record));
+    }
 }

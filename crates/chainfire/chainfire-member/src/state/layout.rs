@@ -1,8 +1,11 @@
 //! The order-preserving key encoding in the engine.
 //!
+//! Each row below is a keyspace, the fields of its keys, and its value. `sub` numbers the changes within one
+//! revision. In an *escaped key*, each byte `00` is written as `00 FF`.
+//!
 //! ```text
 //!   revisions   revision u64 BE | sub u32 BE                            -> EventRecord
-//!   history     key, each 00 as 00 FF | 00 01 | revision | sub          -> HistoryRecord
+//!   history     escaped key | 00 01 | revision | sub                    -> HistoryRecord
 //!   keys        key                                                     -> KeyRecord
 //!   leases      id i64 BE                                               -> seconds i64 BE
 //!   auth        see [`crate::auth::record`]
@@ -69,7 +72,8 @@ pub(crate) fn history_key(key: &[u8], position: EventRevision) -> Vec<u8> {
 
 /// Splits a `history` key into its prefix and its revision.
 pub(crate) fn split_history_key(key: &[u8]) -> Option<(&[u8], EventRevision)> {
-    let (prefix, position) = key.split_at_checked(key.len().checked_sub(ENCODED_REVISION_BYTES)?)?;
+    let prefix_len = key.len().checked_sub(ENCODED_REVISION_BYTES)?;
+    let (prefix, position) = key.split_at_checked(prefix_len)?;
     Some((prefix, decode_revision(position)?))
 }
 
@@ -80,6 +84,7 @@ pub(crate) fn unescape(prefix: &[u8]) -> Option<Vec<u8>> {
     while let Some((byte, after)) = rest.split_first() {
         key.push(*byte);
         rest = match byte {
+            // A zero byte must be followed by its escape byte, which is dropped.
             0 => after.strip_prefix(&[0xFF])?,
             _ => after,
         };
@@ -94,6 +99,7 @@ pub(crate) type OwnedBounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 /// empty.
 pub(crate) fn history_bounds(keys: &KeyRange) -> Option<OwnedBounds> {
     let (start, end) = keys.bounds()?;
+    // No encoded revision sorts after all `FF` bytes.
     let last_version_of = |prefix: Vec<u8>| [prefix, vec![0xFF; ENCODED_REVISION_BYTES]].concat();
     let start = start.map(history_prefix);
     let end = match end {

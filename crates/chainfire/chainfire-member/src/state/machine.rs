@@ -1,13 +1,15 @@
 //! The replicated state machine, and the view of it that the services read.
 //!
-//! The Raft thread owns [`Machine`] and is the only writer. Services read [`SharedState`]: the index under a short lock,
-//! values from the engine without the lock, and recent changes from the ring.
+//! The Raft thread owns [`Machine`] and is the only writer. Services read [`SharedState`]. They look keys up
+//! in the in-memory index under a short lock, and fetch the values from the storage engine without the lock.
+//! Watchers read recent changes from the *ring*, a bounded buffer in memory.
 //!
 //! Each batch of entries is written atomically with its applied index. A crash may lose batches that were not
 //! synced yet; Raft then replays exactly those entries.
 //!
-//! The *running hash* covers the effects of the applied entries; members compare it to detect divergence. The
-//! *lessor* expires leases, and the *reclaimer* deletes compacted history.
+//! The *running hash* (or digest) covers the effects of the applied entries; members compare it to detect
+//! divergence. The *lessor* expires leases, and the *reclaimer* deletes compacted history. A lease
+//! *checkpoint* stores the remaining TTL in the log for the next leader.
 
 use std::{
     any::Any,
@@ -66,7 +68,7 @@ pub(crate) struct LeaderLeases {
     /// Checkpointed leases with a pending renewal. Their checkpoints must be cleared first.
     pub(crate) to_clear: BTreeSet<i64>,
     /// The earliest time for the next checkpoint.
-    pub(crate) checkpoint_at_ms: u64,
+    pub(crate) earliest_checkpoint_ms: u64,
 }
 
 /// The state that the services read.
@@ -76,8 +78,8 @@ pub(crate) struct LeaderLeases {
 pub struct SharedState {
     store: RwLock<Store<EngineStore>>,
     ring: RwLock<EventRing>,
-    /// Set while no watch stream is open. The ring then stays empty, and a watcher that misses a change in it
-    /// reads storage.
+    /// Set while no watch stream is open. The ring then stays empty. A watcher that starts later and does not
+    /// find a change in the ring reads it from storage.
     pub(crate) is_unwatched: AtomicBool,
     /// The newest revision whose changes are in the ring.
     revision: watch::Sender<i64>,
@@ -117,8 +119,8 @@ impl SharedState {
         self.ring.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest revision that has been published to watchers. It equals the store's revision, except during
-    /// an apply. No client has been told of a newer one.
+    /// The newest revision that has been published to watchers. It equals the store's revision, except while
+    /// a batch is being applied. No client has seen a newer revision.
     pub fn revision(&self) -> i64 {
         *self.revision.borrow()
     }
@@ -159,7 +161,8 @@ impl SharedState {
     /// size is the larger of the two, because alerts compare it with the quota.
     pub fn sizes(&self) -> (u64, u64) {
         let in_use = self.live_bytes();
-        (self.tables.engine.data_bytes().unwrap_or(0).max(in_use), in_use)
+        let file_bytes = self.tables.engine.data_bytes().unwrap_or(0);
+        (file_bytes.max(in_use), in_use)
     }
 
     pub(crate) fn has_no_space_alarm(&self) -> bool {
@@ -187,28 +190,31 @@ impl SharedState {
     fn record_batch(&self, stored_bytes: u64, hashes: Vec<StateHash>, compacted: bool) {
         self.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let mut digests = self.digests();
-        hashes.into_iter().for_each(|state_hash| digests.push(state_hash));
+        for state_hash in hashes {
+            digests.push(state_hash);
+        }
         drop(digests);
         if compacted {
             self.reclaimer.wake.notify_one();
         }
     }
 
-    /// Makes a batch's changes visible to watchers. The ring is updated before the revision is announced.
-    fn publish(&self, changes: Vec<(i64, Vec<Event>)>, revision: i64) {
+    /// Makes a batch's changes, grouped by revision, visible to watchers. The ring is updated before the
+    /// newest revision is announced.
+    fn publish(&self, changes: Vec<(i64, Vec<Event>)>, newest_revision: i64) {
         if changes.is_empty() {
             return;
         }
         let mut ring = self.ring_mut();
         if self.is_unwatched.load(Ordering::Relaxed) {
-            ring.clear(revision);
+            ring.clear(newest_revision);
         } else {
             for (revision, events) in changes {
                 ring.push(revision, events);
             }
         }
         drop(ring);
-        self.revision.send_replace(revision);
+        self.revision.send_replace(newest_revision);
     }
 }
 
@@ -287,10 +293,13 @@ impl Machine {
         if bump > 0 {
             store.bump_revision(revision);
         }
+
+        // A bump also advances the auth revision, which invalidates the old cluster's tokens. Store it.
         let auth = store.auth().clone();
         store.storage_mut().put_auth(&auth, &[AuthChange::Settings]);
-        // Leases get their full TTL again. Their grant indexes are reset, because they refer to the old log.
-        // The member table is cleared too: the new cluster's members get ids that were never used.
+
+        // Leases get their full TTL again. A lease's `generation` is the index of its grant in the old log,
+        // so it is reset.
         let leases: Vec<SavedLease> = store
             .leases()
             .iter()
@@ -304,6 +313,8 @@ impl Machine {
         for lease in &leases {
             store.storage_mut().put_lease(lease);
         }
+
+        // The new cluster's members get ids that were never used, and start a new running hash.
         store.storage_mut().clear_members();
         let state_hash = StateHash {
             index: applied,
@@ -339,7 +350,8 @@ impl Machine {
         self.shared.auth.apply_token_changes(index, changes)
     }
 
-    /// Injects a bug, to test the simulator's checkers.
+    /// Injects a bug, to test the simulator's checkers. The `planted-bugs` code in this file exists only for
+    /// that purpose.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn plant(&self, bug: Option<chainfire_core::faulty::PlantedBug>) {
         self.shared.store_mut().plant(bug);
@@ -469,6 +481,8 @@ fn apply_entry(
     if is_stale {
         return Ok(EntryOutcome::Nothing);
     }
+
+    // Entries that do not change the store's keys or leases are handled here.
     let body = match body {
         LogBody::RestartDigest(_) => {
             state_hash.since = entry.index;
@@ -476,19 +490,20 @@ fn apply_entry(
             return Ok(EntryOutcome::Nothing);
         }
         LogBody::Members(change) => {
-            return Ok(EntryOutcome::Members(match members.apply(change) {
+            let reply = match members.apply(change) {
                 Ok(writes) => {
                     store.storage_mut().put_members(writes);
                     ReplyBody::Done(store.revision())
                 }
                 Err(refusal) => ReplyBody::refused(refusal),
-            }));
+            };
+            return Ok(EntryOutcome::Members(reply));
         }
         body => body,
     };
 
     // The grant's log index distinguishes this lease from earlier ones with the same id.
-    // It stays 0 until all members run a release that stores it.
+    // It stays 0 until the cluster's feature level shows that all members run a release that stores it.
     let grant_index = if members.level() >= LEASE_GRANT_INDEX_LEVEL {
         entry.index
     } else {
@@ -496,7 +511,8 @@ fn apply_entry(
     };
     let command = convert::command(body, grant_index)
         .map_err(|error| format!("log entry {} is not a valid command: {error}", entry.index))?;
-    let applied = store.apply_as(&CallerRecord::to_principal(record.caller), &command)?;
+    let principal = CallerRecord::to_principal(record.caller);
+    let applied = store.apply_as(&principal, &command)?;
     for lease in applied.granted.iter().chain(&applied.checkpoints) {
         store.storage_mut().put_lease(lease);
     }
@@ -522,6 +538,7 @@ fn hash_effects(state_hash: &mut StateHash, store: &Store<EngineStore>, applied:
     state_hash.digest.add_applied(applied);
     for change in &applied.auth {
         if let Some((key, record)) = crate::auth::record::encode_change(store.auth(), change) {
+            // A deleted user or role has no record.
             let exists = i64::from(record.is_some());
             state_hash.digest.add(
                 chainfire_core::Effect::Auth,
@@ -649,26 +666,29 @@ impl StateMachine for Machine {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
         let tables = &self.shared.tables;
-        Ok(Box::new(Source(tables.engine.snapshot()?.export(tables.all()))))
+        let export = tables.engine.snapshot()?.export(tables.all());
+        Ok(Box::new(Source(export)))
     }
 
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
         let tables = &self.shared.tables;
-        Ok(Box::new(Sink(tables.engine.import(tables.all())?)))
+        let import = tables.engine.import(tables.all())?;
+        Ok(Box::new(Sink(import)))
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
         let _timer = self.shared.activity.snapshot_restore.start();
         let sink: Box<dyn Any> = sink;
-        let sink = sink
+        let Sink(import) = *sink
             .downcast::<Sink>()
             .map_err(|_| "the sink is not of this machine")?;
         let tables = &self.shared.tables;
-        // Block readers during the swap, so that the values they fetch match the in-memory index that they
-        // used.
+
+        // Replace the tables. Readers are blocked meanwhile, so that no reader combines the old in-memory
+        // index with the new values.
         let mut store = self.shared.store_mut();
         let reclaim_guard = self.shared.reclaimer.pause();
-        sink.0.finish()?;
+        import.finish()?;
         tables.clear_value_cache();
         #[cfg(feature = "planted-bugs")]
         let planted = store.planted();
@@ -680,6 +700,8 @@ impl StateMachine for Machine {
         if applied != index {
             return Err(format!("the snapshot of entry {index} holds the state of entry {applied}").into());
         }
+
+        // Replace everything in memory that is derived from the tables.
         let revision = restored.revision();
         *self.shared.members_mut() = tables.members()?;
         self.shared.auth.replace(restored.auth(), index);
@@ -694,6 +716,8 @@ impl StateMachine for Machine {
         store.plant(planted);
         drop(reclaim_guard);
         drop(store);
+
+        // The ring lacks the changes that the snapshot skipped, so watchers must read them from storage.
         self.applied = applied;
         self.shared.ring_mut().clear(revision);
         self.shared.revision.send_replace(revision);
@@ -721,7 +745,7 @@ impl SnapshotSource for Source {
 /// Returns the key-value pair that an event replaced, which watchers receive as `prev_kv`.
 ///
 /// The store's lock is taken only to read the compacted revision. Returns `None` if the key did not exist or
-/// the pair has been compacted. As in etcd, that includes the pair before an event at the compacted revision.
+/// the pair has been compacted. As in etcd, an event at the compacted revision itself has no previous pair.
 pub(crate) fn previous_kv(
     shared: &SharedState,
     event: &Event,
@@ -730,13 +754,19 @@ pub(crate) fn previous_kv(
     if revision <= shared.store().compacted() {
         return Ok(None);
     }
-    let mut position = event.prev;
-    // If the key changed several times in one revision, return the pair from before that revision.
-    while let Some(in_same_revision) = position.filter(|position| position.main >= revision) {
-        position = shared.tables.get(in_same_revision)?.and_then(|event| event.prev);
+    // Each event links to the key's previous event. The key may have changed several times in one revision,
+    // so follow the links to the first event from before that revision.
+    let mut previous = event.prev;
+    while let Some(position) = previous {
+        let Some(earlier) = shared.tables.get(position)? else {
+            return Ok(None);
+        };
+        if position.main < revision {
+            return Ok(Some(earlier.kv));
+        }
+        previous = earlier.prev;
     }
-    let Some(position) = position else { return Ok(None) };
-    Ok(shared.tables.get(position)?.map(|event| event.kv))
+    Ok(None)
 }
 
 #[cfg(test)]
