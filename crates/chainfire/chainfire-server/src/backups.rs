@@ -50,7 +50,9 @@ impl From<StorageError> for ScheduleError {
 pub(crate) async fn run(node: &Node) {
     let config = &node.config;
     let Some(dir) = config.backup_dir.clone() else {
-        return node.tasks.stopping().await;
+        // Backups are disabled.
+        node.tasks.stopping().await;
+        return;
     };
     // A directory that loses its files, such as `/tmp`, is reported but still used.
     if let Some(volatility) = Volatility::relative_to(&dir, &node.data_dir) {
@@ -128,19 +130,30 @@ fn write_backup(
 
     durable::create_dir_all(dir, durable::DEFAULT_DIR_MODE).map_err(write_error)?;
     let mut file = File::create(&part_path).map_err(write_error)?;
-    let write_outcome = snapshot.write(|bytes| file.write_all(bytes));
-    let write_result = match write_outcome {
-        Ok(()) => Ok(()),
-        Err(BackupWriteError::Engine(error)) => Err(ScheduleError::State(error.to_string())),
-        Err(BackupWriteError::Sink(error)) => Err(write_error(error)),
-    };
+    let written = snapshot
+        .write(|bytes| file.write_all(bytes))
+        .map_err(|error| match error {
+            BackupWriteError::Engine(error) => ScheduleError::State(error.to_string()),
+            BackupWriteError::Sink(error) => write_error(error),
+        });
+    let result = written.and_then(|()| verify_and_commit(&file, &part_path, &path));
+    match result {
+        Ok(info) => Ok((path, info)),
+        Err(error) => {
+            let _ = fs::remove_file(&part_path);
+            Err(error)
+        }
+    }
+}
 
-    // Any failure removes the partial file.
-    let check_result = write_result.and_then(|()| Ok(check_backup(&part_path)?));
-    let info = check_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
-    let commit_result = durable::commit(&file, &part_path, &path).map_err(write_error);
-    commit_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
-    Ok((path, info))
+/// Verifies the backup in `file`, which is at `part_path`, and durably renames it to `path`.
+fn verify_and_commit(file: &File, part_path: &Path, path: &Path) -> Result<BackupInfo, ScheduleError> {
+    let info = check_backup(part_path)?;
+    durable::commit(file, part_path, path).map_err(|source| ScheduleError::Write {
+        path: part_path.to_owned(),
+        source,
+    })?;
+    Ok(info)
 }
 
 /// Removes all but the newest `keep` backups of this member.
@@ -151,7 +164,10 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
             .map(|entry| entry.path())
             .filter(|path| is_backup_of(path, member))
             .collect(),
-        Err(error) => return tracing::warn!(%error, dir = %dir.display(), "old backups cannot be listed"),
+        Err(error) => {
+            tracing::warn!(%error, dir = %dir.display(), "old backups cannot be listed");
+            return;
+        }
     };
     paths.sort();
     // The newest backup always stays.
@@ -166,15 +182,22 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
 /// Whether `path` is named `MEMBER-SECONDS-rREVISION.chainfire` for exactly this member. For example, backups
 /// of `m1-x` do not match `m1`.
 fn is_backup_of(path: &Path, member: &str) -> bool {
-    let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-    name.as_deref()
-        .and_then(|name| name.strip_prefix(member)?.strip_prefix('-'))
-        .and_then(|rest| rest.strip_suffix(EXTENSION)?.strip_suffix('.'))
-        .and_then(|rest| rest.split_once("-r"))
-        .is_some_and(|(seconds, revision)| {
-            let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-            is_number(seconds) && is_number(revision)
-        })
+    let Some(name) = path.file_name() else {
+        return false;
+    };
+    let name = name.to_string_lossy();
+    let Some((seconds, revision)) = split_backup_name(&name, member) else {
+        return false;
+    };
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_number(seconds) && is_number(revision)
+}
+
+/// Returns the `SECONDS` and `REVISION` parts of the name of one of `member`'s backups.
+fn split_backup_name<'a>(name: &'a str, member: &str) -> Option<(&'a str, &'a str)> {
+    let stem = name.strip_suffix(EXTENSION)?.strip_suffix('.')?;
+    let after_member = stem.strip_prefix(member)?.strip_prefix('-')?;
+    after_member.split_once("-r")
 }
 
 #[cfg(test)]
@@ -196,12 +219,14 @@ mod tests {
         for name in names {
             fs::write(dir.path().join(name), "").unwrap();
         }
-        rotate(dir.path(), "m1", 2);
+        let keep = 2;
+        rotate(dir.path(), "m1", keep);
         let mut remaining: Vec<String> = fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         remaining.sort();
+        // Only the first name, the oldest of `m1`'s three backups, is gone.
         let mut expected: Vec<&str> = names.into_iter().skip(1).collect();
         expected.sort_unstable();
         assert_eq!(remaining, expected);
@@ -223,7 +248,8 @@ mod tests {
         for name in retained {
             fs::write(dir.path().join(name), "").unwrap();
         }
-        rotate(dir.path(), "m1", 0);
+        let keep = 0;
+        rotate(dir.path(), "m1", keep);
         assert!(!oldest.exists());
         for name in retained {
             assert!(dir.path().join(name).exists(), "{name}");

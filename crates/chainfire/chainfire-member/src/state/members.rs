@@ -2,8 +2,10 @@
 //! `members`, with one record per ID and the cluster's feature level.
 //!
 //! ```text
-//!   (no record) --level entry or added--> known --publish--> published --removed--> removed (final)
+//!   (no record) --added--> known --publishes its attributes--> published --removed--> removed (final)
 //! ```
+//!
+//! A member is added by a change of Raft's configuration. An initial member is added by [`RaiseLevel`].
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ use crate::state::error::StorageError;
 /// The feature level that this release supports. A release that adds a kind of log entry increments it, and
 /// such entries are proposed only once the cluster's level is that high.
 ///
-/// - 1: member entries (tag 11) and lease checkpoints (tag 10).
+/// - 1: the log may contain [`MembersEntry`] and lease checkpoints.
 /// - 2: leases record the log index of their grant, to distinguish leases with the same id.
 pub(crate) const FEATURE_LEVEL: u32 = 2;
 /// The feature level that allows member entries and lease checkpoints.
@@ -35,7 +37,8 @@ pub struct MemberRecord {
     pub name: String,
     #[prost(string, repeated, tag = "2")]
     pub client_urls: Vec<String>,
-    /// The random id stored with the member's Raft log; 0 until the member has started.
+    /// A random id that is stored with the member's Raft log, and so identifies its disk. It is 0 until the
+    /// member has started.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
     /// The feature level that the member supports; see [`FEATURE_LEVEL`].
@@ -139,20 +142,23 @@ impl MemberTable {
     pub(crate) fn apply(&mut self, entry: MembersEntry) -> Result<Vec<MemberWrite>, OpError> {
         match entry.body {
             Some(MembersBody::Publish(publish)) => self.publish(publish),
-            Some(MembersBody::Level(raise)) => Ok(self.raise(&raise)),
+            Some(MembersBody::Level(raise)) => Ok(self.raise_level(&raise)),
+            // The entry is of a kind that this release does not know.
             None => Err(OpError::NotCapable),
         }
     }
 
     fn publish(&mut self, publish: Publish) -> Result<Vec<MemberWrite>, OpError> {
-        // An initial member of a restored cluster has no record yet, although the level is already set.
+        // The record is created if it is missing. A restored cluster starts with its level set and with no
+        // records, so no `RaiseLevel` entry adds its initial members.
         let existing = self.records.entry(publish.id).or_default();
         if existing.removed {
             return Err(OpError::MemberNotFound);
         }
         let mut record = publish.record.ok_or(OpError::MemberNotFound)?;
         // A member that reuses its id with a new disk has lost the votes and entries that it acknowledged.
-        if existing.disk != 0 && record.disk != existing.disk {
+        let has_published_before = existing.disk != 0;
+        if has_published_before && record.disk != existing.disk {
             return Err(OpError::MemberExists);
         }
         record.removed = false;
@@ -160,7 +166,7 @@ impl MemberTable {
         Ok(vec![record_pair(publish.id, existing)])
     }
 
-    fn raise(&mut self, raise: &RaiseLevel) -> Vec<MemberWrite> {
+    fn raise_level(&mut self, raise: &RaiseLevel) -> Vec<MemberWrite> {
         let mut writes = Vec::new();
         if raise.level > self.level {
             self.level = raise.level;
@@ -254,7 +260,7 @@ mod tests {
         }
     }
 
-    fn level(level: u32, members: &[u64]) -> MembersEntry {
+    fn raise_level(level: u32, members: &[u64]) -> MembersEntry {
         let raise = RaiseLevel {
             level,
             members: members.to_vec(),
@@ -269,14 +275,20 @@ mod tests {
         let mut table = MemberTable::default();
         let mut stored = BTreeMap::new();
         let mut write = |writes: Vec<MemberWrite>| stored.extend(writes);
-        write(table.apply(level(1, &[1, 2])).unwrap());
-        write(table.apply(publish(1, 7)).unwrap());
-        write(table.apply(publish(1, 7)).unwrap());
+        write(table.apply(raise_level(1, &[1, 2])).unwrap());
+
+        // Member 1 may publish the same disk again, but not a different one.
+        let disk = 7;
+        let other_disk = 8;
+        write(table.apply(publish(1, disk)).unwrap());
+        write(table.apply(publish(1, disk)).unwrap());
         assert_eq!(
-            table.apply(publish(1, 8)),
+            table.apply(publish(1, other_disk)),
             Err(OpError::MemberExists),
             "another disk"
         );
+
+        // Member 3 is added, publishes its disk, and is removed.
         write(table.apply_membership(&membership(&[1, 2, 3])));
         write(table.apply(publish(3, 9)).unwrap());
         write(table.apply_membership(&membership(&[1, 2])));
@@ -289,18 +301,23 @@ mod tests {
         assert!(!table.is_removed(2));
         assert!(table.get(4).is_none());
         assert_eq!(table.level(), 1);
-        assert_eq!(table.disk(1), Some(7));
+        assert_eq!(table.disk(1), Some(disk));
         assert_eq!(table.disk(2), None);
+
+        // Raft's configuration lists member 3 again.
         write(table.apply_membership(&membership(&[1, 2, 3])));
         assert!(table.is_removed(3), "a removed id stays removed");
+
+        // Member 8 publishes without having been added.
         write(table.apply(publish(8, 1)).unwrap());
         assert_eq!(
             table.disk(8),
             Some(1),
             "an initial member of a restored cluster needs no prior record"
         );
-        write(table.apply(level(0, &[])).unwrap());
+        write(table.apply(raise_level(0, &[])).unwrap());
         assert_eq!(table.level(), 1, "the level never decreases");
+
         let pairs = stored.into_iter().map(|(k, v)| (Bytes::from(k), Bytes::from(v)));
         assert_eq!(
             MemberTable::load(pairs).unwrap(),

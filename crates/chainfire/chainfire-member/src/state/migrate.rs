@@ -17,7 +17,8 @@ use crate::state::{
 /// The current storage layout.
 ///
 /// - 0: only the `revisions`, `leases` and `meta` keyspaces.
-/// - 1: adds `history` and `keys`, and `prev` in events.
+/// - 1: adds the `history` and `keys` keyspaces, and links each event to the version that it replaced
+///   (`prev`).
 pub const LAYOUT: u32 = 1;
 /// A batch is written once it holds this many operations.
 const MAX_BATCH_WRITES: usize = 1024;
@@ -26,6 +27,7 @@ const MAX_BATCH_WRITES: usize = 1024;
 /// migration starts over.
 pub(crate) fn migrate(tables: &Tables) -> Result<(), StorageError> {
     let Some(meta) = tables.meta()? else {
+        // The store is empty.
         return Ok(());
     };
     if meta.layout == LAYOUT {
@@ -41,6 +43,7 @@ pub(crate) fn migrate(tables: &Tables) -> Result<(), StorageError> {
         revision = meta.revision,
         "migrating state from an earlier release: building the key index"
     );
+    // Discard what an interrupted migration may have written.
     let mut batch = Batch::new();
     for keyspace in [&tables.history, &tables.keys] {
         batch.delete_range(keyspace, (Bound::Unbounded, Bound::Unbounded));
@@ -98,6 +101,7 @@ fn finish(
     let meta = MetaRecord {
         layout: LAYOUT,
         stored_bytes,
+        // The old layout has no running hash of the state, so the hash starts at the current log index.
         digest: Digest::default().value(),
         digest_since: meta.applied,
         ..meta.clone()
@@ -106,6 +110,7 @@ fn finish(
     // Earlier releases reclaimed space during the compaction itself, so nothing is pending.
     let reclaimed = ReclaimRecord {
         done: meta.compacted,
+        // `compacted` is -1 if nothing has been compacted.
         next_main: meta.compacted.max(0),
         ..ReclaimRecord::default()
     };

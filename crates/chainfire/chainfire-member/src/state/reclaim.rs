@@ -99,8 +99,8 @@ impl Reclaimer {
         let mut batch = Batch::new();
         let is_pass_complete = self.scan_events(&mut record, target, &mut batch)?;
         if is_pass_complete {
-            // The next pass rescans the events at `target`, because a deletion at the compacted revision must
-            // be kept for now.
+            // The next pass starts with the events at `target` again. This pass had to keep them, deletions
+            // included, because a watcher may start at the compacted revision.
             record.done = target;
             record.next_main = target;
             record.next_sub = 0;
@@ -111,12 +111,12 @@ impl Reclaimer {
         Ok(record.done < compacted)
     }
 
-    /// Scans the next events and adds the deletions of the versions that they superseded to `batch`. Returns
-    /// true if the scan reached the compacted revision.
+    /// Scans the next events and adds the deletions of the versions that they superseded to `batch`. Advances
+    /// the position in `record`. Returns true once all events up to revision `target` have been scanned.
     fn scan_events(
         &self,
         record: &mut ReclaimRecord,
-        compacted: i64,
+        target: i64,
         batch: &mut Batch,
     ) -> Result<bool, StorageError> {
         let tables = &self.tables;
@@ -128,16 +128,16 @@ impl Reclaimer {
         let mut bytes = 0;
         for (scanned, pair) in tables.events_in(&snapshot, from)?.enumerate() {
             let (position, event) = pair?;
-            if position.main > compacted {
+            if position.main > target {
                 return Ok(true);
             }
             if scanned >= MAX_STEP_EVENTS || bytes >= MAX_STEP_BYTES {
                 return Ok(false);
             }
             bytes += event.size_bytes();
-            for obsolete in obsolete_events(position, &event, compacted) {
+            for obsolete in obsolete_events(position, &event, target) {
                 let key = history_key(&event.kv.key, obsolete);
-                // An earlier pass over the same event has already deleted it.
+                // The version is missing if an earlier pass scanned the same event and deleted it.
                 let Some(version) = snapshot.get(&tables.history, &key)? else {
                     continue;
                 };

@@ -2,6 +2,9 @@
 //!
 //! Fields may only be added, with new tags. The next release replays this release's log, and both run side by
 //! side during an upgrade.
+//!
+//! As in etcd, an event's position is a pair: the store's revision (`main`), and the event's place among the
+//! changes of that revision (`sub`).
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
@@ -89,9 +92,10 @@ pub struct CheckpointLeases {
 }
 
 /// Encodes a lease for the `leases` keyspace as big-endian 64-bit words: the TTL, the checkpointed remaining
-/// TTL (0 means the full TTL), and the log index of the grant.
+/// TTL (0 means the full TTL), and the log index of the grant (`generation`).
 ///
-/// The earliest releases wrote only the first word. The third is written only if every member supports it.
+/// The earliest releases wrote only the first word. The grant index is 0, and is left out, for a lease that
+/// was granted before every member supported it.
 pub(crate) fn encode_lease(lease: &SavedLease) -> Vec<u8> {
     let mut value = [lease.ttl_s.to_be_bytes(), lease.remaining_s.to_be_bytes()].concat();
     if lease.generation != 0 {
@@ -102,12 +106,15 @@ pub(crate) fn encode_lease(lease: &SavedLease) -> Vec<u8> {
 
 /// Decodes a lease written by any release. Returns `None` if it is malformed.
 pub fn decode_lease(id: i64, value: &[u8]) -> Option<SavedLease> {
-    let (words, []) = value.as_chunks::<8>() else {
+    let (words, remainder) = value.as_chunks::<8>();
+    if !remainder.is_empty() {
         return None;
-    };
+    }
+    // A word that was not written counts as 0.
+    let zero = &[0_u8; 8];
     let (ttl_s, remaining_s, grant_index) = match words {
-        [ttl_s] => (ttl_s, &[0; 8], &[0; 8]),
-        [ttl_s, remaining_s] => (ttl_s, remaining_s, &[0; 8]),
+        [ttl_s] => (ttl_s, zero, zero),
+        [ttl_s, remaining_s] => (ttl_s, remaining_s, zero),
         [ttl_s, remaining_s, grant_index] => (ttl_s, remaining_s, grant_index),
         _ => return None,
     };
@@ -159,15 +166,14 @@ pub struct TokenReply {
 }
 
 impl ReplyBody {
+    /// Encodes an error as its index in [`error::TABLE`]. An error that is not listed gets an invalid index.
     pub(crate) fn refused(error: OpError) -> ReplyBody {
-        let error_index = error::TABLE.iter().position(|(row, _, _)| *row == error);
-        ReplyBody::Refused(
-            error_index
-                .and_then(|error_index| u32::try_from(error_index).ok())
-                .unwrap_or(u32::MAX),
-        )
+        let row = error::TABLE.iter().position(|(listed, _, _)| *listed == error);
+        let error_index = row.and_then(|row| u32::try_from(row).ok());
+        ReplyBody::Refused(error_index.unwrap_or(u32::MAX))
     }
 
+    /// Decodes the index in [`ReplyBody::Refused`]. An invalid index becomes [`OpError::Corrupt`].
     pub fn error(error_index: u32) -> OpError {
         let row = usize::try_from(error_index)
             .ok()
@@ -311,10 +317,12 @@ impl HistoryRecord {
 /// Store-wide metadata. Stored in the `meta` keyspace under `META_KEY`, and written with every batch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MetaRecord {
+    /// Index of the last applied log entry.
     #[prost(uint64, tag = "1")]
     pub applied: u64,
     #[prost(int64, tag = "2")]
     pub revision: i64,
+    /// The oldest readable revision, or -1 before the first compaction.
     #[prost(int64, tag = "3")]
     pub compacted: i64,
     /// The storage layout; see [`crate::state::migrate::LAYOUT`].
@@ -324,10 +332,11 @@ pub struct MetaRecord {
     /// reclaimed.
     #[prost(uint64, tag = "5")]
     pub stored_bytes: u64,
-    /// Running hash after `applied`.
+    /// The running hash of the state after entry `applied`. Members compare it to detect divergence.
     #[prost(fixed64, tag = "6")]
     pub digest: u64,
-    /// Log index after which the running hash started. Two hashes are comparable only if this is equal.
+    /// Log index after which the running hash started. Two hashes are comparable only if they started at the
+    /// same index.
     #[prost(uint64, tag = "7")]
     pub digest_since: u64,
     #[prost(message, repeated, tag = "8")]
@@ -362,9 +371,8 @@ pub(crate) struct ReclaimRecord {
     /// Total logical bytes reclaimed so far.
     #[prost(uint64, tag = "4")]
     pub(crate) freed_bytes: u64,
-    /// The compacted revision at which the current pass ends. No pass is in progress if this is at most
-    /// `done`. A compaction during a pass is handled by the next one, which rescans the events of this
-    /// revision.
+    /// The compacted revision at which the current pass over the events ends. No pass is in progress if
+    /// `target <= done`. A compaction during a pass does not move the target; it waits for the next pass.
     #[prost(int64, tag = "5")]
     pub(crate) target: i64,
 }
@@ -389,6 +397,7 @@ mod tests {
             assert_eq!(value.len(), bytes);
             assert_eq!(decode_lease(7, &value), Some(lease));
         }
+        // The earliest releases wrote only the TTL.
         assert_eq!(decode_lease(7, &60_i64.to_be_bytes()), Some(lease(0, 0)));
         for bad in [&b""[..], b"1234567", b"123456789"] {
             assert_eq!(decode_lease(7, bad), None, "{bad:?}");

@@ -32,8 +32,11 @@ impl RecordCheck {
                 self.max_revision = self.max_revision.max(position.main);
             }
             "history" => {
-                let split = split_history_key(key).filter(|(prefix, _)| unescape(prefix).is_some());
-                split.ok_or("the key of a version is malformed")?;
+                let is_key_valid =
+                    split_history_key(key).is_some_and(|(escaped_key, _)| unescape(escaped_key).is_some());
+                if !is_key_valid {
+                    return Err("the key of a version is malformed".to_owned());
+                }
                 HistoryRecord::decode(value).map_err(|_| "a version cannot be read")?;
             }
             "keys" => {

@@ -1,4 +1,4 @@
-//! Implements the core's revision store on kv-engine.
+//! Implements `chainfire-core`'s revision store on `kv-engine`.
 //!
 //! The writes of a batch of commands are staged, and are readable immediately. They are committed atomically
 //! with the applied index, so after a crash the log is replayed from exactly the right entry.
@@ -83,10 +83,11 @@ impl EngineStore {
 
     /// Stages the records of changed users, roles and settings.
     pub fn put_auth(&mut self, auth: &Auth, changes: &[AuthChange]) {
-        for (key, record) in changes
-            .iter()
-            .filter_map(|change| auth::record::encode_change(auth, change))
-        {
+        for change in changes {
+            let Some((key, record)) = auth::record::encode_change(auth, change) else {
+                // This kind of change is not persisted.
+                continue;
+            };
             match record {
                 Some(record) => self.batch.put(&self.tables.auth, key, record),
                 None => self.batch.delete(&self.tables.auth, key),
@@ -141,8 +142,9 @@ impl RevisionReader for EngineStore {
         self.tables.scan(from, limit)
     }
 
-    /// Needs no compaction check. The store has already checked `revision` against its compacted revision,
-    /// and space is reclaimed only up to the committed one, which is never ahead of it.
+    /// Always returns true, which means that `revision` is not compacted. The caller has already compared
+    /// `revision` with its in-memory compacted revision. Space is reclaimed only up to the committed
+    /// compacted revision, which is never the higher of the two.
     fn versions_at(
         &self,
         keys: &KeyRange,
@@ -179,6 +181,7 @@ impl RevisionReader for EngineStore {
 }
 
 impl RevisionStore for EngineStore {
+    /// Loses an event on purpose, to check that the tests detect it.
     #[cfg(feature = "planted-bugs")]
     fn drop_event(&mut self, position: EventRevision) -> Result<(), StorageError> {
         self.batch

@@ -1,4 +1,7 @@
 //! A member's keyspaces in the engine, and reads of committed data that need no lock.
+//!
+//! `history` holds one record per version of a key. A record's key is the escaped user key (its *prefix*),
+//! followed by the version's revision.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -43,7 +46,7 @@ pub struct Tables {
     pub meta: Keyspace,
     pub members: Keyspace,
     all: Vec<Keyspace>,
-    values: Option<Arc<ValueCache>>,
+    value_cache: Option<Arc<ValueCache>>,
 }
 
 impl Tables {
@@ -64,17 +67,17 @@ impl Tables {
             members: open("members")?,
             all,
             engine,
-            values: None,
+            value_cache: None,
         })
     }
 
     pub(crate) fn with_value_cache(self) -> Tables {
-        let values = Some(Arc::new(ValueCache::sized_for_host()));
-        Tables { values, ..self }
+        let value_cache = Some(Arc::new(ValueCache::sized_for_host()));
+        Tables { value_cache, ..self }
     }
 
     pub(crate) fn clear_value_cache(&self) {
-        if let Some(cache) = &self.values {
+        if let Some(cache) = &self.value_cache {
             cache.clear();
         }
     }
@@ -145,9 +148,8 @@ impl Tables {
             .range(&self.leases, all)?
             .map(|pair| {
                 let (id, value) = pair?;
-                let id = id.as_ref().try_into().map(i64::from_be_bytes).ok();
-                id.and_then(|id| decode_lease(id, &value))
-                    .ok_or_else(|| unreadable("a lease"))
+                let id = <[u8; 8]>::try_from(id.as_ref()).map_err(|_| unreadable("a lease"))?;
+                decode_lease(i64::from_be_bytes(id), &value).ok_or_else(|| unreadable("a lease"))
             })
             .collect()
     }
@@ -207,7 +209,8 @@ impl Tables {
         Ok((events, false))
     }
 
-    /// Visits every stored version of the keys in a range, ordered by key and then by revision.
+    /// Visits every stored version of the keys in a range, ordered by key and then by revision. `visit` gets
+    /// the key in its escaped form.
     pub(crate) fn versions_in(
         &self,
         snapshot: &Snapshot,
@@ -215,6 +218,7 @@ impl Tables {
         visit: &mut dyn FnMut(&[u8], EventRevision, HistoryRecord),
     ) -> Result<(), StorageError> {
         let Some((start, end)) = history_bounds(keys) else {
+            // The range is empty.
             return Ok(());
         };
         let bounds = (as_slice(&start), as_slice(&end));
@@ -263,6 +267,7 @@ impl Tables {
             return Ok(());
         }
         let Some((mut start, end)) = history_bounds(keys) else {
+            // The range is empty.
             return Ok(());
         };
         // Scan `history` sequentially. When a key has many versions, look up the right one directly and
@@ -292,8 +297,11 @@ impl Tables {
             }
             if should_seek {
                 key_scan.latest_visible = self.last_version(snapshot, &key_scan.prefix, revision)?;
-                start = Bound::Excluded([&key_scan.prefix[..], &[0xFF; ENCODED_REVISION_BYTES]].concat());
+                // Resume after the highest revision that this key could have.
+                let end_of_key = [&key_scan.prefix[..], &[0xFF; ENCODED_REVISION_BYTES]].concat();
+                start = Bound::Excluded(end_of_key);
             }
+            // The loop above has not yet visited the key at which it stopped.
             let flow = key_scan.emit(visit)?;
             let is_end_of_range = !should_seek;
             if flow.is_break() || is_end_of_range {
@@ -365,7 +373,7 @@ impl RevisionReader for Tables {
     }
 
     fn value(&self, position: EventRevision) -> Result<Option<Bytes>, StorageError> {
-        let cache = self.values.as_deref();
+        let cache = self.value_cache.as_deref();
         if let Some(value) = cache.and_then(|cache| cache.get(position)) {
             return Ok(Some(value));
         }
@@ -382,6 +390,7 @@ impl RevisionReader for Tables {
             .collect()
     }
 
+    /// Returns false, without visiting anything, if `revision` has been compacted.
     fn versions_at(
         &self,
         keys: &KeyRange,
@@ -390,7 +399,7 @@ impl RevisionReader for Tables {
     ) -> Result<bool, StorageError> {
         let snapshot = self.engine.snapshot()?;
         // Space is reclaimed only up to the stored compacted revision, so the snapshot contains every version
-        // from its own compacted revision on.
+        // from its own compacted revision on. -1 means that nothing has been compacted.
         let compacted = self.meta_in(&snapshot)?.map_or(-1, |meta| meta.compacted);
         if revision < compacted {
             return Ok(false);

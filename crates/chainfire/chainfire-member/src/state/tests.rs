@@ -1,5 +1,5 @@
-//! Compares the state machine on an engine with the in-memory core, which `chainfire-core/tests/model.rs`
-//! checks against a model.
+//! Compares the state machine on a storage engine with `chainfire-core`'s in-memory store, which serves as
+//! the model here. That store is itself checked by `chainfire-core/tests/model.rs`.
 //!
 //! Batching, crashes that lose writes, reclaiming, snapshots and migration from an earlier release must not
 //! affect any read.
@@ -23,6 +23,8 @@ use crate::state::{
 
 /// Leases record no grant index here, because these tests never raise the cluster's feature level.
 const NO_GRANT_INDEX: u64 = 0;
+/// Asks `state_hash_at` for the latest running hash, because no log reaches this index.
+const LATEST_INDEX: u64 = u64::MAX;
 
 /// A member without Raft: a disk, a state machine on it, and the log.
 struct Member {
@@ -77,15 +79,18 @@ impl Member {
         (self.machine, self.shared) = open(&self.disk);
     }
 
+    /// Reclaims all the space that compactions have freed.
     fn reclaim(&self) {
         while self.shared.reclaimer.step().unwrap() {}
     }
 }
 
 fn open(disk: &MemoryDisk) -> (Machine, Arc<SharedState>) {
-    Machine::open(Engine::memory(disk), Clock::start(), 1 << 16).unwrap()
+    let event_ring_bytes = 1 << 16;
+    Machine::open(Engine::memory(disk), Clock::start(), event_ring_bytes).unwrap()
 }
 
+/// In etcd's encoding, the range from `\0` to `\0` covers every key.
 fn all_keys() -> KeyRange {
     KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
 }
@@ -101,7 +106,7 @@ fn assert_matches_model(member: &Member, model: &Store<MemoryStore>) {
         KeyRange::single(Bytes::from_static(b"a\0")),
         KeyRange::single(Bytes::from_static(b"a")),
     ];
-    // Revision 0 reads the latest state, and the last one is in the future.
+    // Revision 0 reads the latest state. The final iteration reads a revision that does not exist yet.
     for revision in 0..=model.revision() + 1 {
         for keys in &keys {
             let range = Range {
@@ -120,10 +125,12 @@ fn assert_matches_model(member: &Member, model: &Store<MemoryStore>) {
     assert!(store.leases().iter().eq(model.leases().iter()));
 }
 
+/// Keys that are prefixes of each other and contain zero bytes, which the `history` keyspace must escape.
 fn key() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec![&b"a"[..], b"a\0", b"a\0\x01", b"ab", b"b"]).prop_map(Bytes::from_static)
 }
 
+/// A put without a lease (0), or with lease 1, which [`body`] grants and revokes.
 fn put() -> impl Strategy<Value = pb::PutRequest> {
     (key(), prop::collection::vec(any::<u8>(), 0..4), 0i64..2).prop_map(|(key, value, lease)| {
         pb::PutRequest {
@@ -136,9 +143,9 @@ fn put() -> impl Strategy<Value = pb::PutRequest> {
 }
 
 fn delete() -> impl Strategy<Value = pb::DeleteRangeRequest> {
-    (key(), any::<bool>()).prop_map(|(key, range)| pb::DeleteRangeRequest {
+    (key(), any::<bool>()).prop_map(|(key, is_range)| pb::DeleteRangeRequest {
         key,
-        range_end: if range {
+        range_end: if is_range {
             Bytes::from_static(b"b")
         } else {
             Bytes::new()
@@ -209,7 +216,8 @@ fn copy_via_snapshot(sender: &mut Member) -> Member {
     receiver.log = sender.log.clone();
     let mut source = sender.machine.snapshot().unwrap();
     let mut sink = receiver.machine.receive().unwrap();
-    while let Some(chunk) = source.next_chunk(100).unwrap() {
+    let chunk_bytes = 100;
+    while let Some(chunk) = source.next_chunk(chunk_bytes).unwrap() {
         sink.feed(&chunk).unwrap();
     }
     let index = sender.machine.applied_index();
@@ -217,7 +225,8 @@ fn copy_via_snapshot(sender: &mut Member) -> Member {
     receiver
 }
 
-/// Converts the state to what an earlier release would have written: no `history`, `keys`, `prev` or hash.
+/// Converts the state to what an earlier release would have written. Such a state has no `history` and `keys`
+/// keyspaces, no links from events to previous versions, and no running hash.
 fn downgrade_layout(member: &mut Member) {
     member.reclaim();
     let tables = member.shared.tables.clone();
@@ -225,13 +234,8 @@ fn downgrade_layout(member: &mut Member) {
     let all = (Bound::Unbounded, Bound::Unbounded);
     batch.delete_range(&tables.history, all);
     batch.delete_range(&tables.keys, all);
-    for pair in tables
-        .engine
-        .snapshot()
-        .unwrap()
-        .range(&tables.revisions, all)
-        .unwrap()
-    {
+    let snapshot = tables.engine.snapshot().unwrap();
+    for pair in snapshot.range(&tables.revisions, all).unwrap() {
         let (key, value) = pair.unwrap();
         let record = EventRecord {
             prev_main: 0,
@@ -240,6 +244,7 @@ fn downgrade_layout(member: &mut Member) {
         };
         batch.put(&tables.revisions, key, record.encode_to_vec());
     }
+    drop(snapshot);
     batch.delete(&tables.meta, RECLAIM_KEY);
     let meta = tables.meta().unwrap().unwrap();
     let meta = MetaRecord {
@@ -276,8 +281,8 @@ proptest! {
                     }
                 }
                 Step::Persist => { member.machine.persist().unwrap(); }
-                Step::Crash(keep) => {
-                    member.disk.crash(keep);
+                Step::Crash(kept_writes) => {
+                    member.disk.crash(kept_writes);
                     member.reopen();
                     member.catch_up();
                 }
@@ -291,25 +296,28 @@ proptest! {
         let mut reference = Member::new();
         reference.log = member.log.clone();
         reference.catch_up();
-        if model.revision() > 1 {
+        let has_writes = model.revision() > 1;
+        if has_writes {
             for revision in model.compacted().max(1)..=model.revision() {
                 prop_assert_eq!(
                     hash_kv(&member.shared.tables, revision).unwrap(),
                     hash_kv(&reference.shared.tables, revision).unwrap()
                 );
             }
-            // An index beyond the log selects the latest hash.
             prop_assert_eq!(
-                member.shared.state_hash_at(u64::MAX).unwrap(),
-                reference.shared.state_hash_at(u64::MAX).unwrap()
+                member.shared.state_hash_at(LATEST_INDEX).unwrap(),
+                reference.shared.state_hash_at(LATEST_INDEX).unwrap()
             );
         }
+
+        // Reclaiming all compacted space changes neither the reads nor the checksum.
         let hash = hash_all(&reference.shared.tables).unwrap();
         member.reclaim();
         reference.reclaim();
         assert_matches_model(&member, &model);
         prop_assert_eq!(hash_all(&reference.shared.tables).unwrap(), hash);
         prop_assert_eq!(hash_all(&member.shared.tables).unwrap(), hash);
+
         // The bytes counted against the quota equal the bytes stored.
         let stored = stored_bytes(&member);
         prop_assert_eq!(member.shared.live_bytes(), stored);
@@ -319,19 +327,23 @@ proptest! {
         if member.machine.applied_index() > 0 {
             downgrade_layout(&mut member);
             member.machine.persist().unwrap();
-            for keep in 0..3 {
+            // Each reopening starts the migration, and each crash keeps only its first writes.
+            for kept_writes in 0..3 {
                 member.reopen();
-                member.disk.crash(keep);
+                member.disk.crash(kept_writes);
             }
             member.reopen();
             assert_matches_model(&member, &model);
             prop_assert_eq!(hash_all(&member.shared.tables).unwrap(), hash);
             prop_assert_eq!(member.shared.live_bytes(), stored);
-            prop_assert_eq!(member.shared.state_hash_at(u64::MAX).unwrap().since, member.machine.applied_index());
+            // The old layout had no running hash, so the hash starts at the migration.
+            let state_hash = member.shared.state_hash_at(LATEST_INDEX).unwrap();
+            prop_assert_eq!(state_hash.since, member.machine.applied_index());
         }
     }
 }
 
+/// Sums the logical size of the events that the engine holds.
 fn stored_bytes(member: &Member) -> u64 {
     let tables = &member.shared.tables;
     let snapshot = tables.engine.snapshot().unwrap();
@@ -358,6 +370,8 @@ fn historical_reads_seek_past_keys_with_many_versions() {
             ..Default::default()
         })
     };
+    // `a` gets 40 versions and `a\0` gets 80, both above `SEEK_AFTER_VERSIONS`. Their neighbours `0` and `ab`
+    // get three each.
     let mut bodies = Vec::new();
     for n in 0..120 {
         bodies.push(put(if n % 3 == 0 { "a" } else { "a\0" }, n));
@@ -377,11 +391,12 @@ fn historical_reads_seek_past_keys_with_many_versions() {
 }
 
 /// A token from the old cluster must never be valid in the new one, even if it was issued after the backup.
+/// Tokens carry the auth revision, so a restore must advance it along with the store's revision.
 #[test]
 fn rebase_invalidates_tokens_of_the_old_cluster() {
     let mut member = Member::new();
     let before = member.shared.store().auth().revision();
-    // A restore rebases the state like this.
+    // A restore turns the state into the initial state of a new cluster with this call.
     let new_log_index = 1;
     let skipped_revisions = 1000;
     member.machine.rebase(new_log_index, skipped_revisions).unwrap();

@@ -1,11 +1,9 @@
 //! Runs all watch sessions of one connection in one task, so that their events are written to the socket in
 //! batches.
 //!
-//! With one task per session, the connection would run right after each session and write every event
-//! separately. The connection's own task cannot be used, because it stops polling a stream whose client does
-//! not read.
-//!
-//! A *session* serves one gRPC watch stream.
+//! A *session* serves one gRPC watch stream. With one task per session, the connection's task would run right
+//! after each session and write every event separately. The sessions cannot run in the connection's own task
+//! either, because it stops polling a stream whose client does not read.
 
 use std::{
     collections::HashMap,
@@ -36,6 +34,7 @@ impl SessionGroups {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Adds a session to its connection's group. Starts the group's task if this is the first session.
     pub(super) fn add(&self, tasks: &Tasks, remote: RemoteAddr, session: BoxFuture<'static, ()>) {
         let mut groups = self.lock();
         let group = groups.entry(remote).or_insert_with(|| {
@@ -50,6 +49,7 @@ impl SessionGroups {
         group.wake.notify_one();
     }
 
+    /// Polls the group's sessions until none is left, then removes the group.
     async fn run(&self, remote: RemoteAddr) {
         let mut running = FuturesUnordered::new();
         loop {
@@ -63,6 +63,7 @@ impl SessionGroups {
                 }
                 group.wake.clone()
             };
+            // Drive the sessions until one is added or one ends.
             tokio::select! {
                 () = wake.notified() => {}
                 _ = running.next() => {}
@@ -86,9 +87,16 @@ mod tests {
         for _ in 0..2 {
             let (release, released) = oneshot::channel::<()>();
             let (finish, finished) = oneshot::channel();
-            groups.add(&tasks, None, released.map(|_| finish.send(()).unwrap()).boxed());
+            let first = async move {
+                // The second session releases this one by dropping the sender.
+                let _ = released.await;
+                finish.send(()).unwrap();
+            };
+            let second = async { drop(release) };
+            let remote = None;
+            groups.add(&tasks, remote, first.boxed());
             tokio::task::yield_now().await;
-            groups.add(&tasks, None, async { drop(release) }.boxed());
+            groups.add(&tasks, remote, second.boxed());
             finished.await.unwrap();
             assert!(groups.lock().is_empty());
         }

@@ -1,10 +1,10 @@
 //! The watch hub: one task per member that matches each change against all watchers, and wakes only the
-//! affected streams. It tells a stream which revisions to read by leaving a [`Mark`] for the watcher.
+//! affected streams. It tells a stream which revisions to read by leaving a [`Mark`], a range of revisions,
+//! for the watcher. A *stream* is one gRPC watch stream, and can have many watchers.
 //!
-//! The hub has its own cursor on the ring, so the apply path never waits for it. If it falls behind the ring,
-//! it reads storage. If those revisions are already compacted, it marks every watcher.
-//!
-//! The *ring* is the in-memory buffer of recent changes. A *mark* is a range of revisions.
+//! The hub reads changes from the *ring*, the in-memory buffer of recent changes. It has its own cursor, so
+//! the apply path never waits for it. If the ring no longer has the changes, the hub reads storage. If they
+//! are already compacted there, it marks every watcher.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -81,7 +81,7 @@ struct StreamEntry {
 struct WatcherIndex {
     matcher: Matcher<(u64, i64)>,
     streams: HashMap<u64, StreamEntry>,
-    next_stream: u64,
+    last_stream_id: u64,
     /// All changes up to this revision have been marked.
     matched: i64,
 }
@@ -119,17 +119,18 @@ impl Hub {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the gauges and the `is_unwatched` flag after the index has changed.
+    /// Updates the gauges after the index has changed. Also tells the apply path whether any stream is open,
+    /// because it fills the ring only then.
     fn on_index_changed(&self, index: &WatcherIndex) {
         self.0
             .shared
             .is_unwatched
             .store(index.streams.is_empty(), Ordering::Relaxed);
-        let activity = &self.0.shared.activity;
-        activity
+        let metrics = &self.0.shared.activity;
+        metrics
             .watch_streams
             .set(index.streams.len().try_into().unwrap_or(i64::MAX));
-        activity
+        metrics
             .watchers
             .set(index.matcher.len().try_into().unwrap_or(i64::MAX));
     }
@@ -152,10 +153,10 @@ impl Hub {
     pub(super) fn register_stream(&self) -> StreamRegistration {
         let mailbox = Arc::new(Mailbox::default());
         let mut index = self.index();
-        index.next_stream += 1;
-        let stream = index.next_stream;
+        index.last_stream_id += 1;
+        let stream_id = index.last_stream_id;
         index.streams.insert(
-            stream,
+            stream_id,
             StreamEntry {
                 mailbox: mailbox.clone(),
                 watch_ids: BTreeSet::new(),
@@ -165,7 +166,7 @@ impl Hub {
         drop(index);
         StreamRegistration {
             hub: self.clone(),
-            stream,
+            stream_id,
             mailbox,
             matched: self.0.matched.subscribe(),
         }
@@ -183,10 +184,12 @@ impl Hub {
                 if from > newest {
                     break;
                 }
+                // `page` is `None` if the changes are not read or already compacted. All watchers are marked
+                // then.
                 let page = match reader.recent(from, newest) {
                     Some(page) => Some(page),
-                    // The ring is not filled while no stream is open, and nobody needs these changes. A
-                    // stream that opens meanwhile gets a mark for all of its watchers.
+                    // No stream is open, so the ring is empty and reading storage would be wasted. A stream
+                    // that opens meanwhile gets a mark for all of its watchers.
                     None if self.0.shared.is_unwatched.load(Ordering::Relaxed) => None,
                     None => {
                         let reader = reader.clone();
@@ -218,8 +221,8 @@ impl Hub {
         let mut index = self.index();
         index
             .matcher
-            .for_each_affected(&page.changes, |(stream, id), mark| {
-                if let Some(entry) = index.streams.get(&stream) {
+            .for_each_affected(&page.changes, |(stream_id, id), mark| {
+                if let Some(entry) = index.streams.get(&stream_id) {
                     entry.mailbox.mark(id, mark);
                 }
             });
@@ -231,10 +234,9 @@ impl Hub {
     /// Like [`Self::mark_affected_watchers`], for revisions whose changes are unknown: every watcher is marked.
     fn mark_all_watchers(&self, mark: Mark) {
         let mut index = self.index();
-        index
-            .streams
-            .values()
-            .for_each(|entry| entry.mailbox.mark_all(mark));
+        for entry in index.streams.values() {
+            entry.mailbox.mark_all(mark);
+        }
         index.matched = mark.last;
         drop(index);
         self.0.matched.send_replace(mark.last);
@@ -244,7 +246,7 @@ impl Hub {
 /// A stream's registration with the hub. Dropping it removes the stream's watchers.
 pub(super) struct StreamRegistration {
     hub: Hub,
-    stream: u64,
+    stream_id: u64,
     mailbox: Arc<Mailbox>,
     matched: watch::Receiver<i64>,
 }
@@ -262,8 +264,8 @@ impl StreamRegistration {
     /// Registers a watcher. All changes after the returned revision will be marked for it.
     pub(super) fn add_watcher(&self, id: i64, keys: &KeyRange) -> i64 {
         let mut index = self.hub.index();
-        index.matcher.insert((self.stream, id), keys);
-        if let Some(entry) = index.streams.get_mut(&self.stream) {
+        index.matcher.insert((self.stream_id, id), keys);
+        if let Some(entry) = index.streams.get_mut(&self.stream_id) {
             entry.watch_ids.insert(id);
         }
         self.hub.on_index_changed(&index);
@@ -272,8 +274,8 @@ impl StreamRegistration {
 
     pub(super) fn remove_watcher(&self, id: i64) {
         let mut index = self.hub.index();
-        index.matcher.remove((self.stream, id));
-        if let Some(entry) = index.streams.get_mut(&self.stream) {
+        index.matcher.remove((self.stream_id, id));
+        if let Some(entry) = index.streams.get_mut(&self.stream_id) {
             entry.watch_ids.remove(&id);
         }
         self.hub.on_index_changed(&index);
@@ -305,7 +307,8 @@ impl StreamRegistration {
             return std::future::pending().await;
         };
         let mut matched = self.matched.clone();
-        if matched.wait_for(|matched| *matched >= revision).await.is_err() {
+        let is_hub_gone = matched.wait_for(|matched| *matched >= revision).await.is_err();
+        if is_hub_gone {
             std::future::pending::<()>().await;
         }
     }
@@ -314,9 +317,9 @@ impl StreamRegistration {
 impl Drop for StreamRegistration {
     fn drop(&mut self) {
         let mut index = self.hub.index();
-        if let Some(entry) = index.streams.remove(&self.stream) {
+        if let Some(entry) = index.streams.remove(&self.stream_id) {
             for id in entry.watch_ids {
-                index.matcher.remove((self.stream, id));
+                index.matcher.remove((self.stream_id, id));
             }
         }
         self.hub.on_index_changed(&index);

@@ -6,9 +6,11 @@
 //!                └──────────── Reader: ring, else storage <──────────┤
 //!                                                                    └── bounded queue ──> client
 //! ```
-//! The pure core decides what each stream sends. This module supplies it with changes and delivers its
-//! responses. A session is woken only by changes that affect its watchers. The memory that one stream may use
-//! is bounded; see [`session`].
+//! The *ring* is the in-memory buffer of recent changes. A *mark* tells a session which revisions affect one
+//! of its watchers, so a session is woken only by those changes.
+//!
+//! `chainfire-core` decides what each stream sends. This module supplies it with changes and delivers its
+//! responses. The memory that one stream may use is bounded; see [`session`].
 
 mod groups;
 mod hub;
@@ -67,7 +69,7 @@ impl Watch for WatchService {
         let credential = Credential::from_request(&request);
         credential.access().check_known_identity().map_err(status)?;
         let (session, responses) = Session::new(self.node.clone(), &self.hub, credential);
-        let stop = self.node.tasks.clone();
+        let tasks = self.node.tasks.clone();
         let remote = request
             .extensions()
             .get::<ConnectInfo<SocketAddr>>()
@@ -76,7 +78,7 @@ impl Watch for WatchService {
         let session_task = async move {
             let error_sender = session.error_sender();
             tokio::select! {
-                () = stop.stopping() => error_sender.send(status(OpError::Stopped)),
+                () = tasks.stopping() => error_sender.send(status(OpError::Stopped)),
                 _ = session.run(requests, needs_leader) => {}
             }
         };

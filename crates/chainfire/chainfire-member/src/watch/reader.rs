@@ -21,6 +21,8 @@ const RING_PAGE_REVISIONS: usize = 256;
 const STORAGE_PAGE_EVENTS: usize = 128;
 /// Base page size under a light write load. It is small so that a write rarely waits for a CPU.
 const THROTTLED_PAGE_EVENTS: usize = 16;
+/// A throttled page grows by this many events per newly written revision, so that it outpaces the writers.
+const EVENTS_PER_NEW_REVISION: usize = 4;
 /// Approximate limit on the bytes of a page from storage. A single revision may exceed it.
 const STORAGE_PAGE_BYTES: usize = 64 << 10;
 
@@ -50,7 +52,7 @@ impl Reader {
         self.last_sized_revision = revision;
         self.page_events = match usize::try_from(new_revisions) {
             Ok(new_revisions @ 1..STORAGE_PAGE_EVENTS) => {
-                STORAGE_PAGE_EVENTS.min(THROTTLED_PAGE_EVENTS + 4 * new_revisions)
+                STORAGE_PAGE_EVENTS.min(THROTTLED_PAGE_EVENTS + EVENTS_PER_NEW_REVISION * new_revisions)
             }
             // Either nobody writes, or so much is written that only full pages can keep up.
             _ => STORAGE_PAGE_EVENTS,
@@ -61,11 +63,14 @@ impl Reader {
     /// fits.
     fn page(&self, from: i64, until: i64) -> Result<Page, StorageError> {
         let first = EventRevision { main: from, sub: 0 };
-        let mut events = self.page_events;
-        let mut bytes = STORAGE_PAGE_BYTES;
+        let mut max_events = self.page_events;
+        let mut max_bytes = STORAGE_PAGE_BYTES;
         loop {
-            let (mut scanned, more) = self.shared.tables.scan_bounded(first, until, events, bytes)?;
-            if !more {
+            let (mut scanned, has_more) = self
+                .shared
+                .tables
+                .scan_bounded(first, until, max_events, max_bytes)?;
+            if !has_more {
                 return Ok(Page {
                     changes: group_by_revision(scanned),
                     through: until,
@@ -78,8 +83,9 @@ impl Reader {
             if let Some(through) = changes.last().map(|change| change.revision) {
                 return Ok(Page { changes, through });
             }
-            events *= 4;
-            bytes *= 4;
+            // The first revision alone exceeds the limits.
+            max_events *= 4;
+            max_bytes *= 4;
         }
     }
 }
@@ -95,10 +101,15 @@ impl ChangeSource for Reader {
         self.shared.ring().page(from, until, RING_PAGE_REVISIONS)
     }
 
+    /// Returns `None` if revision `from` was compacted before or during the read.
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, StorageError> {
         let page = self.page(from, until)?;
         // Check after reading, because a concurrent compaction may have removed events from the page.
-        Ok((from >= self.compacted()).then_some(page))
+        let is_compacted = from < self.compacted();
+        if is_compacted {
+            return Ok(None);
+        }
+        Ok(Some(page))
     }
 
     fn prev_kv(&self, event: &Event) -> Result<Option<KeyValue>, StorageError> {

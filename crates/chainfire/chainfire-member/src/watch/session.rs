@@ -1,13 +1,15 @@
-//! One watch stream: drives the stream's state machine in `chainfire-core` (the core), and sends the
-//! responses that it produces. A mark is the hub's notice that a watcher's keys have changed.
+//! One watch stream: drives the stream's state machine in `chainfire-core` (the *core*), and sends the
+//! responses that it produces.
+//!
+//! The *hub* is the member's task that matches changes to watchers. It leaves a *mark* for a watcher whose
+//! keys have changed.
 //!
 //! A client that does not read uses at most [`QUEUE_BYTES`] in the queue, one pending response
 //! ([`PAGE_BYTES`], or one revision if that is larger), and the connection's buffers (one encoded response
 //! and the send buffer). Further events are not kept in memory for it. Its watchers fall behind, and catch up
 //! from storage when it reads again.
 //!
-//! The *hub* is the member's task that matches changes to watchers. A *catch-up permit* allows one read from
-//! storage; all streams share a few of them.
+//! A *catch-up permit* allows one read from storage; all streams share a few of them.
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -57,12 +59,13 @@ const MAX_CONTROL_RESPONSES: usize = 128;
 /// until the watcher has caught up.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
 
-/// A queued response, with the permit for the queue space that it occupies.
+/// A queued response with the permit for the queue space that it occupies, or the final error, which needs no
+/// permit.
 type Outgoing = (
     Result<Box<WatchResponse>, Box<Status>>,
     Option<OwnedSemaphorePermit>,
 );
-/// A future that yields a permit to read a page from storage.
+/// A future that yields a permit to read a page from storage, or `None` if the semaphore is closed.
 type CatchUpPermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
 
 /// The stream has ended: the client disconnected, or was sent an error.
@@ -73,6 +76,7 @@ enum Signal {
     ProgressDue,
     AuthChanged,
     LeaderLost,
+    /// The client has dropped the response stream, or the member's state is gone.
     Closed,
 }
 
@@ -113,7 +117,7 @@ impl Session {
             page_bytes: PAGE_BYTES,
         };
         let session = Session {
-            // The hub's real revision arrives with the first marks.
+            // The core starts at revision 0, and learns the hub's real revision with the first marks.
             core: Core::new(limits, 0),
             reader: Reader::new(node.shared.clone()),
             registration: hub.register_stream(),
@@ -172,20 +176,20 @@ impl Session {
         requests: Streaming<WatchRequest>,
         needs_leader: bool,
     ) -> Result<(), StreamEnded> {
-        // `SelectAll` polls only the streams that were woken. Polling them all on every event would take
-        // locks that many sessions share.
+        // Signals and requests are each wrapped in a `SelectAll`, which polls only the streams that were
+        // woken. Polling them all on every event would take locks that many sessions share.
         let mut signals = self.signals(needs_leader);
         let mut requests = stream::select_all([Box::new(requests)]);
         let mut requests_open = true;
-        let mut catch_up_permit: Option<CatchUpPermitFuture> = None;
+        let mut permit_request: Option<CatchUpPermitFuture> = None;
         loop {
             self.send_ready_responses().await?;
             if self.pending_response.is_some() {
-                // Stop waiting for a permit. A client that does not read would otherwise withhold it from
-                // other streams.
-                catch_up_permit = None;
-            } else if self.core.needs_storage() && catch_up_permit.is_none() {
-                catch_up_permit = Some(self.request_catch_up_permit());
+                // The queue is full, so stop waiting for a catch-up permit. A client that does not read would
+                // otherwise withhold the permit from other streams.
+                permit_request = None;
+            } else if self.core.needs_storage() && permit_request.is_none() {
+                permit_request = Some(self.request_catch_up_permit());
             }
             let accepts_requests = requests_open && self.core.queued_response_count() < MAX_CONTROL_RESPONSES;
             let can_pull = self.pending_response.is_none();
@@ -196,15 +200,18 @@ impl Session {
                     Ok(None) => requests_open = false,
                     Err(_) => return Err(StreamEnded),
                 },
-                permit = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => self.send(permit)?,
+                // The queue has space for the pending response.
+                permit = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => {
+                    self.send(permit)?;
+                }
                 () = self.registration.wait_for_mark() => self.needs_pull = true,
-                // While a response is pending the core gets no marks, so this branch would be ready again
-                // immediately.
+                // A progress request waits for the hub to reach a revision. The core learns the hub's
+                // revision only in a pull, so without `can_pull` this branch would spin.
                 () = self.registration.wait_for_revision(self.core.awaited_revision()), if can_pull => {
                     self.needs_pull = true;
                 }
-                permit = async { catch_up_permit.as_mut()?.await }, if catch_up_permit.is_some() && can_pull => {
-                    catch_up_permit = None;
+                permit = wait_for_catch_up_permit(permit_request.as_mut()), if can_pull => {
+                    permit_request = None;
                     self.catch_up(permit.ok_or(StreamEnded)?).await?;
                 }
                 signal = signals.next() => match signal {
@@ -246,7 +253,10 @@ impl Session {
             self.unregister_cancelled_watchers();
             self.recheck_permissions();
             if let Some(response) = &self.pending_response
-                && let Ok(permit) = self.queue_space.clone().try_acquire_many_owned(cost(response))
+                && let Ok(permit) = self
+                    .queue_space
+                    .clone()
+                    .try_acquire_many_owned(queue_cost(response))
             {
                 self.send(Some(permit))?;
             }
@@ -258,11 +268,11 @@ impl Session {
     /// takes its place meanwhile.
     async fn catch_up(&mut self, permit: OwnedSemaphorePermit) -> Result<(), StreamEnded> {
         self.registration.deliver_marks(&mut self.core);
-        let limits = Limits {
+        let zero_limits = Limits {
             watchers: 0,
             page_bytes: 0,
         };
-        let placeholder = Core::new(limits, 0);
+        let placeholder = Core::new(zero_limits, 0);
         let mut core = std::mem::replace(&mut self.core, placeholder);
         self.reader.adjust_page_size();
         let reader = self.reader.clone();
@@ -292,8 +302,8 @@ impl Session {
     }
 
     async fn handle_request(&mut self, request: WatchRequest) {
-        // A revision is published before any reply that mentions it is sent, so this is never older than one
-        // that the client has seen.
+        // The store publishes a revision before it sends any reply that mentions it. So the client cannot
+        // have seen a revision newer than `current_revision`.
         let current_revision = self.node.shared.revision();
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create, current_revision).await,
@@ -333,10 +343,12 @@ impl Session {
             progress_notify: create.progress_notify,
         };
         if let Some(new_watcher) = self.core.create(create, current_revision, permitted) {
-            let matched = self
+            // The hub marks changes after `matched_revision`. The core must look for earlier ones itself.
+            let matched_revision = self
                 .registration
                 .add_watcher(new_watcher.watch_id, &new_watcher.keys);
-            self.core.confirm_registration(new_watcher.watch_id, matched);
+            self.core
+                .confirm_registration(new_watcher.watch_id, matched_revision);
         }
     }
 
@@ -350,12 +362,14 @@ impl Session {
 
     /// After an auth change, cancels the watchers whose keys the caller may no longer read.
     ///
-    /// Call it after reading each page. The state machine publishes an auth change before any later event, so
-    /// this also drops a pending response that the caller must not see.
+    /// Call this after reading each page. The state machine publishes an auth change before any later event.
+    /// So if the pending response holds events that the caller must not see, the change is visible here, and
+    /// the response is dropped.
     fn recheck_permissions(&mut self) {
         if !self.auth.has_changed().unwrap_or(false) {
             return;
         }
+        // Mark the change as seen.
         self.auth.borrow_and_update();
         let Some(caller) = &self.caller else { return };
         let current_revision = self.node.shared.revision();
@@ -364,24 +378,24 @@ impl Session {
         self.needs_pull = true;
         for id in self.core.take_removed() {
             self.registration.remove_watcher(id);
-            let has_watcher_events = |response: &mut Response| {
+            let has_revoked_events = self.pending_response.as_ref().is_some_and(|response| {
                 response.watch_id == id && matches!(response.kind, ResponseKind::Events { .. })
-            };
-            let _discarded = self.pending_response.take_if(has_watcher_events);
+            });
+            if has_revoked_events {
+                self.pending_response = None;
+            }
         }
     }
 
-    /// Queues the pending response, using the queue space that `permit` reserves.
+    /// Queues the pending response, using the queue space that `permit` reserves. `permit` is `None` if the
+    /// queue's semaphore is closed, which ends the stream.
     fn send(&mut self, permit: Option<OwnedSemaphorePermit>) -> Result<(), StreamEnded> {
         let (Some(response), Some(permit)) = (self.pending_response.take(), permit) else {
             return Err(StreamEnded);
         };
         let response = Box::new(to_wire(&self.node, response));
-        self.node
-            .shared
-            .activity
-            .events
-            .inc_by(response.events.len() as u64);
+        let metrics = &self.node.shared.activity;
+        metrics.events.inc_by(response.events.len() as u64);
         // The channel cannot be full, because it has a slot for as many permits as can exist at once.
         self.responses
             .try_send((Ok(response), Some(permit)))
@@ -416,7 +430,7 @@ impl ErrorSender {
 }
 
 /// The queue space that a response occupies.
-fn cost(response: &Response) -> u32 {
+fn queue_cost(response: &Response) -> u32 {
     let bytes = response.size_bytes().clamp(MIN_RESPONSE_COST, QUEUE_BYTES);
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
@@ -427,7 +441,15 @@ async fn reserve_queue_space(
     pending_response: Option<&Response>,
 ) -> Option<OwnedSemaphorePermit> {
     match pending_response {
-        Some(response) => queue.clone().acquire_many_owned(cost(response)).await.ok(),
+        Some(response) => queue.clone().acquire_many_owned(queue_cost(response)).await.ok(),
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits for the catch-up permit that was requested. Never resolves if there is no request.
+async fn wait_for_catch_up_permit(request: Option<&mut CatchUpPermitFuture>) -> Option<OwnedSemaphorePermit> {
+    match request {
+        Some(request) => request.await,
         None => std::future::pending().await,
     }
 }
@@ -438,8 +460,11 @@ fn progress_period(progress_ms: u64) -> Duration {
     Duration::from_millis(progress_ms + jitter)
 }
 
-/// etcd formats a permission error as Go prints a gRPC error, and a standalone member does the same. Hearth's
-/// clients compare the other reasons exactly.
+/// Formats the reason why a watcher was cancelled.
+///
+/// etcd formats a permission error as Go prints a gRPC error. A standalone member, which runs outside a
+/// Hearth cluster, does the same. All other reasons stay unchanged, because Hearth's clients compare them
+/// exactly.
 fn cancel_reason(node: &Node, reason: &str) -> String {
     if node.config.is_standalone() && reason == OpError::PermissionDenied.text() {
         format!("rpc error: code = PermissionDenied desc = {reason}")

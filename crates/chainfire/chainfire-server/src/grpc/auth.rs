@@ -1,6 +1,10 @@
-//! etcd's Auth service. Changes go through the Raft log. Reads are served after a read barrier.
+//! etcd's Auth service. Changes go through the Raft log. Reads are served after a read barrier, which waits
+//! until this member has applied everything that is committed.
 //!
 //! The *auth revision* counts the changes to users, roles and permissions.
+//!
+//! Administration is checked twice. The caller's *access class* follows from its credential alone and says
+//! whether it may ever administer the cluster. Its roles are checked afterwards.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::wire::etcdserverpb::{self as pb, auth_server::Auth as AuthRpc};
@@ -48,14 +52,15 @@ impl AuthService {
         AuthService { node, hasher }
     }
 
-    /// Identifies the caller and rejects identities that may never administer the cluster. This is only the
-    /// static check, which does not depend on the caller's roles.
+    /// Identifies the caller of an auth change and checks its access class. The state machine checks the
+    /// caller's roles when it applies the change.
     async fn admin_caller(&self, credential: &Credential) -> Result<Caller, Status> {
         let caller = self.node.caller(credential).await.map_err(status)?;
         caller.check_propose_admin().map_err(status)?;
         Ok(caller)
     }
 
+    /// Proposes an auth change to Raft, and returns the header for the response.
     async fn propose(&self, caller: &Caller, body: AuthBody) -> Result<Option<pb::ResponseHeader>, Status> {
         let body = LogBody::Auth(AuthRecord { body: Some(body) });
         match self.node.propose_for(caller, body).await.map_err(status)? {
@@ -75,8 +80,8 @@ impl AuthService {
         self.propose(&caller, body(request.into_inner())).await
     }
 
-    /// Identifies the caller after a read barrier, so that the permission check and the response both reflect
-    /// current state.
+    /// Checks the access class, then identifies the caller after a read barrier. The role check that follows
+    /// and the response thus both reflect current state.
     async fn caller_after_barrier(&self, credential: &Credential) -> Result<Caller, Status> {
         credential.access().check_admin().map_err(status)?;
         self.node.read_barrier().await.map_err(status)?;
@@ -110,6 +115,8 @@ impl AuthService {
     }
 
     /// Issues a token for a user whose password was checked at auth revision `revision`.
+    ///
+    /// A JWT is signed locally. A random token must be replicated, so that every member accepts it.
     async fn issue_token(&self, name: &str, revision: u64) -> Result<TokenOutcome, Status> {
         if let TokenProvider::Jwt(jwt) = &self.node.tokens {
             let token = jwt
@@ -269,9 +276,10 @@ impl AuthRpc for AuthService {
         self.node.require_leader(request.metadata())?;
         let caller = self.admin_caller(&Credential::from_request(&request)).await?;
         let message = request.into_inner();
-        let hash = if message.password.is_empty() {
-            // The client supplied the hash. An empty hash matches no password. etcd has no specific error for
-            // a malformed hash.
+        // Without a password, the request carries a ready-made hash. An empty hash matches no password.
+        let is_already_hashed = message.password.is_empty();
+        let hash = if is_already_hashed {
+            // etcd has no specific error for a malformed hash, and returns this message.
             STANDARD.decode(&message.hashed_password).map_err(|_| {
                 Status::unknown("auth: authentication failed, password was given for no password user")
             })?
@@ -365,8 +373,9 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
         // Reject permission types that this release does not know before they reach the Raft log.
-        let parsed = request.get_ref().perm.clone().map(permission).transpose();
-        parsed.map_err(status)?;
+        if let Some(requested) = request.get_ref().perm.clone() {
+            permission(requested).map_err(status)?;
+        }
         let header = self
             .propose_change(request, AuthBody::RoleGrantPermission)
             .await?;

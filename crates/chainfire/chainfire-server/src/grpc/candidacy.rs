@@ -40,7 +40,8 @@ pub(crate) struct Candidate {
     pub(crate) lease: i64,
 }
 
-/// Builds a status with code `Unknown`, which is how etcd reports errors from its in-process client.
+/// Builds a status with code `Unknown`. etcd runs locks and elections on an in-process client, and reports
+/// all of that client's errors with this code.
 pub(crate) fn unknown_status(error: impl Into<String>) -> Status {
     Status::new(Code::Unknown, error)
 }
@@ -57,7 +58,8 @@ pub(crate) fn relay_status(error: Status) -> Status {
 /// Returns the lease to use for a call. Renews the caller's lease, or grants a new one if `lease` is 0. The
 /// new lease expires unless the caller renews it.
 pub(crate) async fn session_lease(local: &LocalServices, lease: i64) -> Result<i64, Status> {
-    if lease == 0 {
+    let caller_has_lease = lease != 0;
+    if !caller_has_lease {
         let grant = pb::LeaseGrantRequest {
             ttl: SESSION_TTL_S,
             // The server chooses the ID.
@@ -133,6 +135,7 @@ pub(crate) fn range_kvs(reply: Option<&pb::ResponseOp>) -> &[KeyValue] {
     }
 }
 
+/// Returns the revision in a response header, or 0 if the header is missing.
 pub(crate) fn revision_of(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
@@ -167,12 +170,12 @@ impl Candidate {
             failure,
         };
         let reply = local.kv().txn(txn).await.map_err(relay_status)?.into_inner();
-        let revision = if reply.succeeded {
+        let was_created = reply.succeeded;
+        let revision = if was_created {
             revision_of(reply.header.as_ref())
         } else {
-            range_kvs(reply.responses.first())
-                .first()
-                .map_or(0, |kv| kv.create_revision)
+            let existing = range_kvs(reply.responses.first()).first();
+            existing.map_or(0, |kv| kv.create_revision)
         };
         let candidate = Candidate {
             local,
@@ -186,6 +189,7 @@ impl Candidate {
     /// Waits until no candidate is older than this one.
     pub(crate) async fn wait(&self, name: &[u8]) -> Result<(), Status> {
         let (key, range_end) = candidate_range(name);
+        // Reads the newest of the candidates that are older than this one.
         let predecessor_request = pb::RangeRequest {
             key,
             range_end,
@@ -221,7 +225,7 @@ impl Candidate {
     }
 }
 
-/// Opens a watch on a key range, starting at `start_revision`.
+/// Opens a watch on a key range, starting at `start_revision`. An empty `range_end` watches only `key`.
 pub(crate) async fn watch(
     local: &LocalServices,
     key: Bytes,
@@ -263,8 +267,8 @@ pub(crate) async fn next_watch_response(
     Ok(Some(reply))
 }
 
-/// Waits until `key` is deleted. Also returns if the watch was compacted, so the caller must check the state
-/// again.
+/// Waits until `key` is deleted at or after revision `from`. Also returns if that revision was compacted, so
+/// the caller must check the state again.
 async fn wait_for_deletion(local: &LocalServices, key: Bytes, from: i64) -> Result<(), Status> {
     let mut stream = watch(local, key, Bytes::new(), from).await?;
     while let Some(reply) = next_watch_response(&mut stream).await? {
@@ -280,6 +284,7 @@ async fn wait_for_deletion(local: &LocalServices, key: Bytes, from: i64) -> Resu
 /// disconnects.
 #[derive(Debug)]
 pub(crate) struct WithdrawOnDrop {
+    /// `None` once the guard is disarmed.
     candidate: Option<Candidate>,
     tasks: Tasks,
 }

@@ -30,7 +30,7 @@ impl ClusterService {
     fn members(&self, membership: &Membership) -> Vec<pb::Member> {
         let table = self.node.shared.members();
         let config = &self.node.config;
-        let member = |member: &raft_host::Member| {
+        let to_wire = |member: &raft_host::Member| {
             // A member publishes its name, URLs and disk id when it first starts. Until then `disk` is 0.
             let published = table.get(member.id).filter(|record| record.disk != 0);
             // Until a member has published its record, take its name and URLs from the configuration.
@@ -38,22 +38,26 @@ impl ClusterService {
                 .members
                 .iter()
                 .find(|configured| config.node_id(&configured.name) == member.id);
-            let (name, client_ur_ls) = match (published, configured) {
-                (Some(record), _) => (record.name.clone(), record.client_urls.clone()),
-                (None, Some(configured)) => (configured.name.clone(), config.client_urls(&configured.client)),
-                (None, None) => (String::new(), Vec::new()),
+            let (name, client_urls) = if let Some(record) = published {
+                (record.name.clone(), record.client_urls.clone())
+            } else if let Some(configured) = configured {
+                (configured.name.clone(), config.client_urls(&configured.client))
+            } else {
+                (String::new(), Vec::new())
             };
             pb::Member {
                 id: member.id,
                 name,
+                // prost turns etcd's `peerURLs` and `clientURLs` into these names.
                 peer_ur_ls: urls::display_urls(&member.address),
-                client_ur_ls,
+                client_ur_ls: client_urls,
                 is_learner: member.learner,
             }
         };
-        membership.members.iter().map(member).collect()
+        membership.members.iter().map(to_wire).collect()
     }
 
+    /// Checks that the caller may change the membership, and makes the change.
     async fn change<T: Sync>(&self, request: &Request<T>, change: Change) -> Result<ChangeOutcome, Status> {
         self.node.require_leader(request.metadata())?;
         let credential = Credential::from_request(request);

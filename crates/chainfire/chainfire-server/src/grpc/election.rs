@@ -106,12 +106,14 @@ impl Election for ElectionService {
         let (candidate, reply) = Candidate::enter(local, &name, lease, value.clone(), extra_read).await?;
         let withdraw_guard = WithdrawOnDrop::new(&candidate, &self.tasks);
         // If this lease is already a candidate, it keeps its place in the queue and takes the new value.
+        let was_already_candidate = !reply.succeeded;
         let existing = range_kvs(reply.responses.first()).first();
-        if !reply.succeeded && existing.is_some_and(|existing| existing.value != value) {
+        if was_already_candidate && existing.is_some_and(|existing| existing.value != value) {
             // On failure, dropping the guard withdraws the candidate.
             proclaim(&candidate, value).await?;
         }
-        // Only a client that disconnects during the wait is withdrawn. After an error its key stays.
+        // The guard is for a client that disconnects during the wait. If the wait fails, the key stays, so
+        // the guard is disarmed before the error is returned.
         let wait_result = candidate.wait(&name).await;
         withdraw_guard.disarm();
         wait_result?;
@@ -163,22 +165,22 @@ impl Election for ElectionService {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let local = LocalServices::for_request(&self.routes, &request);
         let name = request.into_inner().name;
-        let (leaders, stream) = mpsc::channel(OBSERVER_QUEUE_CAPACITY);
+        let (updates, stream) = mpsc::channel(OBSERVER_QUEUE_CAPACITY);
         self.tasks
             .spawn("election observer", Kind::Background, async move {
-                let closed = leaders.clone();
                 let observer = Observer {
                     local,
                     name,
-                    leaders: leaders.clone(),
+                    updates: updates.clone(),
                 };
                 // At shutdown the member ends the underlying watch, which ends the observer.
                 let result = tokio::select! {
-                    () = closed.closed() => return Ok(()),
+                    // The client has disconnected.
+                    () = updates.closed() => return Ok(()),
                     result = observer.run() => result,
                 };
                 if let Err(error) = result {
-                    let _ = leaders.send(Err(error)).await;
+                    let _ = updates.send(Err(error)).await;
                 }
                 Ok(())
             });
@@ -203,24 +205,23 @@ enum ClientState {
 struct Observer {
     local: LocalServices,
     name: Bytes,
-    leaders: mpsc::Sender<Result<LeaderResponse, Status>>,
+    updates: mpsc::Sender<Result<LeaderResponse, Status>>,
 }
 
 impl Observer {
+    /// Follows one leader after another, until the client disconnects.
     async fn run(&self) -> Result<(), Status> {
         loop {
             let reply = self.local.kv().range(oldest_candidate_request(&self.name)).await;
             let reply = reply.map_err(relay_status)?.into_inner();
-            let (header, kv) = match reply.kvs.into_iter().next() {
-                Some(kv) => (reply.header, kv),
-                None => match self
-                    .wait_for_candidate(revision_of(reply.header.as_ref()))
-                    .await?
-                {
-                    Some(leader) => leader,
-                    // The watch was compacted, so read the candidates again.
-                    None => continue,
-                },
+            let read_revision = revision_of(reply.header.as_ref());
+            let leader = match reply.kvs.into_iter().next() {
+                Some(kv) => Some((reply.header, kv)),
+                None => self.wait_for_candidate(read_revision).await?,
+            };
+            let Some((header, kv)) = leader else {
+                // The watch was compacted, so read the candidates again.
+                continue;
             };
             let key = kv.key.clone();
             let from = revision_of(header.as_ref()) + 1;
@@ -249,7 +250,8 @@ impl Observer {
                 .find(|event| event.r#type() == EventType::Put)
                 .and_then(|event| event.kv);
             if let Some(kv) = put {
-                // The caller resumes after the header's revision, so it must be that of this put.
+                // The caller watches the leader from the revision after this header's. So the header must
+                // carry the revision of this put, or later changes would be skipped.
                 let revision = kv.mod_revision;
                 let header = reply
                     .header
@@ -260,7 +262,8 @@ impl Observer {
         Ok(None)
     }
 
-    /// Sends each value that the leader proclaims until its key is deleted.
+    /// Sends each value that the leader proclaims, until its key is deleted or the watch is compacted. In
+    /// both cases it returns `Connected`, and the caller looks for the leader again.
     async fn follow_leader(&self, key: Bytes, from: i64) -> Result<ClientState, Status> {
         let mut stream = watch(&self.local, key, Bytes::new(), from).await?;
         while let Some(reply) = next_watch_response(&mut stream).await? {
@@ -280,10 +283,9 @@ impl Observer {
         Ok(ClientState::Connected)
     }
 
-    /// Sends one update.
     async fn send_leader(&self, header: Option<pb::ResponseHeader>, kv: KeyValue) -> ClientState {
         let reply = LeaderResponse { header, kv: Some(kv) };
-        match self.leaders.send(Ok(reply)).await {
+        match self.updates.send(Ok(reply)).await {
             Ok(()) => ClientState::Connected,
             Err(_) => ClientState::Disconnected,
         }

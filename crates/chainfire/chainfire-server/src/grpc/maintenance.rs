@@ -34,10 +34,9 @@ pub(crate) struct MaintenanceService {
 
 impl MaintenanceService {
     pub(crate) fn new(node: Node) -> MaintenanceService {
-        let snapshots = Arc::new(Semaphore::new(snapshot::MAX_STREAMS));
         MaintenanceService {
             node,
-            snapshot_permits: snapshots,
+            snapshot_permits: Arc::new(Semaphore::new(snapshot::MAX_STREAMS)),
         }
     }
 }
@@ -52,6 +51,7 @@ impl Maintenance for MaintenanceService {
         let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         let message = request.into_inner();
+        // `kind` is `None` if the request names no known alarm type. `Get` then lists all alarms.
         let kind = convert::alarm_kind(message.alarm);
         let alarms = match (AlarmAction::try_from(message.action), kind) {
             (Ok(AlarmAction::Get), kind) => {
@@ -67,19 +67,13 @@ impl Maintenance for MaintenanceService {
             }
             (Ok(AlarmAction::Activate | AlarmAction::Deactivate), Some(_)) => {
                 caller.check_admin().map_err(status)?;
-                match self
-                    .node
-                    .propose_for(&caller, LogBody::Alarm(message))
-                    .await
-                    .map_err(status)?
-                {
-                    ReplyBody::Alarms(reply) => reply.alarms,
-                    _ => {
-                        return Err(Status::internal(
-                            "the state machine returned an unexpected response",
-                        ));
-                    }
-                }
+                let reply = self.node.propose_for(&caller, LogBody::Alarm(message)).await;
+                let ReplyBody::Alarms(reply) = reply.map_err(status)? else {
+                    return Err(Status::internal(
+                        "the state machine returned an unexpected response",
+                    ));
+                };
+                reply.alarms
             }
             // As in etcd, a request without a valid alarm type or action changes nothing.
             (Ok(AlarmAction::Activate | AlarmAction::Deactivate), None) | (Err(_), _) => Vec::new(),
@@ -104,15 +98,16 @@ impl Maintenance for MaintenanceService {
             .await
             .ok_or_else(|| status(OpError::Stopped))?;
         let (db_size, db_size_in_use) = self.node.shared.sizes();
+        let leader_id = raft.leader.leader;
         let mut errors = Vec::new();
-        if raft.leader.leader.is_none() {
+        if leader_id.is_none() {
             errors.push(OpError::NoLeader.text().to_owned());
         }
         if self.node.disk_full() {
             errors.push("NOSPACE: the disk is full".to_owned());
         }
         for alarm in self.node.shared.store().alarms().iter().map(convert::alarm) {
-            // Same format as etcd.
+            // This is etcd's format, including the trailing space.
             errors.push(format!(
                 "memberID:{} alarm:{} ",
                 alarm.member_id,
@@ -123,7 +118,7 @@ impl Maintenance for MaintenanceService {
             header: self.node.header(),
             version: ETCD_VERSION.to_owned(),
             db_size: saturating_i64(db_size),
-            leader: raft.leader.leader.unwrap_or(0),
+            leader: leader_id.unwrap_or(0),
             raft_index: raft.commit,
             raft_term: raft.leader.term,
             raft_applied_index: raft.applied,
@@ -137,10 +132,12 @@ impl Maintenance for MaintenanceService {
             db_size_quota: saturating_i64(self.node.config.quota_bytes),
             downgrade_info: None,
         });
-        if raft.leader.leader.is_none() {
+        if leader_id.is_none() {
             // An extension of etcd's API: how long this member has been without a leader.
-            let for_ms = MetadataValue::from(self.node.leaderless.elapsed_ms());
-            response.metadata_mut().insert(leaderless::METADATA_KEY, for_ms);
+            let leaderless_ms = MetadataValue::from(self.node.leaderless.elapsed_ms());
+            response
+                .metadata_mut()
+                .insert(leaderless::METADATA_KEY, leaderless_ms);
         }
         Ok(response)
     }
@@ -165,7 +162,7 @@ impl Maintenance for MaintenanceService {
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.check_admin().map_err(status)?;
         let revision = request.into_inner().revision;
-        let _timer = self.node.shared.activity.hash_by_revision.start();
+        let _duration_metric = self.node.shared.activity.hash_by_revision.start();
         let checksum = self.node.scan(move |tables| hash_kv(tables, revision)).await?;
         let checksum = checksum.map_err(|error| match error {
             HashRevisionError::Future => status(OpError::FutureRevision),
@@ -205,7 +202,7 @@ impl Maintenance for MaintenanceService {
         let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.check_admin().map_err(status)?;
-        let _timer = self.node.shared.activity.hash.start();
+        let _duration_metric = self.node.shared.activity.hash.start();
         let checksum = self.node.scan(hash_all).await?;
         Ok(Response::new(pb::HashResponse {
             header: self.node.header_at(checksum.revision),
@@ -248,6 +245,7 @@ fn downgrade_error(request: &pb::DowngradeRequest) -> OpError {
     let parts: Vec<&str> = numbers.split('.').collect();
     let numeric = parts.iter().all(|part| part.parse::<u64>().is_ok());
     if numeric && (2..=3).contains(&parts.len()) {
+        // The version is well-formed, but no version is a valid target.
         OpError::InvalidDowngradeTargetVersion
     } else {
         OpError::WrongDowngradeVersionFormat

@@ -1,8 +1,9 @@
-//! `Maintenance.Snapshot`: streams a backup of this member's state. A standalone member uses etcd's format, so that
-//! existing backup jobs and `etcdutl` keep working.
+//! `Maintenance.Snapshot`: streams a backup of this member's state. A standalone member, which runs outside a
+//! Hearth cluster, uses etcd's format, so that existing backup jobs and `etcdutl` keep working.
 //!
-//! The first chunk carries the total length, so the state is read twice from one snapshot. Nothing is buffered in memory or
-//! on the disk, which may be full or failing.
+//! The first chunk carries the total length. So the state is read twice from one snapshot: once to measure
+//! it, and once to send it. The file is not buffered in memory, nor on the disk, which may be full or
+//! failing.
 
 use std::sync::Arc;
 
@@ -35,9 +36,9 @@ type ChunkResult = Result<pb::SnapshotResponse, Status>;
 /// Starts a snapshot stream. The snapshot is taken after this call begins.
 pub(crate) async fn stream(
     node: &Node,
-    streams: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
 ) -> Result<impl Stream<Item = ChunkResult> + Send + use<>, Status> {
-    let permit = streams
+    let permit = permits
         .clone()
         .try_acquire_owned()
         .map_err(|_| status(OpError::TooManyRequests))?;
@@ -59,11 +60,11 @@ pub(crate) async fn stream(
     // The task ends when everything is sent, or when the client disconnects and thereby closes the channel.
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let snapshot = match capture_snapshot(&node.shared, origin) {
-            Ok(snapshot) => snapshot,
-            Err(error) => return drop(sender.blocking_send(Err(storage_status(&error)))),
+        let result = match capture_snapshot(&node.shared, origin) {
+            Ok(snapshot) => send(&node, &snapshot, &sender),
+            Err(error) => Err(storage_status(&error)),
         };
-        if let Err(error) = send(&node, &snapshot, &sender) {
+        if let Err(error) = result {
             // Sending fails only if the client has disconnected.
             let _ = sender.blocking_send(Err(error));
         }
@@ -104,7 +105,8 @@ struct Chunker<'a> {
     buffer: Vec<u8>,
     /// Bytes that have not been pushed yet.
     remaining: u64,
-    /// Length of the trailing checksum, which etcd sends in a separate response without a header.
+    /// Length of the trailing checksum, which etcd sends in a separate response without a header. It is 0 in
+    /// Chainfire's own format, whose checksum is sent like any other bytes.
     trailer_bytes: u64,
 }
 
@@ -122,8 +124,9 @@ impl Chunker<'_> {
             self.buffer.extend_from_slice(head);
             self.remaining = self.remaining.saturating_sub(head.len() as u64);
             bytes = tail;
-            let is_end_of_section = self.remaining == self.trailer_bytes || self.remaining == 0;
-            if self.buffer.len() == CHUNK_BYTES || is_end_of_section {
+            let is_at_trailer = self.remaining == self.trailer_bytes;
+            let is_at_end = self.remaining == 0;
+            if self.buffer.len() == CHUNK_BYTES || is_at_trailer || is_at_end {
                 let is_trailer = self.remaining < self.trailer_bytes;
                 let chunk = pb::SnapshotResponse {
                     header: if is_trailer { None } else { self.header },

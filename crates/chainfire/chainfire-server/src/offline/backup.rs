@@ -53,7 +53,8 @@ pub enum BackupError {
 /// A summary of a verified backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BackupInfo {
-    /// The cluster's name, with its incarnation.
+    /// The cluster's name. After a restore or recovery it has a suffix, the *incarnation*, which
+    /// distinguishes the new cluster from the old one.
     pub cluster: String,
     /// The cluster ID that clients see.
     pub cluster_id: u64,
@@ -99,6 +100,7 @@ pub fn check_backup(path: &Path) -> Result<BackupInfo, BackupError> {
     check_with(path, Checksum::Verify)
 }
 
+/// Like [`check_backup`], but the checksum of an etcd snapshot can be skipped.
 pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, BackupError> {
     if etcd::is_snapshot(path) {
         return etcd::check(path, checksum);
@@ -197,6 +199,7 @@ impl HashingReader {
         }
     }
 
+    /// Fills `buffer` and adds its bytes to the digest.
     fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
         self.file.read_exact(buffer).map_err(|source| {
             if source.kind() == io::ErrorKind::UnexpectedEof {
@@ -213,13 +216,20 @@ impl HashingReader {
         Ok(())
     }
 
-    fn read_header(&mut self) -> Result<BackupHeader, BackupError> {
-        let mut prefix = [0; PREFIX_BYTES];
-        if self.length < PREFIX_BYTES as u64 + DIGEST_BYTES {
-            let reason = format!("it has only {} bytes", self.length);
-            let path = self.path.clone();
-            return Err(BackupError::NotABackup { path, reason });
+    fn not_a_backup(&self, reason: impl Into<String>) -> BackupError {
+        BackupError::NotABackup {
+            path: self.path.clone(),
+            reason: reason.into(),
         }
+    }
+
+    fn read_header(&mut self) -> Result<BackupHeader, BackupError> {
+        if self.length < PREFIX_BYTES as u64 + DIGEST_BYTES {
+            return Err(self.not_a_backup(format!("it has only {} bytes", self.length)));
+        }
+
+        // The prefix is the magic number and two `u32`s: the format and the header's length.
+        let mut prefix = [0; PREFIX_BYTES];
         self.read_exact(&mut prefix)?;
         let (magic, rest) = prefix.split_at(MAGIC.len());
         if magic != MAGIC {
@@ -227,10 +237,8 @@ impl HashingReader {
                 "it is compressed; unpack it first"
             } else {
                 "its header is unknown, and it is no snapshot of etcd (a bbolt file) either"
-            }
-            .to_owned();
-            let path = self.path.clone();
-            return Err(BackupError::NotABackup { path, reason });
+            };
+            return Err(self.not_a_backup(reason));
         }
         let u32_at = |at: usize| {
             let bytes = rest.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
@@ -242,6 +250,8 @@ impl HashingReader {
             let path = self.path.clone();
             return Err(BackupError::NewerFormat { path, found: format });
         }
+
+        // An intact file is a whole number of sectors, followed by the digest.
         if self.length % SECTOR_BYTES != DIGEST_BYTES {
             return Err(self.damaged(format!(
                 "its length of {} bytes is invalid: it is truncated or has trailing data",
@@ -270,13 +280,12 @@ impl HashingReader {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut padding_is_valid = true;
         while self.offset < self.body_end() {
-            let remaining = usize::try_from(self.body_end() - self.offset).unwrap_or(READ_BUFFER_BYTES);
-            let chunk = buffer
-                .get_mut(..remaining.min(READ_BUFFER_BYTES))
-                .unwrap_or_default();
+            let remaining = usize::try_from(self.body_end() - self.offset).unwrap_or(usize::MAX);
+            let chunk = &mut buffer[..remaining.min(READ_BUFFER_BYTES)];
             let chunk_offset = self.offset;
             self.read_exact(chunk)?;
             if reader.is_complete() {
+                // The records ended in an earlier chunk, so all of this chunk is padding.
                 padding_is_valid &= chunk.iter().all(|byte| *byte == 0);
                 continue;
             }
@@ -293,8 +302,9 @@ impl HashingReader {
             }
             if reader.is_complete() {
                 // The records ended within this chunk, and the rest of it is padding.
-                padding_is_valid &= reader.unconsumed().len() < SECTOR_BYTES as usize
-                    && reader.unconsumed().iter().all(|byte| *byte == 0);
+                let padding = reader.unconsumed();
+                let is_all_zero = padding.iter().all(|byte| *byte == 0);
+                padding_is_valid &= is_all_zero && padding.len() < SECTOR_BYTES as usize;
             }
         }
         if !reader.is_complete() {

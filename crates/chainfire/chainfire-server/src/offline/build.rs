@@ -41,13 +41,14 @@ impl<'a> DataDirBuilder<'a> {
         let member = &config.chainfire.member;
         let staging_dir = data_dir::create_staging(&config.service.data_dir)?;
         if config.chainfire.is_standalone() {
+            // A standalone member stands in for etcd, whose data directory only the owner can read.
             let chmod_result = fs::set_permissions(&staging_dir, fs::Permissions::from_mode(0o700));
             chmod_result.map_err(data_dir::io_error("restrict the permissions of", &staging_dir))?;
         }
-        let state = staging_dir.join(STATE_DIR);
-        fs::create_dir_all(&state).map_err(data_dir::io_error("create the directory", &state))?;
+        let state_dir = staging_dir.join(STATE_DIR);
+        fs::create_dir_all(&state_dir).map_err(data_dir::io_error("create the directory", &state_dir))?;
         let engine =
-            Engine::open(&state, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
+            Engine::open(&state_dir, &ENGINE_CONFIG).map_err(|error| OfflineError::engine(member, &error))?;
         let tables = Tables::open(engine).map_err(|error| OfflineError::engine(member, &error))?;
         Ok(DataDirBuilder {
             config,
@@ -91,21 +92,20 @@ impl<'a> DataDirBuilder<'a> {
     }
 
     /// Turns the staged state into the initial state of a new cluster. Raises its revision by `bump`, and
-    /// returns the result.
+    /// returns the new revision.
     pub(super) fn rebase(&self, bump: u32) -> Result<i64, OfflineError> {
         self.open_state_machine()?
             .rebase(FIRST_ENTRY, bump)
             .map_err(|error| OfflineError::state(self.member(), &error))
     }
 
-    /// Initializes the Raft log with `members` as its membership, and writes the incarnation file.
+    /// Initializes the Raft log with the named `members` as its membership, and writes the incarnation file.
     pub(super) fn begin_log(&self, incarnation: &str, members: &[String]) -> Result<(), OfflineError> {
         let cluster = incarnation::apply_to_config(&self.config.chainfire, incarnation);
-        let peers = cluster
+        let peers: Vec<Peer> = cluster
             .members
             .iter()
-            .filter(|member| members.contains(&member.name));
-        let peers: Vec<Peer> = peers
+            .filter(|member| members.contains(&member.name))
             .map(|member| Peer {
                 id: cluster.node_id(&member.name),
                 address: member.peer.clone(),
@@ -131,10 +131,8 @@ impl<'a> DataDirBuilder<'a> {
             file.write(&self.staging_dir)
                 .map_err(|error| OfflineError::state(self.member(), &error))?;
         }
-        Ok(data_dir::write(
-            &self.staging_dir.join(incarnation::FILE),
-            incarnation,
-        )?)
+        data_dir::write(&self.staging_dir.join(incarnation::FILE), incarnation)?;
+        Ok(())
     }
 
     /// Closes and syncs the staging directory, then marks it complete.
@@ -148,14 +146,15 @@ impl<'a> DataDirBuilder<'a> {
 
 /// Checks that all configurations are valid, belong to the same cluster, and are for distinct members.
 pub(super) fn check_configs(configs: &[Config]) -> Result<(), OfflineError> {
+    let Some(first) = configs.first() else {
+        return Ok(());
+    };
     let mut seen: Vec<&str> = Vec::new();
     for config in configs {
         config.chainfire.check()?;
         let name = config.chainfire.member.as_str();
-        let is_same_cluster = configs.first().is_none_or(|first| {
-            first.chainfire.cluster == config.chainfire.cluster
-                && first.chainfire.members == config.chainfire.members
-        });
+        let is_same_cluster = first.chainfire.cluster == config.chainfire.cluster
+            && first.chainfire.members == config.chainfire.members;
         if !is_same_cluster || seen.contains(&name) {
             return Err(OfflineError::InconsistentConfigs(name.to_owned()));
         }

@@ -8,6 +8,9 @@
 //!   DIR.rebuilt -> DIR.before-STAMP          the old data is kept and never deleted
 //!   DIR/REBUILT removed                      done
 //! ```
+//!
+//! The caller chooses `TOKEN`, which identifies the run that built the directory, and `STAMP`, which names
+//! the old data.
 
 use std::{
     fs, io,
@@ -64,10 +67,10 @@ fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
 pub(crate) fn read_marker(dir: &Path) -> Result<Marker, DataDirError> {
     let path = dir.join(MARKER_FILE);
     match fs::read_to_string(&path) {
-        Ok(text) => Ok(text
-            .trim()
-            .strip_prefix(COMPLETE)
-            .map_or(Marker::Building, |token| Marker::Complete(token.to_owned()))),
+        Ok(text) => match text.trim().strip_prefix(COMPLETE) {
+            Some(token) => Ok(Marker::Complete(token.to_owned())),
+            None => Ok(Marker::Building),
+        },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Marker::None),
         Err(error) => Err(io_error("read", &path)(error)),
     }
@@ -99,8 +102,10 @@ pub(crate) fn mark_complete(staging: &Path, token: &str) -> Result<(), DataDirEr
     write(&staging.join(MARKER_FILE), &format!("{COMPLETE}{token}\n"))
 }
 
-/// Replaces `dir` with its staging directory if that is complete. The old data moves to a directory with
-/// `stamp` in its name, whose path is returned. Safe to repeat after a crash at any point.
+/// Replaces `dir` with its staging directory if that is complete. Safe to repeat after a crash at any point.
+///
+/// The old data moves to a directory with `stamp` in its name. Returns that directory, or `None` if there was
+/// no old data to move.
 pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDirError> {
     let staging = staging_path(dir);
     if let Marker::Complete(_) = read_marker(&staging)? {
@@ -110,15 +115,16 @@ pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDi
             let was_exchanged = exchange(&staging, dir)?;
             if !was_exchanged {
                 // The file system has no atomic exchange. A crash between these two renames leaves no `dir`,
-                // which the next run handles in the branch above.
-                let name = set_aside(dir, stamp)?;
+                // and the next run then only renames the staging directory.
+                let old_data_dir = set_aside(dir, stamp)?;
                 rename(&staging, dir)?;
                 remove_marker(dir)?;
-                return Ok(Some(name));
+                return Ok(Some(old_data_dir));
             }
         }
     }
-    // After an exchange, the old data is at the staging path.
+    // After an exchange, in this run or an interrupted one, the old data is at the staging path. An
+    // incomplete build that is still there is moved aside in the same way.
     let mut old_data_dir = None;
     if staging.exists() {
         if is_empty(&staging)? {
@@ -126,9 +132,9 @@ pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDi
                 .and_then(|()| durable::sync_parent(&staging))
                 .map_err(io_error("remove", &staging))?;
         } else {
-            let name = unused_path(dir, stamp);
-            rename(&staging, &name)?;
-            old_data_dir = Some(name);
+            let new_path = unused_path(dir, stamp);
+            rename(&staging, &new_path)?;
+            old_data_dir = Some(new_path);
         }
     }
     remove_marker(dir)?;
@@ -137,9 +143,9 @@ pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDi
 
 /// Renames `dir` to an unused name that contains `stamp`, and returns the new path.
 pub(crate) fn set_aside(dir: &Path, stamp: &str) -> Result<PathBuf, DataDirError> {
-    let name = unused_path(dir, stamp);
-    rename(dir, &name)?;
-    Ok(name)
+    let new_path = unused_path(dir, stamp);
+    rename(dir, &new_path)?;
+    Ok(new_path)
 }
 
 /// Removes the marker file.
@@ -157,14 +163,17 @@ fn exchange(staging: &Path, dir: &Path) -> Result<bool, DataDirError> {
     durable::exchange(staging, dir).map_err(io_error("swap in the rebuilt directory for", dir))
 }
 
-/// Returns `DIR.before-STAMP`, with a number appended if that name is taken.
+/// Returns `DIR.before-STAMP`, with a number appended if that name is taken. If all numbers are taken too,
+/// returns the plain name.
 fn unused_path(dir: &Path, stamp: &str) -> PathBuf {
-    let first = with_suffix(dir, &format!(".before-{stamp}"));
-    let others = (2..MAX_NAME_ATTEMPTS).map(|n| with_suffix(dir, &format!(".before-{stamp}-{n}")));
-    std::iter::once(first.clone())
-        .chain(others)
-        .find(|name| !name.exists())
-        .unwrap_or(first)
+    let plain = with_suffix(dir, &format!(".before-{stamp}"));
+    if !plain.exists() {
+        return plain;
+    }
+    (2..MAX_NAME_ATTEMPTS)
+        .map(|n| with_suffix(dir, &format!(".before-{stamp}-{n}")))
+        .find(|numbered| !numbered.exists())
+        .unwrap_or(plain)
 }
 
 /// Writes a small file atomically and durably.
@@ -206,9 +215,12 @@ mod tests {
                 fs::write(staging.join("data"), "new").unwrap();
                 staging
             };
+
+            // Take the steps by hand, up to the one after which the run is interrupted.
             let staging = build();
             if last_step == "building" {
                 assert_eq!(read_marker(&staging_path(&dir)).unwrap(), Marker::Building);
+                // The next run starts the build over.
                 build();
             }
             mark_complete(&staging, "t").unwrap();
@@ -223,6 +235,8 @@ mod tests {
             if last_step == "done" {
                 remove_marker(&dir).unwrap();
             }
+
+            // The next run finishes the swap.
             swap_in(&dir, "now").unwrap();
             assert_eq!(text(&dir.join("data")), "new", "{last_step}");
             assert_eq!(text(&old.join("data")), "old", "{last_step}");
@@ -277,6 +291,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join(MARKER_FILE);
         assert!(is_empty(&file).unwrap());
+        // A regular file cannot be listed as a directory, and this content is not valid UTF-8.
         fs::write(&file, b"\xff").unwrap();
         is_empty(&file).unwrap_err();
         read_marker(root.path()).unwrap_err();

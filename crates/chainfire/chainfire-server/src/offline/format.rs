@@ -31,7 +31,7 @@ const FRAME_BYTES: usize = 256 << 10;
 /// Metadata about the cluster and the state in a backup.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BackupHeader {
-    /// The cluster's name, with its incarnation.
+    /// The cluster's name, including the suffix that a restore or recovery adds to it.
     #[prost(string, tag = "1")]
     pub(crate) cluster: String,
     #[prost(uint64, tag = "2")]
@@ -92,13 +92,14 @@ pub(crate) enum BackupWriteError<E> {
 }
 
 impl StateSnapshot {
+    /// Encodes everything that precedes the export: the prefix and the header.
     fn encode_header(&self) -> Vec<u8> {
         let header = self.header.encode_to_vec();
-        let mut head = MAGIC.to_vec();
-        head.extend_from_slice(&FORMAT.to_le_bytes());
-        head.extend_from_slice(&u32::try_from(header.len()).unwrap_or(u32::MAX).to_le_bytes());
-        head.extend_from_slice(&header);
-        head
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend_from_slice(&FORMAT.to_le_bytes());
+        bytes.extend_from_slice(&u32::try_from(header.len()).unwrap_or(u32::MAX).to_le_bytes());
+        bytes.extend_from_slice(&header);
+        bytes
     }
 
     fn export(&self) -> Export {
@@ -117,7 +118,9 @@ impl StateSnapshot {
             .map_err(|error| error.to_string())?
         {
             let batches = reader.feed(&frame).map_err(|error| error.to_string())?;
-            batches.into_iter().try_for_each(&mut *on_records)?;
+            for batch in batches {
+                on_records(batch)?;
+            }
         }
         Ok(())
     }
@@ -149,13 +152,10 @@ impl StateSnapshot {
         while let Some(frame) = export.next_chunk(FRAME_BYTES).map_err(BackupWriteError::Engine)? {
             put(&frame)?;
         }
-        let zeros = [0; 512];
         let padding_len = length.next_multiple_of(SECTOR_BYTES) - length;
-        let padding_len = usize::try_from(padding_len).unwrap_or_default();
-        if let Some((padding, _)) = zeros.split_at_checked(padding_len) {
-            digest.update(padding);
-            sink(padding).map_err(BackupWriteError::Sink)?;
-        }
+        let padding = vec![0_u8; padding_len as usize];
+        digest.update(&padding);
+        sink(&padding).map_err(BackupWriteError::Sink)?;
         sink(&digest.finalize()).map_err(BackupWriteError::Sink)
     }
 }

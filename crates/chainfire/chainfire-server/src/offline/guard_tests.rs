@@ -1,5 +1,10 @@
-//! Tests of the safety checks in the offline tools: backup validation behind the checksum (which bit-flip
-//! tests cannot reach), the checks on a restore's target directory, and the choice of survivor in a recovery.
+//! Tests of the safety checks in the offline tools:
+//!
+//! - the validation of a backup whose checksum is correct, which tests that flip bits cannot reach
+//! - the checks on a restore's target directory
+//! - the choice of the member whose data a recovery uses (the *survivor*)
+//!
+//! A `bump` is the amount by which a restore or recovery raises the revision.
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +28,8 @@ fn valid_backup() -> Vec<u8> {
     backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX, None)
 }
 
-/// Builds a backup with a valid checksum. A record is a keyspace, a key and a value.
+/// Builds a backup with a valid checksum and the given header fields. It is empty, or holds one `record`: a
+/// keyspace, a key and a value.
 fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'static [u8])>) -> Vec<u8> {
     let engine = Engine::memory(&MemoryDisk::new());
     let mut keyspaces = Vec::new();
@@ -44,11 +50,8 @@ fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'st
         keyspaces,
     };
     let mut bytes = Vec::new();
-    assert!(
-        snapshot
-            .write(|chunk| std::io::Write::write_all(&mut bytes, chunk))
-            .is_ok()
-    );
+    let result = snapshot.write(|chunk| std::io::Write::write_all(&mut bytes, chunk));
+    assert!(result.is_ok());
     bytes
 }
 
@@ -61,6 +64,7 @@ fn edited_backup(edit: impl FnOnce(&mut [u8])) -> Vec<u8> {
     [&bytes[..], &digest[..]].concat()
 }
 
+/// The configuration of `m1`, the only member of its cluster.
 fn config(dir: &Path) -> Config {
     let text = format!(
         r#"
@@ -87,6 +91,7 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
         fs::write(&path, bytes).unwrap();
         check_backup(&path)
     };
+    // The unedited backup passes, so each failure below is caused by its edit.
     check(edited_backup(|_| ())).unwrap();
     assert!(matches!(
         // The format number follows the magic.
@@ -94,9 +99,12 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
         Err(BackupError::NewerFormat { .. })
     ));
     assert!(matches!(
+        // The file starts with the magic.
         check(edited_backup(|bytes| bytes[0] += 1)),
         Err(BackupError::NotABackup { .. })
     ));
+
+    // The padding is not zero, or the header contradicts the content.
     for (case, bytes) in [
         (
             "data after its end",
@@ -113,6 +121,8 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
     ] {
         assert!(matches!(check(bytes), Err(BackupError::Damaged { .. })), "{case}");
     }
+
+    // A record that cannot be decoded is refused in each of these keyspaces, as is an unknown keyspace.
     for keyspace in ["revisions", "history", "keys", "leases", "members", "unknown"] {
         let bytes = backup(
             EMPTY_REVISION,
@@ -140,6 +150,7 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     restore_from(backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX, None)).unwrap_err();
     assert!(!data_dir.exists());
 
+    // The data directory already holds a file.
     fs::create_dir(data_dir).unwrap();
     fs::write(data_dir.join("data"), "kept").unwrap();
     assert!(matches!(
@@ -188,16 +199,20 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
     use Condition::{Damaged, Empty, Running, Sound};
     let dir = tempfile::tempdir().unwrap();
     let configs = three_members(dir.path());
-    // `m1` has the longest log. The logs of `m2` and `m3` end in a later term, and that of `m2` is longer.
+    // `m1` has the longest log. The logs of `m2` and `m3` end in a later term, and that of `m2` is longer. So
+    // `m2` is the most up to date.
+    let last_terms = [1, 2, 2];
+    let last_indexes = [9, 6, 5];
     let inspections = |conditions: [Condition; 3]| -> Vec<Inspection> {
         let inspection = |index: usize| Inspection {
             condition: conditions[index],
-            last_term: [1, 2, 2][index],
-            last_index: [9, 6, 5][index],
+            last_term: last_terms[index],
+            last_index: last_indexes[index],
             ..inspect(&configs[index])
         };
         (0..3).map(inspection).collect()
     };
+    // Returns the chosen member's name, or a label for the error.
     let describe_choice = |inspected: &[Inspection], survivor: Option<&str>, force: bool| {
         let options = RecoverOptions {
             bump: 1,
@@ -217,7 +232,7 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
 
     let forced = true;
     let unforced = false;
-    for (conditions, survivor, force, expected) in [
+    for (conditions, requested_survivor, force, expected) in [
         ([Sound, Damaged, Empty], None, unforced, "m1"),
         ([Sound, Sound, Empty], None, unforced, "majority left"),
         ([Sound, Sound, Sound], None, forced, "m2"),
@@ -227,13 +242,14 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
         ([Sound, Empty, Running], None, forced, "running"),
     ] {
         assert_eq!(
-            describe_choice(&inspections(conditions), survivor, force),
+            describe_choice(&inspections(conditions), requested_survivor, force),
             expected,
             "{conditions:?}"
         );
     }
 
-    // Two of four members are not a majority, although the configuration lists only three.
+    // The log of `m2` lists four members, although the configuration lists only three. The two intact members
+    // are therefore not a majority, and the recovery needs no force.
     let mut grown = inspections([Sound, Sound, Empty]);
     grown[1].members = vec![String::new(); 4];
     assert_eq!(describe_choice(&grown, None, unforced), "m2");
@@ -242,12 +258,14 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
 #[test]
 fn a_new_cluster_is_built_only_from_distinct_members_of_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
+    // Changes the configuration of the second member, and checks all three.
     let check_after = |change: fn(&mut Config)| {
         let mut configs = three_members(dir.path());
         change(&mut configs[1]);
         build::check_configs(&configs)
     };
     check_after(|_| ()).unwrap();
+    // A duplicate member, another cluster, and another member list.
     let changes: [fn(&mut Config); 3] = [
         |second| second.chainfire.member = "m1".to_owned(),
         |second| second.chainfire.cluster = "other".to_owned(),
@@ -272,6 +290,7 @@ fn a_restore_with_other_options_does_not_adopt_the_directory_of_an_earlier_one()
         restore(&path, &configs, &RestoreOptions { bump, token })
     };
     restore_with_bump(1, None).unwrap();
+    // Another bump or token makes it a different restore, for which the directory is in use.
     assert!(matches!(
         restore_with_bump(2, None),
         Err(OfflineError::NotEmpty { .. })
@@ -280,6 +299,7 @@ fn a_restore_with_other_options_does_not_adopt_the_directory_of_an_earlier_one()
         restore_with_bump(1, Some("again")),
         Err(OfflineError::NotEmpty { .. })
     ));
+    // A token may not contain `#`.
     assert!(matches!(
         restore_with_bump(1, Some("a#b")),
         Err(OfflineError::Incarnation(_))

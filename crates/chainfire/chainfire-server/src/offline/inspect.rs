@@ -43,7 +43,7 @@ pub struct Inspection {
     pub condition: Condition,
     /// The reason why the data is unusable.
     pub problem: Option<String>,
-    /// The cluster's name, with its incarnation.
+    /// The cluster's name, with its *incarnation*: the suffix that a restore or recovery adds to it.
     pub cluster: String,
     /// The latest Raft term that the member took part in.
     pub term: u64,
@@ -59,7 +59,8 @@ pub struct Inspection {
     pub compacted: i64,
     /// Peer addresses of the members according to this member's log.
     pub members: Vec<String>,
-    /// Whether an interrupted `recover` or `restore` has left a staging directory.
+    /// Whether an interrupted `recover` or `restore` has left the staging directory in which it builds new
+    /// data.
     pub interrupted: bool,
 }
 
@@ -74,6 +75,7 @@ impl Inspection {
 /// error.
 pub fn inspect(config: &Config) -> Inspection {
     let dir = &config.service.data_dir;
+    let staging_marker = data_dir::read_marker(&data_dir::staging_path(dir));
     let mut inspection = Inspection {
         member: config.chainfire.member.clone(),
         data_dir: dir.clone(),
@@ -87,10 +89,8 @@ pub fn inspect(config: &Config) -> Inspection {
         revision: 0,
         compacted: 0,
         members: Vec::new(),
-        interrupted: !matches!(
-            data_dir::read_marker(&data_dir::staging_path(dir)),
-            Ok(Marker::None)
-        ),
+        // An unreadable marker also counts as an interruption.
+        interrupted: !matches!(staging_marker, Ok(Marker::None)),
     };
     match incarnation::read(dir) {
         Ok(incarnation_name) => {
@@ -106,6 +106,7 @@ pub fn inspect(config: &Config) -> Inspection {
         }
     }
     if !dir.join(LOG_DIR).is_dir() && !dir.join(STATE_DIR).is_dir() {
+        // The condition stays `Empty`.
         return inspection;
     }
     match read_state_and_log(config, &mut inspection) {
@@ -121,14 +122,16 @@ pub fn inspect(config: &Config) -> Inspection {
     inspection
 }
 
+/// Fills in `inspection` from the state and the log. Fails if either is unreadable, or if they do not fit
+/// together.
 fn read_state_and_log(config: &Config, inspection: &mut Inspection) -> Result<(), OfflineError> {
     let member = &config.chainfire.member;
     let tables = open_state(config)?;
     let log = open_log(config)?;
-    if let Some(meta) = tables
+    let meta = tables
         .meta()
-        .map_err(|error| OfflineError::storage(member, &error))?
-    {
+        .map_err(|error| OfflineError::storage(member, &error))?;
+    if let Some(meta) = meta {
         inspection.applied = meta.applied;
         inspection.revision = meta.revision;
         inspection.compacted = meta.compacted;
@@ -142,11 +145,12 @@ fn read_state_and_log(config: &Config, inspection: &mut Inspection) -> Result<()
         .into_iter()
         .map(|member| member.address)
         .collect();
-    // The log must continue the state without a gap, and the state must not be ahead of the log. A state that
-    // was never written is valid as long as the log still starts at its beginning.
+    // The log must continue the state without a gap. A new log starts right after `FIRST_ENTRY`. As long as
+    // it does, it holds all changes, so even a state that was never written (applied index 0) is valid.
     let is_log_truncated = log.first_index > super::build::FIRST_ENTRY + 1;
     let has_gap = is_log_truncated && inspection.applied + 1 < log.first_index;
-    if has_gap || inspection.applied > log.last_index {
+    let is_state_ahead = inspection.applied > log.last_index;
+    if has_gap || is_state_ahead {
         return Err(OfflineError::State {
             member: member.clone(),
             reason: format!(
@@ -188,8 +192,8 @@ fn open_log(config: &Config) -> Result<LogSummary, OfflineError> {
 pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError> {
     let identity = Identity::load(&config.tls)?;
     let unlisted = unlisted_members(config);
-    let others = config.chainfire.members.iter().chain(&unlisted);
-    let others: Vec<_> = others
+    let all_members = config.chainfire.members.iter().chain(&unlisted);
+    let others: Vec<_> = all_members
         .filter(|member| member.name != config.chainfire.member)
         .collect();
     let endpoints = others.iter().map(|member| member.client.clone());
@@ -197,17 +201,20 @@ pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError
         // There are no other members, or their addresses are invalid, so there is no member to query.
         return Ok(Vec::new());
     };
-    let statuses = client.status().await;
-    let names = statuses
-        .into_iter()
-        .filter(|(_, result)| result.as_ref().is_ok_and(|status| status.leader != 0))
-        .filter_map(|(endpoint, _)| others.iter().find(|member| member.client == endpoint))
-        .map(|member| member.name.clone());
-    Ok(names.collect())
+    let mut names = Vec::new();
+    for (endpoint, result) in client.status().await {
+        let has_leader = result.is_ok_and(|status| status.leader != 0);
+        if has_leader && let Some(member) = others.iter().find(|member| member.client == endpoint) {
+            names.push(member.name.clone());
+        }
+    }
+    Ok(names)
 }
 
-/// Returns the members that are in the Raft log but not in the configuration, named after their hosts. All
-/// hosts of a cluster use the same client port.
+/// Returns the members that are in the Raft log but not in the configuration, named after their hosts.
+///
+/// The log holds only peer addresses. The client address is derived from the host, because all hosts of a
+/// cluster use the same client port.
 fn unlisted_members(config: &Config) -> Vec<Member> {
     let settings = &config.chainfire;
     let is_unlisted = |peer: &String| {
@@ -216,8 +223,9 @@ fn unlisted_members(config: &Config) -> Vec<Member> {
             .iter()
             .all(|member| !urls::overlap(&member.peer, peer))
     };
-    let member = |peer: String| {
-        let (host, _port) = urls::endpoints(&peer).next()?.rsplit_once(':')?;
+    let member_from_peer = |peer: String| {
+        let first_endpoint = urls::endpoints(&peer).next()?;
+        let (host, _port) = first_endpoint.rsplit_once(':')?;
         let name = host.to_owned();
         Some(Member {
             client: format!("{name}:{}", settings.listen_client.port()),
@@ -229,6 +237,6 @@ fn unlisted_members(config: &Config) -> Vec<Member> {
         .members
         .into_iter()
         .filter(is_unlisted)
-        .filter_map(member)
+        .filter_map(member_from_peer)
         .collect()
 }

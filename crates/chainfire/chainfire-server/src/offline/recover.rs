@@ -1,7 +1,7 @@
 //! Recovery from quorum loss: builds a new cluster from the data of the most up-to-date surviving member.
 //!
 //! Every acknowledged write was stored on a majority. Those that reached the survivor are in its state or in
-//! its log, and it may not know that they were committed. Recovery therefore applies the entire log. This can
+//! its log. The survivor may not know that they were committed, so recovery applies its entire log. This can
 //! also apply entries that were never acknowledged, which is safe because their callers were told that the
 //! outcome is unknown.
 //!
@@ -96,10 +96,7 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
         .filter(|config| config.chainfire.member != survivor.chainfire.member)
         .collect();
     let _other_states = lock_states(&others)?;
-    let names: Vec<String> = configs
-        .iter()
-        .map(|config| config.chainfire.member.clone())
-        .collect();
+    let names = member_names(configs);
 
     // Build the new state from a copy of the survivor's state and log.
     let survivor_build = DataDirBuilder::begin(survivor)?;
@@ -130,6 +127,13 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
     })
 }
 
+fn member_names(configs: &[Config]) -> Vec<String> {
+    configs
+        .iter()
+        .map(|config| config.chainfire.member.clone())
+        .collect()
+}
+
 /// Finishes the swaps of the interrupted run that built `incarnation`.
 fn resume(
     configs: &[Config],
@@ -147,33 +151,36 @@ fn resume(
 /// Returns the incarnation of an earlier run that completed all staging directories but was interrupted while
 /// swapping them in.
 fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, OfflineError> {
-    // A complete marker's token is the incarnation of the run that wrote it.
-    let mut token = None;
+    // A complete marker holds the incarnation of the run that wrote it. The marker is in the staging
+    // directory before the swap, and in the data directory right after it.
+    let mut marked_incarnation = None;
     for config in configs {
-        if let Marker::Complete(recorded) =
-            data_dir::read_marker(&data_dir::staging_path(&config.service.data_dir))?
-        {
-            token = Some(recorded);
+        let dir = &config.service.data_dir;
+        if let Marker::Complete(recorded) = data_dir::read_marker(&data_dir::staging_path(dir))? {
+            marked_incarnation = Some(recorded);
         }
-        if let Marker::Complete(recorded) = data_dir::read_marker(&config.service.data_dir)? {
-            token = Some(recorded);
+        if let Marker::Complete(recorded) = data_dir::read_marker(dir)? {
+            marked_incarnation = Some(recorded);
         }
     }
-    let Some(token) = token else { return Ok(None) };
+    let Some(marked_incarnation) = marked_incarnation else {
+        return Ok(None);
+    };
+
     // The run can be finished only if every member's new data is either staged or already in place.
     for config in configs {
         let dir = &config.service.data_dir;
-        let is_staged =
-            data_dir::read_marker(&data_dir::staging_path(dir))? == Marker::Complete(token.clone());
+        let is_staged = data_dir::read_marker(&data_dir::staging_path(dir))?
+            == Marker::Complete(marked_incarnation.clone());
         if is_staged {
             continue;
         }
-        let is_swapped_in = incarnation::read(dir).is_ok_and(|recorded| recorded == token);
+        let is_swapped_in = incarnation::read(dir).is_ok_and(|recorded| recorded == marked_incarnation);
         if !is_swapped_in {
             return Ok(None);
         }
     }
-    Ok(Some(token))
+    Ok(Some(marked_incarnation))
 }
 
 fn stored_revision(config: &Config) -> Result<i64, OfflineError> {
@@ -194,22 +201,25 @@ fn swap_in_all(
     for config in configs {
         old_data_dirs.extend(data_dir::swap_in(&config.service.data_dir, &options.stamp)?);
     }
-    let members: Vec<String> = configs
-        .iter()
-        .map(|config| config.chainfire.member.clone())
-        .collect();
-    let first = configs.first().map(|config| &config.chainfire);
-    let configured = first.into_iter().flat_map(|first| &first.members);
-    let configured = configured.map(|member| member.name.clone());
+    let members = member_names(configs);
+    let mut missing = Vec::new();
+    let mut cluster_id = 0;
+    // All configurations describe the same cluster, so the first stands for all.
+    if let Some(first) = configs.first() {
+        for configured in &first.chainfire.members {
+            if !members.contains(&configured.name) {
+                missing.push(configured.name.clone());
+            }
+        }
+        cluster_id = incarnation::apply_to_config(&first.chainfire, incarnation).cluster_id();
+    }
     Ok(RecoveryReport {
         survivor: None,
         inspections: Vec::new(),
-        missing: configured.filter(|name| !members.contains(name)).collect(),
+        missing,
         members,
         incarnation: incarnation.to_owned(),
-        cluster_id: first.map_or(0, |first| {
-            incarnation::apply_to_config(first, incarnation).cluster_id()
-        }),
+        cluster_id,
         revision: 0,
         replayed: 0,
         old_data_dirs,
@@ -232,36 +242,41 @@ pub(super) fn choose_survivor<'a>(
             member: running.member.clone(),
         });
     }
-    let intact = inspections
+
+    let intact: Vec<&Inspection> = inspections
         .iter()
-        .filter(|inspection| inspection.condition == Condition::Sound);
+        .filter(|inspection| inspection.condition == Condition::Sound)
+        .collect();
     // The configuration does not list members that joined later, so also use the membership in each log.
-    let configured = configs.first().map_or(0, |config| config.chainfire.members.len());
-    let members = intact
-        .clone()
-        .map(|inspection| inspection.members.len())
-        .fold(configured, usize::max);
-    if intact.clone().count() > members / 2 && !options.force {
+    let mut cluster_size = configs.first().map_or(0, |config| config.chainfire.members.len());
+    for inspection in &intact {
+        cluster_size = cluster_size.max(inspection.members.len());
+    }
+    if intact.len() > cluster_size / 2 && !options.force {
         return Err(OfflineError::MajorityIntact {
-            intact: intact.count(),
-            members,
+            intact: intact.len(),
+            members: cluster_size,
         });
     }
-    let best = match &options.survivor {
-        Some(name) if !inspections.iter().any(|inspection| inspection.member == *name) => {
-            return Err(OfflineError::UnknownMember(name.clone()));
+
+    let chosen = match &options.survivor {
+        Some(name) => {
+            let is_known = inspections.iter().any(|inspection| inspection.member == *name);
+            if !is_known {
+                return Err(OfflineError::UnknownMember(name.clone()));
+            }
+            intact.into_iter().find(|inspection| inspection.member == *name)
         }
-        Some(name) => intact.clone().find(|inspection| inspection.member == *name),
-        None => intact.clone().max_by_key(|inspection| inspection.rank()),
+        None => intact.into_iter().max_by_key(|inspection| inspection.rank()),
     };
-    best.and_then(|best| {
-        configs
-            .iter()
-            .find(|config| config.chainfire.member == best.member)
-    })
-    .ok_or_else(|| OfflineError::NoSurvivor {
+    let no_survivor = || OfflineError::NoSurvivor {
         details: describe_problems(inspections),
-    })
+    };
+    let chosen = chosen.ok_or_else(no_survivor)?;
+    configs
+        .iter()
+        .find(|config| config.chainfire.member == chosen.member)
+        .ok_or_else(no_survivor)
 }
 
 /// Returns one line for each data directory, with its problem or else its condition.
@@ -300,8 +315,8 @@ fn lock_states(others: &[&Config]) -> Result<Vec<Tables>, OfflineError> {
 fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineError> {
     let member = &survivor.chainfire.member;
     let dir = &survivor.service.data_dir;
-    let copy = build.staging_dir.join(OLD_LOG_DIR);
-    data_dir::copy(&dir.join(LOG_DIR), &copy)?;
+    let log_copy = build.staging_dir.join(OLD_LOG_DIR);
+    data_dir::copy(&dir.join(LOG_DIR), &log_copy)?;
     let old_incarnation = incarnation::read(dir).map_err(|error| OfflineError::state(member, &error))?;
     let machine = build.open_state_machine()?;
     let applied_before = raft_host::StateMachine::applied_index(&machine);
@@ -313,7 +328,7 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
     };
     let host = HostConfig {
         node: own_id,
-        log_dir: copy.clone(),
+        log_dir: log_copy.clone(),
         ..HostConfig::default()
     };
     let group = GroupConfig {
@@ -326,8 +341,9 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
         member: member.clone(),
         reason: error.to_string(),
     })?;
-    fs::remove_dir_all(&copy).map_err(data_dir::io_error("remove", &copy))?;
-    // A state that was never written has applied index 0, although the log starts later.
-    let replayed_after = applied_before.max(log_summary.first_index - 1);
-    Ok(log_summary.last_index.saturating_sub(replayed_after))
+    fs::remove_dir_all(&log_copy).map_err(data_dir::io_error("remove", &log_copy))?;
+    // The replay starts after the state's applied index. A state that was never written has index 0, which is
+    // before the start of the log. The replay then starts at the log's first entry.
+    let last_skipped_index = applied_before.max(log_summary.first_index - 1);
+    Ok(log_summary.last_index.saturating_sub(last_skipped_index))
 }

@@ -1,7 +1,7 @@
 //! Creates the data directories of a new cluster from a backup.
 //!
-//! Each is built in a *staging* directory and then swapped in. The *incarnation* is a suffix of the cluster's
-//! name that gives the new cluster new IDs.
+//! Each is built in a *staging* directory and then swapped in. A *marker* file in it records that it is
+//! complete. The *incarnation* is a suffix of the cluster's name that gives the new cluster new IDs.
 
 use std::path::{Path, PathBuf};
 
@@ -83,17 +83,19 @@ pub fn restore_with(
 ) -> Result<RestoreReport, OfflineError> {
     build::check_configs(configs)?;
     let info = check_with(file, checksum)?;
-    let first = configs.first().map(|config| &config.chainfire);
-    let member_names: Vec<String> = first
-        .map(|first| first.members.iter().map(|member| member.name.clone()).collect())
-        .unwrap_or_default();
+    // All configurations describe the same cluster, so the first stands for all.
+    let cluster = configs.first().map(|config| &config.chainfire);
+    let member_names: Vec<String> = match cluster {
+        Some(cluster) => cluster.members.iter().map(|member| member.name.clone()).collect(),
+        None => Vec::new(),
+    };
     let incarnation = incarnation_of(&info, options, configs)?;
     for config in configs {
         check_target(config, &incarnation)?;
     }
 
     // Build every staging directory before the first one is swapped in.
-    let mut members = Vec::new();
+    let mut restored_now = Vec::new();
     let mut already_restored = Vec::new();
     for config in configs {
         let member = config.chainfire.member.clone();
@@ -101,7 +103,7 @@ pub fn restore_with(
             already_restored.push(member);
             continue;
         }
-        members.push(member);
+        restored_now.push(member);
         let staging = data_dir::staging_path(&config.service.data_dir);
         // An interrupted run of the same restore may have completed this directory already.
         if data_dir::read_marker(&staging)? != Marker::Complete(incarnation.clone()) {
@@ -112,10 +114,10 @@ pub fn restore_with(
         data_dir::swap_in(&config.service.data_dir, OLD_DATA_STAMP)?;
     }
 
-    let is_restored = |name: &String| members.contains(name) || already_restored.contains(name);
+    let is_restored = |name: &String| restored_now.contains(name) || already_restored.contains(name);
     Ok(RestoreReport {
-        cluster_id: first.map_or(0, |first| {
-            incarnation::apply_to_config(first, &incarnation).cluster_id()
+        cluster_id: cluster.map_or(0, |cluster| {
+            incarnation::apply_to_config(cluster, &incarnation).cluster_id()
         }),
         missing: member_names
             .into_iter()
@@ -124,56 +126,55 @@ pub fn restore_with(
         revision: info.revision.saturating_add(i64::from(options.bump)),
         backup: info,
         incarnation,
-        members,
+        members: restored_now,
         already_restored,
     })
 }
 
-/// Replaces a member's data with a database that etcd's tools have restored for the cluster `etcd_cluster`.
-/// Returns the directory that keeps the previous data.
+/// Replaces a member's data with a database that etcd's tools have restored for the cluster with the ID
+/// `etcd_cluster_id`. Returns the directory that keeps the previous data, if there was any.
 pub(crate) fn replace_with_etcd_database(
     database: &Path,
     config: &Config,
-    etcd_cluster: u64,
+    etcd_cluster_id: u64,
 ) -> Result<Option<PathBuf>, OfflineError> {
     let dir = &config.service.data_dir;
     let configs = std::slice::from_ref(config);
     build::check_configs(configs)?;
     let info = BackupInfo {
-        // The members' files differ, but equal content must give them the same incarnation.
+        // The incarnation is derived from `sha256`, and must be the same on all members. Their files differ
+        // even if the content is equal, so the digest of the content is used.
         sha256: etcd::content_digest(database)?,
         ..check_with(database, Checksum::Skip)?
     };
     let options = RestoreOptions {
         bump: 0,
-        token: Some(format!("{etcd_cluster:x}")),
+        token: Some(format!("{etcd_cluster_id:x}")),
     };
-    // After an interrupted exchange, the previous data is in the staging directory, which the build would
-    // delete. Finish that exchange first.
+    // A marker in the data directory means that an earlier run was interrupted right after its swap. The
+    // previous data is then still at the staging path, which the build would delete. Finish that swap first.
     if data_dir::read_marker(dir)? != Marker::None {
         data_dir::swap_in(dir, OLD_DATA_STAMP)?;
     }
-    let names = Vec::from_iter(config.chainfire.members.iter().map(|member| member.name.clone()));
-    build_data_dir(
-        database,
-        config,
-        &names,
-        &incarnation_of(&info, &options, configs)?,
-        options.bump,
-    )?;
+    let member_names: Vec<String> = config
+        .chainfire
+        .members
+        .iter()
+        .map(|member| member.name.clone())
+        .collect();
+    let incarnation = incarnation_of(&info, &options, configs)?;
+    build_data_dir(database, config, &member_names, &incarnation, options.bump)?;
     Ok(data_dir::swap_in(dir, OLD_DATA_STAMP)?)
 }
 
 /// Checks that a restore would overwrite neither data nor the result of another, interrupted run.
 fn check_target(config: &Config, incarnation: &str) -> Result<(), OfflineError> {
     let dir = &config.service.data_dir;
-    match data_dir::read_marker(&data_dir::staging_path(dir))? {
-        Marker::Complete(staged_incarnation) if staged_incarnation != incarnation => {
-            return Err(OfflineError::Interrupted {
-                path: data_dir::staging_path(dir),
-            });
-        }
-        _ => {}
+    let staging = data_dir::staging_path(dir);
+    if let Marker::Complete(staged_incarnation) = data_dir::read_marker(&staging)?
+        && staged_incarnation != incarnation
+    {
+        return Err(OfflineError::Interrupted { path: staging });
     }
     if !is_already_restored(config, incarnation) && !data_dir::is_empty(dir)? {
         return Err(OfflineError::NotEmpty {
@@ -220,26 +221,20 @@ fn incarnation_of(
     digest.update(info.sha256.as_bytes());
     digest.update(options.bump.to_le_bytes());
     // All configurations have the same member list.
-    for member in configs
-        .iter()
-        .take(1)
-        .flat_map(|config| &config.chainfire.members)
-    {
-        for part in [&member.name, &member.peer] {
-            digest.update((part.len() as u64).to_le_bytes());
-            digest.update(part.as_bytes());
+    if let Some(first) = configs.first() {
+        for member in &first.chainfire.members {
+            for part in [&member.name, &member.peer] {
+                digest.update((part.len() as u64).to_le_bytes());
+                digest.update(part.as_bytes());
+            }
         }
     }
-    let hex: String = digest
-        .finalize()
-        .iter()
-        .take(INCARNATION_DIGEST_BYTES)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let digest = digest.finalize();
+    let fingerprint = hex::encode(&digest[..INCARNATION_DIGEST_BYTES]);
     match &options.token {
-        None => Ok(hex),
+        None => Ok(fingerprint),
         Some(token) if token.len() <= MAX_TOKEN_BYTES && incarnation::is_valid(token) => {
-            Ok(format!("{token}-{hex}"))
+            Ok(format!("{token}-{fingerprint}"))
         }
         Some(token) => Err(OfflineError::Incarnation(token.clone())),
     }

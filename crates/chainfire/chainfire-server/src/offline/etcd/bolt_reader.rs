@@ -13,6 +13,10 @@ use super::bolt::{
 
 /// Maximum tree depth. A deeper tree could not fit on any disk, so it indicates corruption.
 const MAX_DEPTH: usize = 48;
+/// Depth of a tree's root page.
+const ROOT_DEPTH: usize = 0;
+const MIN_PAGE_SIZE: u64 = 512;
+const MAX_PAGE_SIZE: u64 = 1 << 20;
 
 /// Byte offsets of the fields that [`super::bolt`] describes.
 mod offsets {
@@ -62,12 +66,9 @@ struct Meta {
 /// Reads an `N`-byte little-endian integer at offset `at`.
 fn read_le<const N: usize>(bytes: &[u8], at: usize) -> Option<u64> {
     let bytes: &[u8; N] = bytes.get(at..)?.first_chunk()?;
-    Some(
-        bytes
-            .iter()
-            .rev()
-            .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
-    )
+    let mut widened = [0; 8];
+    widened[..N].copy_from_slice(bytes);
+    Some(u64::from_le_bytes(widened))
 }
 
 fn damaged(offset: u64, reason: &str) -> ReadError {
@@ -94,11 +95,14 @@ impl Meta {
             pages: read_le::<8>(&body, offsets::META_PAGES)?,
             transaction: read_le::<8>(&body, offsets::META_TRANSACTION)?,
         };
-        let valid = read_le::<4>(&body, offsets::META_MAGIC)? == u64::from(MAGIC)
-            && read_le::<4>(&body, offsets::META_VERSION)? == u64::from(VERSION)
-            && read_le::<8>(&body, META_BYTES)? == fnv(&[&body[..META_BYTES]])
-            && (512..=1 << 20).contains(&meta.page_size);
-        valid.then_some(meta)
+        let magic = read_le::<4>(&body, offsets::META_MAGIC)?;
+        let version = read_le::<4>(&body, offsets::META_VERSION)?;
+        let checksum = read_le::<8>(&body, META_BYTES)?;
+        let is_valid = magic == u64::from(MAGIC)
+            && version == u64::from(VERSION)
+            && checksum == fnv(&[&body[..META_BYTES]])
+            && (MIN_PAGE_SIZE..=MAX_PAGE_SIZE).contains(&meta.page_size);
+        is_valid.then_some(meta)
     }
 }
 
@@ -119,9 +123,10 @@ impl Reader {
 
     /// Visits a top-level bucket in key order. Returns `false` if there is no such bucket.
     pub(super) fn visit_bucket(&self, name: &str, visit: Visit<'_>) -> Result<bool, ReadError> {
+        // The file's root tree maps each bucket's name to that bucket's header.
         let mut bucket_value = None;
         self.walk()
-            .visit_page(self.meta.root, 0, &mut |flags, key, value| {
+            .visit_page(self.meta.root, ROOT_DEPTH, &mut |flags, key, value| {
                 if flags & BUCKET_ELEMENT != 0 && key == name.as_bytes() {
                     bucket_value = Some(value);
                 }
@@ -130,21 +135,22 @@ impl Reader {
         let Some(bucket) = bucket_value else {
             return Ok(false);
         };
-        let mut visit = |_, key, value| visit(key, value);
-        let root_offset = self.meta.root * self.meta.page_size;
-        let root = bucket
+
+        // The file's root page holds the header, so damage to it is reported at that page's offset.
+        let error_offset = self.meta.root * self.meta.page_size;
+        let bucket_root = bucket
             .get(..BUCKET_HEADER_BYTES)
-            .and_then(|header| read_le::<8>(header, 0));
-        match root {
-            // A root page of 0 means that the bucket's only page is stored inline, after its header.
-            Some(0) => self.walk().visit_elements(
-                &bucket.slice(BUCKET_HEADER_BYTES..),
-                root_offset,
-                0,
-                &mut visit,
-            )?,
-            Some(root) => self.walk().visit_page(root, 0, &mut visit)?,
-            None => return Err(damaged(root_offset, "a bucket is malformed")),
+            .and_then(|header| read_le::<8>(header, 0))
+            .ok_or_else(|| damaged(error_offset, "a bucket is malformed"))?;
+        let mut visit_element = |_flags, key, value| visit(key, value);
+        // A root page of 0 means that the bucket's only page is stored inline, after its header.
+        if bucket_root == 0 {
+            let inline_page = bucket.slice(BUCKET_HEADER_BYTES..);
+            self.walk()
+                .visit_elements(&inline_page, error_offset, ROOT_DEPTH, &mut visit_element)?;
+        } else {
+            self.walk()
+                .visit_page(bucket_root, ROOT_DEPTH, &mut visit_element)?;
         }
         Ok(true)
     }
@@ -178,12 +184,13 @@ impl TreeWalk<'_> {
         let mut header = [0; PAGE_HEADER_BYTES];
         file.read_exact_at(&mut header, offset).map_err(ReadError::Io)?;
         // A large page continues into the overflow pages that follow it.
-        let pages = 1 + read_le::<4>(&header, offsets::PAGE_OVERFLOW).ok_or_else(invalid)?;
-        if read_le::<8>(&header, offsets::PAGE_ID) != Some(id) || id + pages > meta.pages {
+        let page_count = 1 + read_le::<4>(&header, offsets::PAGE_OVERFLOW).ok_or_else(invalid)?;
+        if read_le::<8>(&header, offsets::PAGE_ID) != Some(id) || id + page_count > meta.pages {
             return Err(invalid());
         }
-        self.pages_left = self.pages_left.checked_sub(pages).ok_or_else(invalid)?;
-        let mut page = vec![0; usize::try_from(pages * meta.page_size).map_err(|_| invalid())?];
+        self.pages_left = self.pages_left.checked_sub(page_count).ok_or_else(invalid)?;
+        let page_bytes = usize::try_from(page_count * meta.page_size).map_err(|_| invalid())?;
+        let mut page = vec![0; page_bytes];
         file.read_exact_at(&mut page, offset).map_err(ReadError::Io)?;
         self.visit_elements(&page.into(), offset, depth, visit)
     }
@@ -202,13 +209,11 @@ impl TreeWalk<'_> {
         if kind != u64::from(BRANCH_PAGE) && kind != u64::from(LEAF_PAGE) {
             return Err(invalid());
         }
-        for at in (0..count as usize).map(|index| PAGE_HEADER_BYTES + index * ELEMENT_BYTES) {
+        for index in 0..count as usize {
+            let at = PAGE_HEADER_BYTES + index * ELEMENT_BYTES;
             if kind == u64::from(BRANCH_PAGE) {
-                self.visit_page(
-                    read_le::<8>(page, at + offsets::BRANCH_CHILD).ok_or_else(invalid)?,
-                    depth + 1,
-                    visit,
-                )?;
+                let child = read_le::<8>(page, at + offsets::BRANCH_CHILD).ok_or_else(invalid)?;
+                self.visit_page(child, depth + 1, visit)?;
             } else {
                 let (flags, key, value) = leaf_element(page, at).ok_or_else(invalid)?;
                 visit(flags, key, value)?;
@@ -222,10 +227,13 @@ impl TreeWalk<'_> {
 /// flags, the offset of its key, the key's length and the value's length.
 fn leaf_element(page: &Bytes, at: usize) -> Option<(u32, Bytes, Bytes)> {
     let field = |index: usize| usize::try_from(read_le::<4>(page, at + 4 * index)?).ok();
-    let key_start = at + field(1)?;
-    let value_start = key_start + field(2)?;
-    let end = value_start + field(3)?;
     let flags = u32::try_from(field(0)?).ok()?;
+    let key_offset = field(1)?;
+    let key_length = field(2)?;
+    let value_length = field(3)?;
+    let key_start = at + key_offset;
+    let value_start = key_start + key_length;
+    let end = value_start + value_length;
     if end > page.len() {
         return None;
     }

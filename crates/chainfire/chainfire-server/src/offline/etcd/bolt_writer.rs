@@ -37,13 +37,15 @@ struct ChildPage {
     id: u64,
 }
 
-/// A file being written. Buckets are written one after the other, each with [`Writer::put`] and [`Writer::end_bucket`].
+/// A file being written. Buckets are written one after the other, each with [`Writer::put`] and
+/// [`Writer::end_bucket`].
 pub(super) struct Writer<'a> {
     sink: Sink<'a>,
     next_page: u64,
     /// The elements of the unfinished leaf page, and their size.
     leaf: Vec<(Vec<u8>, Vec<u8>)>,
     leaf_bytes: usize,
+    /// The flags of each leaf element: 0 for data, and [`BUCKET_ELEMENT`] in the root bucket.
     leaf_flags: u32,
     /// The finished leaves of the current bucket.
     leaves: Vec<ChildPage>,
@@ -56,7 +58,8 @@ fn to_u32(bytes: usize) -> Result<u32, String> {
 }
 
 impl<'a> Writer<'a> {
-    /// Writes the two meta pages and an empty freelist.
+    /// Writes the two meta pages and an empty freelist. `layout` is the result of the first pass, or the
+    /// default during that pass.
     pub(super) fn begin(sink: Sink<'a>, layout: Layout) -> Result<Writer<'a>, String> {
         let mut writer = Writer {
             sink,
@@ -117,6 +120,7 @@ impl<'a> Writer<'a> {
         })
     }
 
+    /// Writes the unfinished leaf page: first its fixed-size elements, then their keys and values.
     fn end_leaf(&mut self) -> Result<(), String> {
         let elements = std::mem::take(&mut self.leaf);
         self.leaf_bytes = 0;
@@ -134,6 +138,7 @@ impl<'a> Writer<'a> {
         }
         body.append(&mut data);
         let id = self.write_page(LEAF_PAGE, elements.len(), &body)?;
+        // The only leaf of an empty bucket has no first key.
         let (first_key, _) = elements.into_iter().next().unwrap_or_default();
         self.leaves.push(ChildPage { first_key, id });
         Ok(())
@@ -142,20 +147,33 @@ impl<'a> Writer<'a> {
     /// Writes the last leaf and the branches above the leaves; returns the root page.
     fn end_tree(&mut self) -> Result<u64, String> {
         self.end_leaf()?;
+        // Build the tree bottom-up, until one page is left.
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
-            let longest_key = level.iter().map(|page| page.first_key.len()).max().unwrap_or(0);
-            // bbolt requires at least two children per branch. Splitting the level evenly with a fan-out of
-            // at least three guarantees that.
-            let fan_out = ((PAGE_SIZE - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key)).max(3);
-            let branches = level.len().div_ceil(fan_out);
-            let children_of =
-                |index: usize| &level[index * level.len() / branches..(index + 1) * level.len() / branches];
-            level = (0..branches)
-                .map(|index| self.write_branch(children_of(index)))
-                .collect::<Result<_, _>>()?;
+            level = self.write_parent_level(&level)?;
         }
         Ok(level[0].id)
+    }
+
+    /// Spreads `children` evenly over as few branch pages as can hold them, and returns those pages.
+    fn write_parent_level(&mut self, children: &[ChildPage]) -> Result<Vec<ChildPage>, String> {
+        let longest_key = children
+            .iter()
+            .map(|page| page.first_key.len())
+            .max()
+            .unwrap_or(0);
+        let children_per_page = (PAGE_SIZE - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key);
+        // bbolt requires at least two children per branch. An even split with a fan-out of at least three
+        // guarantees that.
+        let fan_out = children_per_page.max(3);
+        let branch_count = children.len().div_ceil(fan_out);
+        let mut branches = Vec::new();
+        for index in 0..branch_count {
+            let start = index * children.len() / branch_count;
+            let end = (index + 1) * children.len() / branch_count;
+            branches.push(self.write_branch(&children[start..end])?);
+        }
+        Ok(branches)
     }
 
     fn write_branch(&mut self, children: &[ChildPage]) -> Result<ChildPage, String> {
@@ -206,6 +224,7 @@ mod tests {
     fn write_file(pairs: &Pairs) -> Vec<u8> {
         let mut file = Vec::new();
         let mut layout = Layout::default();
+        // The first pass finds the layout, and the second writes it into the meta pages.
         for _ in 0..2 {
             file.clear();
             let mut sink = |bytes: &[u8]| file.write_all(bytes).map_err(|error| error.to_string());
@@ -231,7 +250,8 @@ mod tests {
         Ok(pairs)
     }
 
-    /// Returns `count` pairs with long keys, so that a few pages already form a deep tree.
+    /// Returns `count` pairs with keys of 1500 bytes, so that a few pairs already form a deep tree. The
+    /// values have 0 to 6000 bytes, so some leaves need overflow pages.
     fn pairs(count: usize) -> Pairs {
         let pair = |n: usize| (format!("{n:01500}").into_bytes(), vec![7; n % 4 * 2000]);
         (0..count).map(pair).collect()
@@ -252,13 +272,17 @@ mod tests {
         let file = write_file(&pairs(6));
         let mut rejected = 0;
         // Damage each byte of every page's header and first two elements.
-        for at in (0..file.len()).filter(|at| at % PAGE_SIZE < 48) {
+        let damaged_bytes_per_page = PAGE_HEADER_BYTES + 2 * ELEMENT_BYTES;
+        for at in (0..file.len()).filter(|at| at % PAGE_SIZE < damaged_bytes_per_page) {
             let mut damaged = file.clone();
-            damaged[at] = damaged[at].wrapping_add(if at % 2 == 0 { 1 } else { 0x80 });
+            // Alternate between a small and a large error.
+            let error = if at % 2 == 0 { 1 } else { 0x80 };
+            damaged[at] = damaged[at].wrapping_add(error);
             if read(&damaged).is_err() {
                 rejected += 1;
             }
         }
+        // Not all damage can be detected, because only the meta pages have a checksum.
         assert!(rejected > 100, "{rejected}");
         assert!(read(&file[..file.len() - 1]).is_err());
     }

@@ -1,6 +1,7 @@
 //! Writes a member's state as a snapshot that etcd 3.4 to 3.7 can restore.
 //!
-//! The file uses etcd 3.5's schema. etcd 3.4 ignores its two extra keys, and later releases migrate it.
+//! The file uses etcd 3.5's schema. etcd 3.4 ignores the two metadata keys that 3.5 added, and releases after
+//! 3.5 migrate the file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +37,8 @@ use crate::offline::{
     format::DIGEST_BYTES,
 };
 
-/// Passes a member's stored records to a callback. Every call must yield the same records in the same order.
+/// A source of a member's stored records. Calling it passes all records to the given callback. Every call
+/// must yield the same records in the same order.
 pub(crate) type Records<'a> =
     &'a dyn Fn(&mut dyn FnMut(ExportedPairs) -> Result<(), String>) -> Result<(), String>;
 
@@ -47,7 +49,7 @@ pub(crate) struct Export<'a> {
     records: Records<'a>,
     /// Events that are compacted but not yet reclaimed. They are left out, because etcd would keep them until
     /// its next compaction.
-    compacted_away: BTreeSet<EventRevision>,
+    obsolete_revisions: BTreeSet<EventRevision>,
     /// Every bucket but that of the keys. These are small enough to hold in memory.
     small_buckets: Vec<(&'static str, Bucket)>,
     layout: Layout,
@@ -61,10 +63,9 @@ fn decode_stored_event(key: &[u8], value: Bytes) -> Result<(EventRevision, Event
 
 /// Converts a record of the `leases` keyspace to etcd's encoding.
 fn to_etcd_lease(key: &[u8], value: &[u8]) -> Result<Vec<u8>, String> {
-    let id = key.try_into().map(i64::from_be_bytes).ok();
-    let lease = id
-        .and_then(|id| decode_lease(id, value))
-        .ok_or("a lease is malformed")?;
+    let malformed = "a lease is malformed";
+    let id = <[u8; 8]>::try_from(key).map_err(|_| malformed)?;
+    let lease = decode_lease(i64::from_be_bytes(id), value).ok_or(malformed)?;
     let record = schema::Lease {
         id: lease.id,
         ttl_s: lease.ttl_s,
@@ -73,41 +74,42 @@ fn to_etcd_lease(key: &[u8], value: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 impl<'a> Export<'a> {
-    /// Prepares an export. Reads the records twice: once to collect the small buckets, and once to compute
-    /// the file's layout.
+    /// Prepares an export of a state that is compacted up to revision `compacted`. Reads the records twice:
+    /// once to collect the small buckets and the obsolete events, and once to compute the file's layout.
     pub(crate) fn plan(records: Records<'a>, compacted: i64) -> Result<Export<'a>, String> {
-        let mut compacted_away = BTreeSet::new();
+        let mut obsolete_revisions = BTreeSet::new();
         let mut leases = Bucket::new();
-        let mut auth = Vec::new();
+        let mut auth_records = Vec::new();
         records(&mut |ExportedPairs { keyspace, pairs }| {
             for (key, value) in pairs {
                 match keyspace.as_str() {
                     "revisions" if decode_revision(&key).is_some_and(|at| at.main <= compacted) => {
                         let (at, event) = decode_stored_event(&key, value)?;
-                        compacted_away.extend(obsolete_events(at, &event, compacted));
+                        obsolete_revisions.extend(obsolete_events(at, &event, compacted));
                     }
                     "leases" => {
                         leases.insert(key.to_vec(), to_etcd_lease(&key, &value)?);
                     }
-                    "auth" => auth.push((key, value)),
+                    "auth" => auth_records.push((key, value)),
                     _ => {}
                 }
             }
             Ok(())
         })?;
-        let auth = auth_record::restore(auth).ok_or("a user or a role cannot be read")?;
+        let auth = auth_record::restore(auth_records).ok_or("a user or a role cannot be read")?;
+
         let mut small_buckets = vec![(schema::LEASES, leases), (schema::META, meta_bucket(compacted))];
         small_buckets.extend(auth_buckets(&auth));
-        let empty = [
+        let empty_buckets = [
             schema::ALARMS,
             schema::CLUSTER,
             schema::MEMBERS,
             schema::REMOVED_MEMBERS,
         ];
-        small_buckets.extend(empty.map(|name| (name, Bucket::new())));
+        small_buckets.extend(empty_buckets.map(|name| (name, Bucket::new())));
         let mut export = Export {
             records,
-            compacted_away,
+            obsolete_revisions,
             small_buckets,
             layout: Layout::default(),
         };
@@ -123,6 +125,7 @@ impl<'a> Export<'a> {
         self.layout.bytes() + DIGEST_BYTES
     }
 
+    /// Writes the snapshot: the database, then its SHA-256.
     pub(crate) fn write(&self, sink: Sink<'_>) -> Result<(), String> {
         let mut digest = Sha256::new();
         let layout = self.write_database(&mut |bytes| {
@@ -144,7 +147,7 @@ impl<'a> Export<'a> {
             }
             for (key, value) in pairs {
                 let (at, event) = decode_stored_event(&key, value)?;
-                if !self.compacted_away.contains(&at) {
+                if !self.obsolete_revisions.contains(&at) {
                     let (key, value) = schema::encode_event(at, event);
                     writer.put(key, value)?;
                 }
@@ -175,14 +178,12 @@ fn meta_bucket(compacted: i64) -> Bucket {
     ]);
     // -1 means that nothing was compacted.
     if compacted >= 0 {
+        let revision = EventRevision {
+            main: compacted,
+            sub: 0,
+        };
         for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
-            meta.insert(
-                key.into(),
-                schema::encode_revision(EventRevision {
-                    main: compacted,
-                    sub: 0,
-                }),
-            );
+            meta.insert(key.into(), schema::encode_revision(revision));
         }
     }
     meta
@@ -223,47 +224,63 @@ fn auth_buckets(auth: &Auth) -> [(&'static str, Bucket); 3] {
 pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> {
     let compacted = check_backup(backup)?.compacted;
     let temp_path = target.with_added_extension("export");
-    let export_result =
-        write_file(backup, compacted, &temp_path).and_then(|()| Ok(check_backup(&temp_path)?));
-    let commit_result = export_result.and_then(|info| {
-        durable::rename(&temp_path, target).map_err(data_dir::io_error("rename", &temp_path))?;
-        Ok(info)
-    });
-    commit_result.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
+    let result = write_and_commit(backup, compacted, &temp_path, target);
+    if result.is_err() {
+        let _ = std::fs::remove_file(&temp_path);
+    }
+    result
+}
+
+/// Writes the snapshot to `temp_path`, verifies it, and renames it to `target`.
+fn write_and_commit(
+    backup: &Path,
+    compacted: i64,
+    temp_path: &Path,
+    target: &Path,
+) -> Result<BackupInfo, OfflineError> {
+    write_file(backup, compacted, temp_path)?;
+    let info = check_backup(temp_path)?;
+    durable::rename(temp_path, target).map_err(data_dir::io_error("rename", temp_path))?;
+    Ok(info)
 }
 
 fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineError> {
-    let to_write_error = || data_dir::io_error("write", path);
-    let mut options = File::options();
-    let file = options
+    let to_write_error = |error: std::io::Error| data_dir::io_error("write", path)(error);
+    let file = File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(path);
-    let mut file = BufWriter::new(file.map_err(to_write_error())?);
+        .open(path)
+        .map_err(to_write_error)?;
+    let mut file = BufWriter::new(file);
     if snapshot::is_snapshot(backup) {
         // The file is already in etcd's format.
-        let copied = File::open(backup).and_then(|mut source| std::io::copy(&mut source, &mut file));
-        copied.map_err(to_write_error())?;
+        let mut source = File::open(backup).map_err(to_write_error)?;
+        std::io::copy(&mut source, &mut file).map_err(to_write_error)?;
     } else {
         let records: Records<'_> = &|on_records| {
-            read_backup(backup, on_records)
-                .map(drop)
-                .map_err(|error| error.to_string())
+            read_backup(backup, on_records).map_err(|error| error.to_string())?;
+            Ok(())
         };
         // The sink can only return a string. Keep the I/O error, so that it is not blamed on the backup.
         let mut write_error = None;
         let mut sink = |bytes: &[u8]| {
-            file.write_all(bytes)
-                .map_err(|error| write_error.insert(error).to_string())
+            file.write_all(bytes).map_err(|error| {
+                let message = error.to_string();
+                write_error = Some(error);
+                message
+            })
         };
-        let write_result = Export::plan(records, compacted).and_then(|export| export.write(&mut sink));
+        let export_result = Export::plan(records, compacted).and_then(|export| export.write(&mut sink));
         if let Some(error) = write_error {
-            return Err(to_write_error()(error).into());
+            return Err(to_write_error(error).into());
         }
-        let path = backup.to_owned();
-        write_result.map_err(|reason| BackupError::Content { path, reason })?;
+        export_result.map_err(|reason| BackupError::Content {
+            path: backup.to_owned(),
+            reason,
+        })?;
     }
-    Ok(file.flush().map_err(to_write_error())?)
+    file.flush().map_err(to_write_error)?;
+    Ok(())
 }

@@ -25,16 +25,18 @@ pub(crate) fn import(path: &Path, tables: &Tables) -> Result<(), BackupError> {
 fn fill_tables(path: &Path, tables: &Tables) -> Result<(), ReadError> {
     let store_error = |error: StorageError| ReadError::Content(format!("storing it failed: {error}"));
     let snapshot = Snapshot::open(path)?;
-    let mut store = EngineStore::new(tables.clone(), 0);
+    let stored_bytes = 0;
+    let mut store = EngineStore::new(tables.clone(), stored_bytes);
     // No reclaim progress is stored, so the member will finish any compaction that etcd had only started.
     let mut meta = MetaRecord {
         compacted: snapshot.compacted()?,
         layout: LAYOUT,
         ..MetaRecord::default()
     };
-    let (revision, _) = snapshot.visit_events(&mut |at, event| {
+    let (revision, _key_count) = snapshot.visit_events(&mut |at, event| {
         store.put(at, &event).map_err(store_error)?;
-        if store.stored_bytes() >= meta.stored_bytes + BATCH_BYTES {
+        let uncommitted_bytes = store.stored_bytes() - meta.stored_bytes;
+        if uncommitted_bytes >= BATCH_BYTES {
             meta.stored_bytes = store.stored_bytes();
             store.commit(&meta).map_err(store_error)?;
         }
@@ -44,6 +46,7 @@ fn fill_tables(path: &Path, tables: &Tables) -> Result<(), ReadError> {
         store.put_lease(&lease);
     }
     let auth = snapshot.auth()?;
+    // The store writes auth records as changes, so list everything as changed.
     let users = auth.users().map(|user| AuthChange::User(user.name.clone()));
     let roles = auth.roles().map(|role| AuthChange::Role(role.name.clone()));
     let changes: Vec<_> = users.chain(roles).chain([AuthChange::Settings]).collect();

@@ -5,6 +5,7 @@ use chainfire_client::wire::{authpb, mvccpb};
 use chainfire_core::{Event, EventKind, EventRevision, KeyValue};
 use prost::Message;
 
+// The buckets. Each arrow gives a bucket's key and value.
 /// Revision -> `mvccpb.KeyValue`.
 pub(super) const KEYS: &str = "key";
 pub(super) const META: &str = "meta";
@@ -21,8 +22,8 @@ pub(super) const CLUSTER: &str = "cluster";
 pub(super) const ALARMS: &str = "alarm";
 pub(super) const REMOVED_MEMBERS: &str = "members_removed";
 
-// Keys in `meta`. etcd resumes a scheduled compaction at its next start, so it is treated like a finished
-// one.
+// Keys in the `meta` bucket. etcd resumes a scheduled compaction at its next start, so an import treats it
+// like a finished one.
 pub(super) const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub(super) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub(super) const RAFT_INDEX: &[u8] = b"consistent_index";
@@ -74,7 +75,7 @@ pub(super) fn encode_revision(at: EventRevision) -> Vec<u8> {
 /// Decodes a revision key. Also returns whether it marks a deletion.
 pub(super) fn decode_revision(key: &[u8]) -> Option<(EventRevision, bool)> {
     let (main, rest) = key.split_first_chunk()?;
-    let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
+    let (sub, suffix) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let at = EventRevision {
         main: i64::from_be_bytes(*main),
         sub: u32::try_from(u64::from_be_bytes(*sub)).ok()?,
@@ -82,7 +83,7 @@ pub(super) fn decode_revision(key: &[u8]) -> Option<(EventRevision, bool)> {
     if at.main < 0 {
         return None;
     }
-    let is_deletion = match mark {
+    let is_deletion = match suffix {
         [] => false,
         [TOMBSTONE] => true,
         _ => return None,
@@ -117,14 +118,15 @@ pub(super) fn encode_event(at: EventRevision, event: Event) -> (Vec<u8>, Vec<u8>
 /// Decodes an event, leaving `prev` unset. The event's key may be empty, because `etcdutl snapshot restore
 /// --bump-revision` writes such an event.
 pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(EventRevision, Event)> {
-    let (at, deleted) = decode_revision(key)?;
+    let (at, is_deletion) = decode_revision(key)?;
     let message = mvccpb::KeyValue::decode(value).ok()?;
     let mut kv = KeyValue {
         key: message.key,
         mod_revision: at.main,
         ..KeyValue::default()
     };
-    if !deleted && !kv.key.is_empty() {
+    // Only a put of a real key has more fields.
+    if !is_deletion && !kv.key.is_empty() {
         if message.version < 1 || message.mod_revision != at.main {
             return None;
         }
@@ -133,7 +135,7 @@ pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(EventRevision, E
         kv.value = message.value;
         kv.lease = message.lease;
     }
-    let kind = if deleted {
+    let kind = if is_deletion {
         EventKind::Delete
     } else {
         EventKind::Put

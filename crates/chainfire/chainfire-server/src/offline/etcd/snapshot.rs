@@ -1,4 +1,4 @@
-//! Opens and verifies an etcd snapshot.
+//! Opens and verifies an etcd snapshot: a bbolt database, followed by its SHA-256.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,6 +29,8 @@ use crate::offline::{
 
 /// The newest storage version whose schema is known.
 const NEWEST_VERSION: (u32, u32) = (3, 7);
+/// Bytes of an overlong key that the error message quotes.
+const QUOTED_KEY_BYTES: usize = 60;
 
 type Bucket = BTreeMap<Vec<u8>, Bytes>;
 
@@ -73,6 +75,21 @@ fn parse_major_minor(version: &str) -> Option<(u32, u32)> {
     Some((major, minor))
 }
 
+/// Checks that Chainfire can store the key that was written at revision `at`.
+fn check_key_length(key: &[u8], at: EventRevision) -> Result<(), ReadError> {
+    let zero_bytes = key.iter().filter(|byte| **byte == 0).count();
+    if key.len() + zero_bytes > MAX_KEY_BYTES {
+        return Err(ReadError::Content(format!(
+            "revision {} has a key of {} bytes that starts with `{}`, but keys are limited to {MAX_KEY_BYTES} \
+             bytes (a zero byte counts twice); delete it in etcd, compact, and take another snapshot",
+            at.main,
+            key.len(),
+            key[..QUOTED_KEY_BYTES].escape_ascii()
+        )));
+    }
+    Ok(())
+}
+
 impl Snapshot {
     pub(super) fn open(path: &Path) -> Result<Snapshot, ReadError> {
         let reader = Reader::open(File::open(path).map_err(ReadError::Io)?)?;
@@ -81,6 +98,7 @@ impl Snapshot {
             meta: Bucket::new(),
         };
         snapshot.meta = snapshot.load_bucket(schema::META)?;
+        // Releases before 3.6 store no version. A version that cannot be parsed is refused like a newer one.
         if let Some(version) = get_string(&snapshot.meta, schema::STORAGE_VERSION)
             && parse_major_minor(&version).is_none_or(|major_minor| major_minor > NEWEST_VERSION)
         {
@@ -108,7 +126,7 @@ impl Snapshot {
         let mut compacted = -1;
         for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
             if let Some(value) = self.meta.get(key) {
-                let (at, _) =
+                let (at, _is_deletion) =
                     schema::decode_revision(value).ok_or_else(|| malformed("the compacted revision"))?;
                 compacted = compacted.max(at.main);
             }
@@ -121,27 +139,23 @@ impl Snapshot {
         &self,
         visit: &mut dyn FnMut(EventRevision, Event) -> Result<(), ReadError>,
     ) -> Result<(i64, usize), ReadError> {
+        // The latest version of each live key. etcd stores no link to the replaced version, so it is found
+        // here.
         let mut live: HashMap<Vec<u8>, EventRevision> = HashMap::new();
         let mut last = EventRevision { main: 0, sub: 0 };
         let has_key_bucket = self.reader.visit_bucket(schema::KEYS, &mut |key, value| {
-            let decoded = schema::decode_event(&key, value).filter(|(at, _)| *at > last);
-            let (at, mut event) = decoded.ok_or_else(|| malformed(&format!("the change after revision {}", last.main)))?;
+            let (at, mut event) = match schema::decode_event(&key, value) {
+                // Revisions must ascend.
+                Some((at, event)) if at > last => (at, event),
+                _ => return Err(malformed(&format!("the change after revision {}", last.main))),
+            };
             last = at;
             let key = &event.kv.key;
             // `etcdutl snapshot restore --bump-revision` writes an empty key. Only its revision counts.
             if key.is_empty() {
                 return Ok(());
             }
-            let zero_bytes = key.iter().filter(|byte| **byte == 0).count();
-            if key.len() + zero_bytes > MAX_KEY_BYTES {
-                return Err(ReadError::Content(format!(
-                    "revision {} has a key of {} bytes that starts with `{}`, but keys are limited to {MAX_KEY_BYTES} \
-                     bytes (a zero byte counts twice); delete it in etcd, compact, and take another snapshot",
-                    at.main,
-                    key.len(),
-                    key[..60].escape_ascii()
-                )));
-            }
+            check_key_length(key, at)?;
             event.prev = match event.kind {
                 EventKind::Put => live.insert(key.to_vec(), at),
                 EventKind::Delete => live.remove(key.as_ref()),
@@ -158,7 +172,8 @@ impl Snapshot {
         Ok((revision, live.len()))
     }
 
-    /// Returns the leases. Each starts again with its full TTL.
+    /// Returns the leases. Each starts again with its full TTL, so `remaining_s` is 0. etcd does not store
+    /// the log index of a grant, so `generation` is 0 too.
     pub(super) fn leases(&self) -> Result<Vec<SavedLease>, ReadError> {
         let leases = self.load_bucket(schema::LEASES)?.into_values().map(|value| {
             let lease = schema::Lease::decode(value).map_err(|_| malformed("a lease"))?;
@@ -214,15 +229,16 @@ impl Snapshot {
             .collect()
     }
 
+    /// Returns the first peer URL of each member. Members that cannot be parsed are skipped.
     fn peer_urls(&self) -> Result<Vec<String>, ReadError> {
-        let url = |member: Bytes| {
+        let first_peer_url = |member: Bytes| {
             let member: serde_json::Value = serde_json::from_slice(&member).ok()?;
             Some(member["peerURLs"][0].as_str()?.to_owned())
         };
         Ok(self
             .load_bucket(schema::MEMBERS)?
             .into_values()
-            .filter_map(url)
+            .filter_map(first_peer_url)
             .collect())
     }
 }
@@ -235,14 +251,16 @@ pub(crate) fn check(path: &Path, checksum: Checksum) -> Result<BackupInfo, Backu
 fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
     let snapshot = Snapshot::open(path)?;
     let (bytes, sha256) = hash_file(path, checksum)?;
-    let mut records = 0;
+    let mut event_count = 0;
     let (revision, keys) = snapshot.visit_events(&mut |_, _| {
-        records += 1;
+        event_count += 1;
         Ok(())
     })?;
     let leases = snapshot.leases()?.len();
     let auth = snapshot.auth()?;
     let version = get_string(&snapshot.load_bucket(schema::CLUSTER)?, schema::CLUSTER_VERSION);
+    // A snapshot does not record its cluster, its member or its creation time, so those fields are
+    // placeholders.
     Ok(BackupInfo {
         cluster: "etcd".to_owned(),
         cluster_id: 0,
@@ -255,7 +273,7 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
         release: version.map_or_else(|| "etcd".to_owned(), |version| format!("etcd {version}")),
         keys: keys as u64,
         leases: leases as u64,
-        records: records + (leases + auth.users().count() + auth.roles().count()) as u64,
+        records: event_count + (leases + auth.users().count() + auth.roles().count()) as u64,
         created_s: 0,
         bytes,
         sha256,
@@ -265,26 +283,27 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
 /// Returns a digest of the keys, leases, users and roles. Unlike the file's checksum, it is the same for
 /// every restore of one snapshot.
 pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
-    let compute = || {
-        let snapshot = Snapshot::open(path)?;
-        let mut digest = Sha256::new();
-        digest.update(snapshot.compacted()?.to_le_bytes());
-        for bucket in [
-            schema::KEYS,
-            schema::LEASES,
-            schema::AUTH,
-            schema::USERS,
-            schema::ROLES,
-        ] {
-            snapshot.reader.visit_bucket(bucket, &mut |key, value| {
-                digest.update(key);
-                digest.update(value);
-                Ok(())
-            })?;
-        }
-        Ok(hex::encode(digest.finalize()))
-    };
-    compute().map_err(|error| to_backup_error(path, error))
+    hash_content(path).map_err(|error| to_backup_error(path, error))
+}
+
+fn hash_content(path: &Path) -> Result<String, ReadError> {
+    let snapshot = Snapshot::open(path)?;
+    let mut digest = Sha256::new();
+    digest.update(snapshot.compacted()?.to_le_bytes());
+    for bucket in [
+        schema::KEYS,
+        schema::LEASES,
+        schema::AUTH,
+        schema::USERS,
+        schema::ROLES,
+    ] {
+        snapshot.reader.visit_bucket(bucket, &mut |key, value| {
+            digest.update(key);
+            digest.update(value);
+            Ok(())
+        })?;
+    }
+    Ok(hex::encode(digest.finalize()))
 }
 
 /// Returns the file's length and the SHA-256 of its database, and verifies the stored checksum unless that is
@@ -301,15 +320,19 @@ fn hash_file(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError
                 .to_owned(),
         ));
     }
-    let end = if has_digest { length - DIGEST_BYTES } else { length };
-    let mut digest = Sha256::new();
-    let mut stored = Vec::new();
-    io::copy(&mut (&mut file).take(end), &mut digest).map_err(ReadError::Io)?;
-    file.read_to_end(&mut stored).map_err(ReadError::Io)?;
-    let digest = digest.finalize();
-    if checksum == Checksum::Verify && digest[..] != stored {
+    let database_bytes = if has_digest { length - DIGEST_BYTES } else { length };
+    let mut hasher = Sha256::new();
+    let mut database = (&mut file).take(database_bytes);
+    io::copy(&mut database, &mut hasher).map_err(ReadError::Io)?;
+    let digest = hasher.finalize();
+    let mut stored_digest = Vec::new();
+    file.read_to_end(&mut stored_digest).map_err(ReadError::Io)?;
+    if checksum == Checksum::Verify && digest[..] != stored_digest {
         let reason = "its checksum does not match".to_owned();
-        return Err(ReadError::Damaged { offset: end, reason });
+        return Err(ReadError::Damaged {
+            offset: database_bytes,
+            reason,
+        });
     }
     Ok((length, hex::encode(digest)))
 }

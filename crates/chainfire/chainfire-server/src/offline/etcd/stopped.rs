@@ -1,8 +1,11 @@
-//! Checks that the database in a stopped etcd's data directory is complete, so that it can be imported like a snapshot.
+//! Checks that the database in a stopped etcd's data directory is complete, so that it can be imported like a
+//! snapshot.
 //!
-//! Each member imports its own database. No acknowledged write is lost: each is in the WAL of a majority, a
-//! member imports only if its database covers its whole WAL, and only members with identical content form a
-//! cluster.
+//! Each member imports its own database. No acknowledged write is lost, for three reasons:
+//!
+//! 1. Every acknowledged write is in the write-ahead log (WAL) of a majority.
+//! 2. A member imports its database only if the database contains everything in its WAL.
+//! 3. Only members that imported identical content can form a cluster.
 
 use std::{
     fs::{File, TryLockError},
@@ -30,7 +33,8 @@ pub(crate) fn stopped_cluster(database: &Path, wal_dir: &Path) -> io::Result<(Re
     if !cluster.members.iter().any(|member| member.id == cluster.own_id) {
         return Err(io::Error::other("this member was removed from its cluster"));
     }
-    // Every imported member becomes a voter. A member has no name until it has started once.
+    // Every imported member becomes a voter, so learners and members that never started are refused. A member
+    // has no name until it has started once.
     if cluster
         .members
         .iter()

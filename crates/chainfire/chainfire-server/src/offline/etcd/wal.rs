@@ -17,9 +17,9 @@ use serde::Deserialize;
 /// Maximum number of bytes read from a freshly restored WAL. A restore writes a few KiB, and the rest of the
 /// file is preallocated.
 const MAX_RESTORED_WAL_BYTES: u64 = 1 << 20;
-/// Twice the largest request that Chainfire accepts.
+/// A longer record is treated as corruption. This is twice the largest request that Chainfire accepts.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-/// Types of `walpb.Record`.
+// Types of `walpb.Record`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
 const STATE: i64 = 3;
@@ -29,6 +29,26 @@ const SNAPSHOT: i64 = 5;
 const NORMAL_ENTRY: i32 = 0;
 /// `raftpb.EntryConfChange`.
 const CONF_CHANGE: i32 = 1;
+
+// Protobuf field tags of etcd's `InternalRaftRequest`, which is the data of a normal entry.
+const REQUEST_ID_TAG: u32 = 1;
+const REQUEST_HEADER_TAG: u32 = 100;
+/// The requests that change none of the data that is imported.
+const HARMLESS_REQUEST_TAGS: [u32; 13] = [
+    2,    // v2
+    3,    // range
+    10,   // alarm
+    11,   // lease_checkpoint
+    1012, // authenticate
+    1013, // auth_status
+    1102, // auth_user_get
+    1106, // auth_user_list
+    1107, // auth_role_list
+    1202, // auth_role_get
+    1300, // cluster_version_set
+    1301, // cluster_member_attr_set
+    1302, // downgrade_info_set
+];
 
 #[derive(Message)]
 struct Record {
@@ -109,19 +129,22 @@ fn wal_files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Reads the next record, or returns `None` at the end of the file.
 ///
-/// A frame starts with the record's length, whose highest byte holds the length of the padding. The last
-/// frame is followed by zeros.
+/// A frame starts with a little-endian 64-bit header. Its low seven bytes are the record's length, and the
+/// low three bits of its highest byte are the length of the padding. The last frame is followed by zeros.
 fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
     // At the end of the file the header stays zero, which reads like the zeros after the last frame.
     let mut header = [0; 8];
     if !wal.fill_buf()?.is_empty() {
         wal.read_exact(&mut header)?;
     }
-    let length = match u64::from_le_bytes(header) & (u64::MAX >> 8) {
-        0 => return Ok(None),
-        length @ ..MAX_RECORD_BYTES => usize::try_from(length).map_err(io::Error::other)?,
-        _ => return Err(io::Error::other("a record's length is corrupt")),
-    };
+    let length = u64::from_le_bytes(header) & (u64::MAX >> 8);
+    if length == 0 {
+        return Ok(None);
+    }
+    if length >= MAX_RECORD_BYTES {
+        return Err(io::Error::other("a record's length is corrupt"));
+    }
+    let length = usize::try_from(length).map_err(io::Error::other)?;
     let padding_bytes = usize::from(header[7] & 0b111);
     let mut frame = vec![0; length + padding_bytes];
     wal.read_exact(&mut frame)?;
@@ -140,6 +163,8 @@ pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredClus
     Ok(parse_restored_wal(&bytes))
 }
 
+/// Returns `None` unless the WAL is intact, holds no entries but member additions, lists its own member, and
+/// ends with a snapshot record.
 fn parse_restored_wal(mut wal: &[u8]) -> Option<RestoredCluster> {
     let mut cluster = RestoredCluster::default();
     let mut last_kind = None;
@@ -152,19 +177,22 @@ fn parse_restored_wal(mut wal: &[u8]) -> Option<RestoredCluster> {
                 cluster.own_id = metadata.member;
             }
             ENTRY => {
-                let entry = Entry::decode(record.data)
-                    .ok()
-                    .filter(|entry| entry.kind == CONF_CHANGE)?;
+                let entry = Entry::decode(record.data).ok()?;
+                if entry.kind != CONF_CHANGE {
+                    return None;
+                }
                 let change = ConfChange::decode(entry.data).ok()?;
-                cluster
-                    .members
-                    .push(serde_json::from_slice(&change.context).ok()?);
+                let member = serde_json::from_slice(&change.context).ok()?;
+                cluster.members.push(member);
             }
             _ => {}
         }
     }
-    let lists_itself = cluster.members.iter().any(|member| member.id == cluster.own_id);
-    (last_kind == Some(SNAPSHOT) && lists_itself).then_some(cluster)
+    let lists_own_member = cluster.members.iter().any(|member| member.id == cluster.own_id);
+    if last_kind != Some(SNAPSHOT) || !lists_own_member {
+        return None;
+    }
+    Some(cluster)
 }
 
 /// Returns the index of a WAL file's first entry, from its name `SEQUENCE-INDEX.wal`.
@@ -184,9 +212,9 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         .iter()
         .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
     let mut cluster = RestoredCluster::default();
-    let mut last_index = 0;
+    let mut last_index: u64 = 0;
     // The lowest index of a change that the database may lack.
-    let mut first_unapplied = None;
+    let mut first_unapplied: Option<u64> = None;
     for path in files.iter().skip(start.unwrap_or(0)) {
         let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
         let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
@@ -195,10 +223,15 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         while let Some(record) = next_record(&mut wal)? {
             let expected_crc = continue_crc(&castagnoli, previous_crc, &record.data);
             previous_crc = record.crc;
+            // Each file starts with a record that carries the cumulative CRC of the earlier files.
+            let is_initial_crc = record.kind == CHECKSUM && record.data.is_empty();
+            if is_initial_crc {
+                continue;
+            }
+            if expected_crc != record.crc {
+                return Err(corrupt());
+            }
             match record.kind {
-                // Each file starts with a record that carries the cumulative CRC of the earlier files.
-                CHECKSUM if record.data.is_empty() => {}
-                _ if expected_crc != record.crc => return Err(corrupt()),
                 METADATA => {
                     let metadata = Metadata::decode(record.data)?;
                     cluster.id = metadata.cluster;
@@ -207,7 +240,11 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                 ENTRY => {
                     let entry = Entry::decode(record.data)?;
                     // An entry overwrites all earlier entries at or after its index.
-                    first_unapplied.take_if(|index| *index >= entry.index);
+                    if first_unapplied.is_some_and(|index| index >= entry.index) {
+                        first_unapplied = None;
+                    }
+                    // If the entries before this one are in neither the WAL nor the database, any of them may
+                    // be a change.
                     let follows_gap = entry.index.saturating_sub(1) > last_index.max(applied);
                     if entry.index > applied && (follows_gap || changes_data(&entry)) {
                         first_unapplied.get_or_insert(entry.index);
@@ -216,29 +253,32 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                 }
                 SNAPSHOT => {
                     let index = SnapshotRecord::decode(record.data)?.index;
-                    // A snapshot from the leader, which stands for entries that this WAL never held.
+                    // A snapshot beyond both the database and the WAL came from the leader. It stands for
+                    // entries that this WAL never held.
                     if index > applied.max(last_index) {
                         first_unapplied.get_or_insert(index);
                     }
                     last_index = last_index.max(index);
                 }
-                // Only the term, the vote and the commit index.
+                // A state record holds only the term, the vote and the commit index.
                 STATE => {}
                 _ => return Err(corrupt()),
             }
         }
     }
-    match first_unapplied {
-        Some(index) => Err(io::Error::other(format!(
+    if let Some(index) = first_unapplied {
+        return Err(io::Error::other(format!(
             "its database may lack entry {index} of its WAL"
-        ))),
-        // The WAL must reach the applied entry, and cannot be empty.
-        None if last_index < applied.max(1) => Err(io::Error::other(format!(
+        )));
+    }
+    let is_wal_empty = last_index == 0;
+    if is_wal_empty || last_index < applied {
+        return Err(io::Error::other(format!(
             "its WAL in `{}` is missing or incomplete",
             wal_dir.display()
-        ))),
-        None => Ok(cluster),
+        )));
     }
+    Ok(cluster)
 }
 
 /// Extends a finished CRC by `data`. Each record's CRC continues that of the previous record.
@@ -255,19 +295,20 @@ fn changes_data(entry: &Entry) -> bool {
     if entry.kind != NORMAL_ENTRY {
         return true;
     }
+    // The first field that is neither the ID nor the header tells the kind of the request.
     let mut data = entry.data.clone();
     while !data.is_empty() {
-        // Match on the field tags of `InternalRaftRequest`.
-        match decode_key(&mut data) {
-            // Skip the ID and the header.
-            Ok((tag @ (1 | 100), wire))
-                if skip_field(wire, tag, &mut data, DecodeContext::default()).is_ok() => {}
-            // These change no imported data: v2 requests, reads, alarms, lease checkpoints, sign-ins,
-            // versions and member attributes.
-            Ok((2 | 3 | 10 | 11 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300..=1302, _)) => return false,
-            _ => return true,
+        let Ok((tag, wire_type)) = decode_key(&mut data) else {
+            return true;
+        };
+        if tag != REQUEST_ID_TAG && tag != REQUEST_HEADER_TAG {
+            return !HARMLESS_REQUEST_TAGS.contains(&tag);
+        }
+        if skip_field(wire_type, tag, &mut data, DecodeContext::default()).is_err() {
+            return true;
         }
     }
+    // The entry holds no request, like the empty one with which a new leader starts.
     false
 }
 

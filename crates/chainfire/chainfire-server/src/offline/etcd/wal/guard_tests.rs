@@ -2,12 +2,16 @@
 
 use prost::Message;
 
-use super::{ENTRY, Entry, Record, SNAPSHOT, SnapshotRecord, check_applied};
+use super::{ENTRY, Entry, NORMAL_ENTRY, Record, SNAPSHOT, SnapshotRecord, check_applied};
 
-/// Protobuf field keys for `range` and `put` in `InternalRaftRequest`.
-const READ: u8 = 3 << 3 | 2;
-const PUT: u8 = 4 << 3 | 2;
+// The protobuf keys of the fields `range` (tag 3) and `put` (tag 4) in etcd's `InternalRaftRequest`. A key is
+// the tag, followed by three bits for the wire type.
+const LENGTH_DELIMITED: u8 = 2;
+const READ: u8 = 3 << 3 | LENGTH_DELIMITED;
+const PUT: u8 = 4 << 3 | LENGTH_DELIMITED;
+const UNKNOWN_RECORD_KIND: i64 = 9;
 
+/// Builds a record. [`is_accepted`] fills in its CRC.
 fn record(kind: i64, data: &impl Message) -> Record {
     Record {
         kind,
@@ -16,9 +20,18 @@ fn record(kind: i64, data: &impl Message) -> Record {
     }
 }
 
-fn entry(index: u64, request: u8) -> Record {
-    let data = vec![request, 0].into();
-    record(ENTRY, &Entry { kind: 0, index, data })
+/// Builds a log entry with an empty request of the kind [`READ`] or [`PUT`].
+fn entry(index: u64, request_key: u8) -> Record {
+    let request_length = 0;
+    let data = vec![request_key, request_length].into();
+    record(
+        ENTRY,
+        &Entry {
+            kind: NORMAL_ENTRY,
+            index,
+            data,
+        },
+    )
 }
 
 /// Whether a database that has applied entry 1 is accepted if the WAL continues with `later_records`.
@@ -26,6 +39,7 @@ fn is_accepted(later_records: Vec<Record>) -> bool {
     let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
     let mut digest = castagnoli.digest();
     let mut wal = Vec::new();
+    // Each record is preceded by its length, and carries the CRC of all data so far.
     for mut record in std::iter::once(entry(1, PUT)).chain(later_records) {
         digest.update(&record.data);
         record.crc = digest.clone().finalize();
@@ -34,7 +48,8 @@ fn is_accepted(later_records: Vec<Record>) -> bool {
     }
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("0-0.wal"), wal).unwrap();
-    check_applied(dir.path(), 1).is_ok()
+    let applied_index = 1;
+    check_applied(dir.path(), applied_index).is_ok()
 }
 
 #[test]
@@ -45,7 +60,7 @@ fn a_database_is_refused_when_the_wal_may_hold_more() {
         index: 2,
         ..Entry::default()
     };
-    for (case, later_records, expected) in [
+    for (case, later_records, should_accept) in [
         ("a read", vec![entry(2, READ)], true),
         ("a write", vec![entry(2, PUT)], false),
         ("a write, then a read", vec![entry(2, PUT), entry(3, READ)], false),
@@ -54,8 +69,12 @@ fn a_database_is_refused_when_the_wal_may_hold_more() {
         ("a change of members", vec![record(ENTRY, &member_change)], false),
         ("a snapshot at the applied index", vec![snapshot(1)], true),
         ("a snapshot from the leader", vec![snapshot(2)], false),
-        ("an unknown record", vec![record(9, &member_change)], false),
+        (
+            "an unknown record",
+            vec![record(UNKNOWN_RECORD_KIND, &member_change)],
+            false,
+        ),
     ] {
-        assert_eq!(is_accepted(later_records), expected, "{case}");
+        assert_eq!(is_accepted(later_records), should_accept, "{case}");
     }
 }
