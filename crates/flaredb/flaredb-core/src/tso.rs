@@ -75,8 +75,9 @@ impl Oracle {
 
     /// Returns the window end to persist next, if the current window is about to run out.
     pub fn window_to_persist(&self, now_ms: u64) -> Option<u64> {
-        let from = self.physical_ms.max(now_ms);
-        (from + RENEW_MARGIN_MS >= self.window_end_ms).then_some(from + WINDOW_MS)
+        let current_ms = self.physical_ms.max(now_ms);
+        let is_running_out = current_ms + RENEW_MARGIN_MS >= self.window_end_ms;
+        is_running_out.then_some(current_ms + WINDOW_MS)
     }
 
     /// Extends the window. Call this only after `until_ms` is durable.
@@ -87,15 +88,16 @@ impl Oracle {
     /// Issues `count` consecutive timestamps.
     pub fn grant(&mut self, count: u32, now_ms: u64) -> Result<Grant, TsoError> {
         let count = u64::from(count);
-        let per_ms = 1u64 << LOGICAL_BITS;
-        if count == 0 || count > per_ms {
+        let timestamps_per_ms = 1u64 << LOGICAL_BITS;
+        if count == 0 || count > timestamps_per_ms {
             return Err(TsoError::Count);
         }
         if now_ms > self.physical_ms {
             self.physical_ms = now_ms;
             self.next_logical = 0;
         }
-        if self.next_logical + count > per_ms {
+        if self.next_logical + count > timestamps_per_ms {
+            // The batch does not fit into this millisecond, so move to the next one, ahead of the clock.
             if self.physical_ms >= now_ms + MAX_AHEAD_MS {
                 return Err(TsoError::Window);
             }
@@ -135,7 +137,8 @@ mod tests {
 
     proptest! {
         /// Timestamps increase despite leader changes, clock jumps in both directions and missed window
-        /// renewals.
+    /// renewals. Each step is a leader change (kind 0), a window renewal (kind 1) or a request for `count`
+    /// timestamps, at a random clock reading.
         #[test]
         fn timestamps_strictly_increase(steps in proptest::collection::vec((0u8..6, 1u32..200_000, 0u64..10_000), 1..300)) {
             let mut persisted_end = 0;

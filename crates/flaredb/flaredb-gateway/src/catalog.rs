@@ -27,6 +27,7 @@ struct Entry {
 #[derive(Default)]
 struct CatalogSnapshot {
     databases: BTreeMap<String, Entry>,
+    /// The placement drivers' ports for transactional and for raw clients of TiKV's API V1.
     v1_txn_port: u32,
     v1_raw_port: u32,
 }
@@ -114,19 +115,20 @@ impl Catalog {
     /// Returns the list, refreshing it if it was requested more than `max_age` before this call.
     async fn snapshot(&self, ctx: &OpContext, max_age: Duration) -> Result<Arc<CatalogSnapshot>, ApiError> {
         let called_at = Instant::now();
-        let guard = tokio::time::timeout_at(ctx.deadline().into(), self.cache.lock()).await;
-        let timeout_error =
-            |_| flaredb_client::Error::Unavailable("the placement driver is not responding".to_owned());
-        let Cache {
-            requested_at,
-            snapshot,
-        } = &mut *guard.map_err(timeout_error)?;
-        if requested_at.is_none_or(|requested_at| requested_at + max_age < called_at) {
-            let now = Instant::now();
-            *snapshot = Arc::new(self.fetch(ctx, snapshot).await?);
-            *requested_at = Some(now);
+        let Ok(mut cache) = tokio::time::timeout_at(ctx.deadline().into(), self.cache.lock()).await else {
+            let message = "the placement driver is not responding".to_owned();
+            return Err(flaredb_client::Error::Unavailable(message).into());
+        };
+        let is_stale = cache
+            .requested_at
+            .is_none_or(|requested_at| requested_at + max_age < called_at);
+        if is_stale {
+            let requested_at = Instant::now();
+            let snapshot = self.fetch(ctx, &cache.snapshot).await?;
+            cache.snapshot = Arc::new(snapshot);
+            cache.requested_at = Some(requested_at);
         }
-        Ok(snapshot.clone())
+        Ok(cache.snapshot.clone())
     }
 
     /// Requests the list from the placement driver, leaving out databases that are being deleted.
@@ -135,6 +137,7 @@ impl Catalog {
         let mut databases = list.databases;
         databases.retain(|database| database.state() != DatabaseState::Deleting);
         let entry = |database: Database| {
+            // A database's record keeps a copy of its project's name, which a rename leaves out of date.
             let database = crate::projects::with_current_name(ctx.authorizer(), database);
             // Keep the semaphore across refreshes, so that requests in progress still count.
             let existing_slots = previous

@@ -34,7 +34,7 @@ fn api() -> Api<App> {
     Api::new("FlareDB", "Tenant databases and their keys.", routes)
         .body_limit(keys::MAX_VALUE_BYTES)
         .data_plane(&["/v1/databases/{name}/keys"])
-        // A request without a body stores the empty value.
+        // The value is optional in the OpenAPI document, because a PUT without a body stores the empty value.
         .edit_document(|document| {
             document["paths"]["/v1/databases/{name}/keys/{key}"]["put"]["requestBody"]["required"] =
                 false.into();
@@ -113,6 +113,7 @@ mod tests {
     fn committed_openapi_document_is_up_to_date() {
         let text = super::api().into_document_text();
         expect_test::expect_file!["../../../../openapi/flaredb.json"].assert_eq(&text);
-        assert_eq!(hearth_api::lint(&super::api().into_document()), [""; 0]);
+        let no_problems: [&str; 0] = [];
+        assert_eq!(hearth_api::lint(&super::api().into_document()), no_problems);
     }
 }

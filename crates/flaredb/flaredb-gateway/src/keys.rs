@@ -1,5 +1,8 @@
 //! HTTP handlers for keys. A value's ETag is its SHA-256, so a conditional request (RFC 9110, section 13)
 //! maps to a compare-and-swap.
+//!
+//! A database is opened as a [`Raw`] client. Despite its name, that client reaches both the raw and the
+//! transactional keys, as selected by the request's `mode`.
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts, State};
@@ -98,11 +101,12 @@ enum KeyMode {
 }
 
 impl KeyMode {
-    fn keys(self, raw: &Raw) -> Kv {
-        raw.kv(match self {
+    fn client(self, raw: &Raw) -> Kv {
+        let mode = match self {
             KeyMode::Raw => Mode::Raw,
             KeyMode::Txn => Mode::Txn,
-        })
+        };
+        raw.kv(mode)
     }
 }
 
@@ -174,20 +178,20 @@ struct Options {
 }
 
 /// The key that a request addresses, with the options from its query string.
-pub(crate) struct Target {
+pub(crate) struct KeyTarget {
     database: String,
     key: Vec<u8>,
     mode: KeyMode,
     ttl_s: u64,
 }
 
-impl FromRequestParts<App> for Target {
+impl FromRequestParts<App> for KeyTarget {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Target, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<KeyTarget, ApiError> {
         let Path((database, key)) = Path::<(String, String)>::from_request_parts(parts, app).await?;
         let Query(options) = Query::<Options>::from_request_parts(parts, app).await?;
-        Ok(Target {
+        Ok(KeyTarget {
             database,
             key: options.encoding.decode(&key)?,
             mode: options.mode,
@@ -209,25 +213,30 @@ fn is_conditional(headers: &HeaderMap) -> bool {
 /// Whether any entity tag in `header` matches `current`. `If-None-Match` uses weak comparison, so it ignores
 /// the `W/` prefix.
 fn etag_matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool {
-    let weak_prefix: &[u8] = if header == IF_NONE_MATCH { b"W/" } else { b"" };
-    let lists = headers.get_all(header).into_iter();
-    lists
-        .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
-        .map(<[u8]>::trim_ascii)
-        .any(|candidate| {
-            candidate == b"*"
-                || candidate.strip_prefix(weak_prefix).unwrap_or(candidate) == current.as_bytes()
-        })
+    let ignores_weak_prefix = header == IF_NONE_MATCH;
+    for list in headers.get_all(header) {
+        for entry in list.as_bytes().split(|byte| *byte == b',') {
+            let entry = entry.trim_ascii();
+            let tag = match entry.strip_prefix(b"W/") {
+                Some(tag) if ignores_weak_prefix => tag,
+                _ => entry,
+            };
+            if entry == b"*" || tag == current.as_bytes() {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Whether the request's preconditions hold for the current value (RFC 9110, sections 13.1.1 and 13.1.2).
 fn conditions_hold(headers: &HeaderMap, current: Option<&[u8]>) -> bool {
-    let current = current.map(compute_etag);
-    let header_matches = |header| {
-        current
-            .as_ref()
-            .is_some_and(|tag| etag_matches(headers, header, tag))
+    let Some(current) = current else {
+        // A missing key matches no entity tag, not even `*`.
+        return !headers.contains_key(IF_MATCH);
     };
+    let etag = compute_etag(current);
+    let header_matches = |header| etag_matches(headers, header, &etag);
     let if_match_holds = !headers.contains_key(IF_MATCH) || header_matches(IF_MATCH);
     if_match_holds && !header_matches(IF_NONE_MATCH)
 }
@@ -243,26 +252,27 @@ fn write_permissions(headers: &HeaderMap) -> &'static [&'static str] {
 }
 
 async fn read_value(body: Body) -> Result<Vec<u8>, ApiError> {
-    Ok(body.collect().await.map_err(invalid)?.to_bytes().into())
+    let collected = body.collect().await.map_err(invalid)?;
+    Ok(collected.to_bytes().into())
 }
 
 /// Sets a key, or deletes it if `value` is `None`. A conditional write uses compare-and-swap, so it fails if
 /// the value changes after the preconditions were checked.
 async fn write(
     raw: &Raw,
-    target: &Target,
+    target: &KeyTarget,
     headers: &HeaderMap,
     value: Option<&[u8]>,
 ) -> Result<(), ApiError> {
-    let Target { key, ttl_s, .. } = target;
-    let keys = target.mode.keys(raw);
+    let KeyTarget { key, ttl_s, .. } = target;
+    let client = target.mode.client(raw);
     if !is_conditional(headers) {
-        return Ok(keys.set(key, value, *ttl_s).await?);
+        return Ok(client.set(key, value, *ttl_s).await?);
     }
-    let current = keys.get(key).await?;
+    let current = client.get(key).await?;
     let current = current.as_deref();
     if conditions_hold(headers, current) {
-        let is_written = keys.compare_and_set(key, current, value, *ttl_s).await?;
+        let is_written = client.compare_and_set(key, current, value, *ttl_s).await?;
         if is_written {
             return Ok(());
         }
@@ -287,19 +297,23 @@ pub(crate) async fn list_keys(
     Query(listing): Query<Listing>,
 ) -> Result<Json<KeyPage>, ApiError> {
     let database = app.catalog.open(&ctx, &[READ_PERMISSION], &name).await?;
-    if listing.values || listing.mode == KeyMode::Txn {
-        let read = tokio::time::timeout_at(ctx.deadline().into(), listing.scan(&database.raw)).await;
-        let timeout_error =
-            |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
-        return read.map_err(timeout_error)?.map(Json);
+    // Only raw keys can be listed without reading their values.
+    let needs_value_scan = listing.values || listing.mode == KeyMode::Txn;
+    if needs_value_scan {
+        let page = tokio::time::timeout_at(ctx.deadline().into(), listing.scan(&database.raw))
+            .await
+            .map_err(|_| {
+                flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned())
+            })??;
+        return Ok(Json(page));
     }
-    // Raw keys can be listed without reading their values. `page` drops those beyond the prefix.
+
+    let start = listing.start()?;
+    let limit = listing.limit()?;
+    // The range needs no end, because `Listing::page` drops the keys beyond the prefix.
     let unbounded_end = b"";
-    let keys = database
-        .raw
-        .keys(&listing.start()?, unbounded_end, listing.limit()? + 1)
-        .await?;
-    listing.page(keys, listing.limit()?).map(Json)
+    let keys = database.raw.keys(&start, unbounded_end, limit + 1).await?;
+    listing.page(keys, limit).map(Json)
 }
 
 impl Listing {
@@ -319,40 +333,47 @@ impl Listing {
             (None, Some(after)) => Some(self.encoding.decode(after)?),
             (None, None) => None,
         };
-        let next = match after {
+        let first_after = match after {
             // Appending a zero byte gives the smallest key after `after`.
             Some(after) => [after, vec![0]].concat(),
             None => Vec::new(),
         };
-        Ok(self.encoding.decode(&self.prefix)?.max(next))
+        let first_with_prefix = self.encoding.decode(&self.prefix)?;
+        Ok(first_with_prefix.max(first_after))
     }
 
     /// Builds the page from a scan of keys and values.
     async fn scan(&self, raw: &Raw) -> Result<KeyPage, ApiError> {
         let mut limit = self.limit()?;
         let end = prefix_end(&self.encoding.decode(&self.prefix)?);
-        let mut content = self.mode.keys(raw).scan(&self.start()?, &end).await?;
+        let mut cursor = self.mode.client(raw).scan(&self.start()?, &end).await?;
+
+        // Read one pair more than the page holds, which shows whether more follow.
         let mut pairs = Vec::new();
-        let mut bytes = 0;
+        let mut value_bytes = 0;
         while pairs.len() <= limit
-            && let Some(item) = content.next().await?
+            && let Some(item) = cursor.next().await?
         {
-            if bytes >= MAX_PAGE_VALUE_BYTES {
-                // The page is full. This item becomes the extra one that shows that more follow.
+            if value_bytes >= MAX_PAGE_VALUE_BYTES {
+                // The values have filled the page. Lowering the limit makes this item the extra pair.
                 limit = pairs.len();
             }
             let value = if self.values { item.value } else { Bytes::new() };
-            bytes += value.len();
+            value_bytes += value.len();
             pairs.push(Pair { key: item.key, value });
         }
-        let values = pairs
-            .iter()
-            .take(limit)
-            .map(|pair| BASE64_STANDARD.encode(&pair.value));
-        Ok(KeyPage {
-            values: self.values.then(|| values.collect()),
-            ..self.page(pairs.iter().map(|pair| pair.key.clone()).collect(), limit)?
-        })
+
+        let keys = pairs.iter().map(|pair| pair.key.clone()).collect();
+        let mut page = self.page(keys, limit)?;
+        if self.values {
+            let page_pairs = pairs.iter().take(limit);
+            page.values = Some(
+                page_pairs
+                    .map(|pair| BASE64_STANDARD.encode(&pair.value))
+                    .collect(),
+            );
+        }
+        Ok(page)
     }
 
     /// Builds the page from the keys at or after [`Self::start`]. The caller passes up to `limit + 1` keys;
@@ -390,20 +411,20 @@ impl Listing {
 pub(crate) async fn get_key(
     ctx: OpContext,
     State(app): State<App>,
-    target: Target,
+    target: KeyTarget,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let database = app
         .catalog
         .open(&ctx, &[READ_PERMISSION], &target.database)
         .await?;
-    let value = target.mode.keys(&database.raw).get(&target.key).await?;
+    let value = target.mode.client(&database.raw).get(&target.key).await?;
     let value = value.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such key"))?;
     let tag = compute_etag(&value);
     if etag_matches(&headers, IF_NONE_MATCH, &tag) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
-    // A tenant's bytes must never be rendered as a page of the cluster's origin.
+    // The value is a tenant's data. A browser must not render it as a page from the cluster's origin.
     let content_headers = [(CONTENT_TYPE, BINARY), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
     Ok((content_headers, [(ETAG, tag)], value).into_response())
 }
@@ -421,7 +442,7 @@ pub(crate) async fn get_key(
 pub(crate) async fn put_key(
     ctx: OpContext,
     State(app): State<App>,
-    target: Target,
+    target: KeyTarget,
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, EtagHeader), ApiError> {
@@ -445,7 +466,7 @@ pub(crate) async fn put_key(
 pub(crate) async fn delete_key(
     ctx: OpContext,
     State(app): State<App>,
-    target: Target,
+    target: KeyTarget,
     headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
     let database = app
@@ -464,6 +485,7 @@ mod tests {
     fn page_tokens_walk_binary_keys_within_the_prefix() {
         let stored: [&[u8]; 6] = [b"", b"a", b"a\0", b"a\xff", b"a\xff\0", b"b"];
         let mut listing = Listing {
+            // The prefix is `a` in hexadecimal.
             prefix: "61".to_owned(),
             limit: Some(2),
             encoding: Encoding::Hex,
@@ -472,6 +494,7 @@ mod tests {
         let mut pages = Vec::new();
         loop {
             let start = listing.start().unwrap();
+            // As in `list_keys`, pass one key more than the limit.
             let candidates = stored.into_iter().filter(|key| **key >= *start).take(3);
             let page = listing
                 .page(candidates.map(Bytes::from_static).collect(), 2)

@@ -1,7 +1,7 @@
 //! Handlers that create, update and delete databases.
 //!
-//! These requests also set a database's quotas, so their permissions are checked on the root, whichever
-//! project owns the database.
+//! These requests also set a database's quotas, so their permissions are checked on the root, which is the
+//! scope of the whole cluster, and not on the project that owns the database.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -61,10 +61,15 @@ fn authorize<'a>(app: &'a App, ctx: &OpContext, action: &'static str) -> Result<
     }
 }
 
-/// The permission is checked on the root, but the audit record belongs to the database's project.
-fn audit(app: &App, action: &'static str, name: &str, project: Option<&str>) {
-    let project = project.and_then(|name| Some(app.authorizer.project(&name.parse().ok()?)?.id));
-    iam_client::access::describe(action, format!("database/{name}"), project, String::new());
+/// Fills in the request's audit record. The permission is checked on the root, but the record belongs to the
+/// database's project.
+fn audit(app: &App, action: &'static str, database: &str, project_name: Option<&str>) {
+    let project_id = project_name
+        .and_then(|name| name.parse::<Name>().ok())
+        .and_then(|name| app.authorizer.project(&name))
+        .map(|project| project.id);
+    let no_detail = String::new();
+    iam_client::access::describe(action, format!("database/{database}"), project_id, no_detail);
 }
 
 fn parse_name(text: &str) -> Result<Name, ApiError> {
@@ -118,8 +123,10 @@ pub(crate) async fn create_database(
         gc_life_time_s: body.gc_life_time_s.unwrap_or(0),
     };
     audit(&app, "db.database.create", &request.name, body.project.as_deref());
-    // Fetch the ports first, so that this step cannot fail after the database has been created.
+    // The response names the ports for clients of TiKV's API V1. Fetch them first, so that this step cannot
+    // fail after the database has been created.
     let (v1_txn_port, v1_raw_port) = app.catalog.v1_ports(&ctx).await?;
+    // Check the project's database quota. The guard keeps other requests from passing that check meanwhile.
     let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let created = pd
         .try_create_database(&request)
@@ -130,7 +137,8 @@ pub(crate) async fn create_database(
             }
             other => api_error(other.into()),
         })?;
-    // The placement driver's transaction cannot require an open project, so check afterwards.
+    // A project that is being deleted is closed to new resources. The placement driver cannot check that
+    // when it creates the database, so check now and undo the creation.
     if app.is_closed(request.project.as_ref()).await {
         pd.delete_database(&request.name).await.map_err(api_error)?;
         return Err(iam_client::projects::closed_error());
@@ -168,6 +176,7 @@ pub(crate) async fn update_database(
         ..ChangeRequest::default()
     };
     let (v1_txn_port, v1_raw_port) = app.catalog.v1_ports(&ctx).await?;
+    // A database that moves to another project must fit into that project's database quota.
     let _admission_guard = app.admit(request.project.as_ref(), &request.name).await?;
     let changed = pd.change_database(&request).await.map_err(api_error)?;
     let changed = crate::projects::with_current_name(&app.authorizer, changed);

@@ -40,7 +40,7 @@ impl App {
     }
 
     /// Checks that the project's quota allows the database `name`. The caller must hold the returned guard
-    /// until the database is added.
+    /// until the database is added. Without a project there is no quota, and therefore no guard.
     pub(crate) async fn admit(
         &self,
         project: Option<&Project>,
@@ -61,7 +61,8 @@ impl App {
         Ok(Some(lock))
     }
 
-    /// Whether the project is known to accept no new resources.
+    /// Whether the project is known to accept no new resources, because it is being deleted. A failed lookup
+    /// counts as open.
     pub(crate) async fn is_closed(&self, project: Option<&Project>) -> bool {
         let Some(project) = parse_project_id(project) else {
             return false;

@@ -15,22 +15,25 @@ const OVERHEAD_BYTES: u64 = 32;
 /// Tracks how much of the current block period's share remains.
 #[derive(Debug)]
 pub(crate) struct Budget {
+    /// One block period's share of the size limit.
     block_bytes: u64,
     samples_per_block: u64,
     remaining_bytes: u64,
-    /// The names of the metrics and series admitted to the current block. A series is named `METRIC{LABELS`.
+    /// The metrics and series admitted in the current block period. A metric is listed by its name, and a
+    /// series as `METRIC{LABELS`. The brace keeps the two apart.
     admitted: HashSet<String>,
 }
 
 impl Budget {
-    pub(crate) fn new(max_bytes: u64, keep_s: u64, period_s: u64) -> Self {
+    /// `keep_s` is the retention time, and `sample_interval_s` the time between two samples.
+    pub(crate) fn new(max_bytes: u64, keep_s: u64, sample_interval_s: u64) -> Self {
         // A block lives for `keep_s` after its last write. Add one period for the block that is being filled,
         // and one for rounding.
         let stored_periods = keep_s.saturating_mul(1000) / BLOCK_MS + 2;
         let block_bytes = max_bytes / stored_periods;
         Self {
             block_bytes,
-            samples_per_block: BLOCK_MS / period_s.saturating_mul(1000) + 1,
+            samples_per_block: BLOCK_MS / sample_interval_s.saturating_mul(1000) + 1,
             remaining_bytes: block_bytes,
             admitted: HashSet::new(),
         }
@@ -77,6 +80,8 @@ mod tests {
         let max_bytes = 16 << 20;
         let keep_s = 86_400;
         let mut budget = Budget::new(max_bytes, keep_s, 30);
+
+        // Offer 200 metrics with 10 series each, more than fit, for one block period.
         let mut blocks: BTreeMap<String, Block> = BTreeMap::new();
         for at_ms in (0..BLOCK_MS).step_by(30_000) {
             for number in 0..2000 {
@@ -90,12 +95,16 @@ mod tests {
                 }
             }
         }
+
+        // If every stored period is as large as this one, they use most of the limit but no more.
         let pairs = blocks
             .iter()
             .map(|(metric, block)| block.pair(metric, 0, "metrics-node01"));
         let block_bytes: usize = pairs.map(|pair| pair.key.len() + pair.value.len()).sum();
         let stored = block_bytes as u64 * (keep_s * 1000 / BLOCK_MS + 2);
         assert!((max_bytes / 2..=max_bytes).contains(&stored), "{stored}");
+
+        // The last series did not fit, but is admitted once the next block period starts.
         let rejected_labels = "process=\"p\",n=\"1999\"";
         assert!(!budget.admit("metric_199", rejected_labels));
         budget.start_block();

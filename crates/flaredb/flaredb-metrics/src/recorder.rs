@@ -25,11 +25,11 @@ use crate::text::{Line, parse_lines};
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a scrape response.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-/// Below this much free disk space, no samples are stored. The remaining space is needed for signing in and
-/// deleting data.
+/// Below this much free disk space, no samples are stored. The remaining space is left to the cluster, so
+/// that an administrator can still sign in and delete data.
 const MIN_FREE_BYTES: u64 = 128 << 20;
-/// Keep-alive pings can be rare: by default the connections are used twice a minute, which reveals a broken
-/// one.
+/// Keep-alive pings can be rare: by default each connection is used for a scrape twice a minute, and that
+/// reveals a broken connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// One metric's samples from all processes in one scrape.
@@ -42,20 +42,20 @@ struct ScrapedMetric {
 /// Holds the connections to the scrape targets, and the blocks that are being filled.
 pub(crate) struct Recorder {
     node_name: String,
+    /// The name of each process to scrape, and the connection to it.
     processes: Vec<(String, Channel)>,
     pd: Vec<String>,
     identity: Identity,
     period: Duration,
     ttl_s: u64,
-    /// The current block of each metric, with the samples since `begin_ms`.
+    /// The current block of each metric, with the samples since `block_begin_ms`.
     blocks: BTreeMap<String, Block>,
-    /// Type and help text of the metrics, where not yet written in this block period.
+    /// The type and help text of the metrics for which they have not been written yet in this block period.
     pending_metadata: BTreeMap<String, MetricMetadata>,
-    begin_ms: u64,
+    block_begin_ms: u64,
     /// Limits the series that are recorded, to stay within `max_size_mib`.
     budget: Budget,
-    /// Whether the warning about the size limit has been logged.
-    over_budget: bool,
+    has_warned_of_size_limit: bool,
     data_dir: PathBuf,
 }
 
@@ -86,9 +86,9 @@ impl Recorder {
             ttl_s,
             blocks: BTreeMap::new(),
             pending_metadata: BTreeMap::new(),
-            begin_ms: 0,
+            block_begin_ms: 0,
             budget: Budget::new(metrics.max_size_mib.saturating_mul(1 << 20), ttl_s, period_s),
-            over_budget: false,
+            has_warned_of_size_limit: false,
             data_dir: config.service.data_dir.clone(),
         })
     }
@@ -96,15 +96,18 @@ impl Recorder {
     pub(crate) async fn run(mut self, tasks: &Tasks) {
         let mut ticks = interval(self.period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // `flush` opens the database on first use.
         let mut database = None;
-        let mut last_error = String::new();
+        let mut last_error: Option<String> = None;
         loop {
             tokio::select! {
                 () = tasks.stopping() => return,
                 _ = ticks.tick() => {}
             }
             let disk = nix::sys::statvfs::statvfs(&self.data_dir);
-            if disk.is_ok_and(|disk| disk.blocks_available() * disk.fragment_size() < MIN_FREE_BYTES) {
+            let is_disk_nearly_full =
+                disk.is_ok_and(|disk| disk.blocks_available() * disk.fragment_size() < MIN_FREE_BYTES);
+            if is_disk_nearly_full {
                 continue;
             }
             self.scrape_all().await;
@@ -112,28 +115,29 @@ impl Recorder {
                 () = tasks.stopping() => return,
                 result = self.flush(&mut database) => result,
             };
-            let error_text = match result {
-                Ok(()) => String::new(),
-                Err(error) => error.to_string(),
-            };
-            if !error_text.is_empty() && last_error != error_text {
-                tracing::warn!(why = error_text, "cannot store metrics");
+
+            // Log an error only once while it repeats.
+            let error = result.err().map(|error| error.to_string());
+            if error != last_error
+                && let Some(error_text) = &error
+            {
+                tracing::warn!(why = error_text.as_str(), "cannot store metrics");
             }
-            last_error = error_text;
+            last_error = error;
         }
     }
 
     /// Scrapes every process once and adds the samples to the current blocks.
     async fn scrape_all(&mut self) {
-        let texts = join_all(
-            self.processes
-                .iter()
-                .map(|(_, connection)| fetch_metrics(connection.clone())),
-        )
-        .await;
+        let fetches = self
+            .processes
+            .iter()
+            .map(|(_, connection)| fetch_metrics(connection.clone()));
+        let texts = join_all(fetches).await;
         let now_ms = now_ms();
-        if now_ms.abs_diff(self.begin_ms) >= BLOCK_MS {
-            self.begin_ms = now_ms;
+        // A new block period also starts if the clock has jumped back by that much.
+        if now_ms.abs_diff(self.block_begin_ms) >= BLOCK_MS {
+            self.block_begin_ms = now_ms;
             self.blocks.clear();
             self.pending_metadata.clear();
             self.budget.start_block();
@@ -157,12 +161,14 @@ impl Recorder {
                 tracing::debug!(process, "does not show its metrics");
                 continue;
             };
+            // The `HELP` and `TYPE` lines of a metric precede its samples.
             let mut metadata = MetricMetadata::default();
             for line in parse_lines(text) {
                 match line {
                     Line::Help(_, help) => metadata.help = help.to_owned(),
                     Line::Kind(_, kind) => metadata.kind = kind.to_owned(),
-                    // Most labelled counters, such as one per method and status, never count anything.
+                    // Skip labelled counters that are zero. Most of them, such as one per method and status,
+                    // never count anything.
                     Line::Sample(_, labels, 0.0) if !labels.is_empty() && metadata.kind == "counter" => {}
                     Line::Sample(metric, labels, value) => {
                         let comma = if labels.is_empty() { "" } else { "," };
@@ -182,8 +188,8 @@ impl Recorder {
 
     fn add(&mut self, metric: &str, metadata: &MetricMetadata, labels: &str, at_ms: u64, value: f64) {
         if !self.budget.admit(metric, labels) {
-            if !self.over_budget {
-                self.over_budget = true;
+            if !self.has_warned_of_size_limit {
+                self.has_warned_of_size_limit = true;
                 tracing::warn!(
                     metric,
                     "some series are not stored; raise `max_size_mib`, or lower `keep_days`"
@@ -210,9 +216,11 @@ impl Recorder {
             .pending_metadata
             .iter()
             .map(|(metric, metadata)| metadata.pair(metric));
-        let blocks = self.blocks.iter();
-        let blocks = blocks.map(|(metric, block)| block.pair(metric, self.begin_ms, &self.node_name));
-        let pairs: Vec<_> = metadata_pairs.chain(blocks).collect();
+        let block_pairs = self
+            .blocks
+            .iter()
+            .map(|(metric, block)| block.pair(metric, self.block_begin_ms, &self.node_name));
+        let pairs: Vec<_> = metadata_pairs.chain(block_pairs).collect();
         raw.put_all(&pairs, self.ttl_s).await?;
         self.pending_metadata.clear();
         Ok(())
@@ -224,12 +232,14 @@ async fn fetch_metrics(connection: Channel) -> Option<String> {
     let request = http::Request::get("/metrics")
         .body(tonic::body::Body::empty())
         .ok()?;
-    let response = async {
+    let fetch_body = async {
         let response = connection.oneshot(request).await.ok()?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.ok()?;
         head.status.is_success().then(|| body.to_bytes())
     };
-    let bytes = timeout(SCRAPE_TIMEOUT, response).await.ok()??;
+    let Ok(Some(bytes)) = timeout(SCRAPE_TIMEOUT, fetch_body).await else {
+        return None;
+    };
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -28,14 +28,16 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
             .split_once(' ')
             .map(|(family, kind)| Line::Kind(family, kind));
     }
-    let name = line.get(..line.find(['{', ' '])?)?;
-    let rest = line.get(name.len()..)?;
-    let (labels, rest) = match rest.strip_prefix('{') {
+
+    // Any other line is a sample: a name, optional labels in braces, and a value.
+    let name_end = line.find(['{', ' '])?;
+    let (name, rest) = line.split_at_checked(name_end)?;
+    let (labels, after_labels) = match rest.strip_prefix('{') {
         Some(rest) => rest.split_at_checked(end_of_labels(rest)?)?,
         None => ("", rest),
     };
-    let value = rest.trim_start_matches('}').split_whitespace().next()?;
-    let value = value.parse().ok()?;
+    let value_text = after_labels.trim_start_matches('}').split_whitespace().next()?;
+    let value = value_text.parse().ok()?;
     if name.is_empty() || name.starts_with('#') {
         return None;
     }

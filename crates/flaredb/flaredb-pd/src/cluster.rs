@@ -1,4 +1,8 @@
 //! The cluster state that the leader holds in memory, and the records from which it is loaded.
+//!
+//! The *rules* are each database's access and quotas. The leader sends them to the stores, which keep a copy.
+//! The records are kept in Chainfire. Restoring Chainfire from a backup gives it a new cluster ID and rolls
+//! the records back, so they are then *reconciled*: corrected from the newer rules that the stores report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,6 +38,7 @@ pub(crate) struct StoreRecord {
 pub(crate) struct ClusterRecord {
     #[prost(uint64, tag = "1")]
     pub(crate) id: u64,
+    /// Whether the initial regions exist.
     #[prost(bool, tag = "2")]
     pub(crate) bootstrapped: bool,
     /// Names of the stores that were most recently removed along with their nodes. Removing one of them again
@@ -49,6 +54,7 @@ pub(crate) enum Stage {
     Enabled = 0,
     /// Access is revoked, and the keys are being erased.
     Deleting = 1,
+    /// The keys are erased. The record remains, so that the keyspace ID is never reused.
     Gone = 2,
 }
 
@@ -61,9 +67,10 @@ pub(crate) struct DatabaseRecord {
     pub(crate) name: String,
     #[prost(enumeration = "Stage", tag = "3")]
     pub(crate) stage: i32,
+    /// Additional certificate identities that may access the database.
     #[prost(string, repeated, tag = "4")]
     pub(crate) identities: Vec<String>,
-    /// 0: no limit.
+    /// The size quota. For both quotas, 0 means no limit.
     #[prost(uint64, tag = "5")]
     pub(crate) quota_bytes: u64,
     #[prost(uint64, tag = "6")]
@@ -75,14 +82,16 @@ pub(crate) struct DatabaseRecord {
     /// Part of the identity in client certificates. Changing it revokes them.
     #[prost(uint64, tag = "9")]
     pub(crate) generation: u64,
-    /// 0 selects the placement driver's setting. Any other value needs version 2 of the storage format.
+    /// How long overwritten versions stay readable. 0 selects the placement driver's setting. Any other value
+    /// needs version 2 of the storage format.
     #[prost(uint64, tag = "10")]
     pub(crate) gc_life_time_s: u64,
     /// The keyspace was found on the stores without a record. Its stage is `Gone` until it is adopted or
     /// deleted.
     #[prost(bool, tag = "20")]
     pub(crate) orphan: bool,
-    /// ID of the Chainfire cluster in which the operator last changed the record, or 0 if unknown.
+    /// ID of the Chainfire cluster in which the operator last changed the record, or 0 if unknown. It tells a
+    /// change made after a restore from a record that came from the backup.
     #[prost(fixed64, tag = "21")]
     pub(crate) changed_in_cluster: u64,
     /// The first revision of the rules that includes that change, or 0 if unknown.
@@ -93,7 +102,8 @@ pub(crate) struct DatabaseRecord {
 impl DatabaseRecord {
     /// Returns the database's own GC life time, if it has one and is enabled.
     pub(crate) fn custom_gc_life_time_s(&self) -> Option<u64> {
-        (self.gc_life_time_s > 0 && self.stage() == Stage::Enabled).then_some(self.gc_life_time_s)
+        let has_own_life_time = self.gc_life_time_s > 0;
+        (has_own_life_time && self.stage() == Stage::Enabled).then_some(self.gc_life_time_s)
     }
 }
 
@@ -125,18 +135,24 @@ pub(crate) struct BarrierRecord {
 
 impl BarrierRecord {
     fn barrier(&self) -> Barrier {
-        let keyspaces = self.keyspaces.iter().copied().map(KeyspaceId).collect();
+        let keyspaces = if self.all_keyspaces {
+            None
+        } else {
+            Some(self.keyspaces.iter().copied().map(KeyspaceId).collect())
+        };
         Barrier {
-            keyspaces: (!self.all_keyspaces).then_some(keyspaces),
+            keyspaces,
             ts: self.ts,
             ends_at_ms: self.expires_at_ms,
         }
     }
 }
 
-/// Which Chainfire cluster the driver's records were written in, and how far they are reconciled with the stores.
+/// The record by which a restore is detected. It names the Chainfire cluster in which the other records were
+/// written, and tracks their reconciliation with the stores.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct RestoreRecord {
+    /// The version of this record's format.
     #[prost(uint32, tag = "1")]
     pub(crate) version: u32,
     /// ID of the Chainfire cluster.
@@ -204,7 +220,7 @@ pub(crate) struct Cluster {
     pub(crate) record: ClusterRecord,
     pub(crate) stores: BTreeMap<u64, Store>,
     pub(crate) regions: RegionMap,
-    /// The safe point common to all keyspaces. No keyspace's safe point is earlier.
+    /// The garbage collection safe point common to all keyspaces. No keyspace's safe point is earlier.
     pub(crate) gc_safe_point: u64,
     /// Safe points of individual keyspaces. They apply only where they are later than the common one.
     pub(crate) gc_safe_points: BTreeMap<KeyspaceId, u64>,
@@ -219,14 +235,13 @@ pub(crate) struct Cluster {
     pub(crate) databases: BTreeMap<KeyspaceId, DatabaseRecord>,
     /// Index from a certificate identity to the databases that it may access.
     pub(crate) access_index: BTreeMap<String, BTreeSet<KeyspaceId>>,
-    /// Databases that have their own regions.
+    /// Databases that have been split off into their own regions, and can therefore be used.
     pub(crate) ready: BTreeSet<KeyspaceId>,
     /// Databases that have reached their size quota.
     pub(crate) full: BTreeSet<KeyspaceId>,
-    /// Revision of the rules, which tell the stores the access and quotas of each database. It increases with
-    /// every change, also across leaders.
+    /// Revision of the rules. It increases with every change, also across leaders.
     pub(crate) rules_revision: u64,
-    /// The revision of the rules at the start of this term.
+    /// The revision of the rules when this leader was elected.
     pub(crate) first_rules_revision: u64,
     pub(crate) restore: RestoreRecord,
 }
@@ -277,17 +292,20 @@ impl Cluster {
         active.min_by_key(|record| record.ts)
     }
 
-    /// Returns the timestamp up to which a keyspace's versions may be collected.
+    /// Returns the timestamp up to which a keyspace's versions may be collected. A region without a report
+    /// for its current boundaries counts as settled only up to 0, which prevents any collection.
     pub(crate) fn collectable(&self, keyspace: KeyspaceId) -> u64 {
-        let settled = |region: u64| {
-            let current_version = self.regions.get(region).map(|entry| entry.region.epoch.version);
-            let report = self
-                .settled
-                .get(&region)
-                .filter(|report| Some(report.version) == current_version);
-            report.map_or(0, |report| report.until)
+        let settled_until = |region: u64| match self.settled.get(&region) {
+            Some(report) if self.is_current_version(region, report.version) => report.until,
+            _ => 0,
         };
-        safepoint::collectable_ts(&self.regions, keyspace, settled)
+        safepoint::collectable_ts(&self.regions, keyspace, settled_until)
+    }
+
+    fn is_current_version(&self, region: u64, version: u64) -> bool {
+        self.regions
+            .get(region)
+            .is_some_and(|entry| entry.region.epoch.version == version)
     }
 
     /// Records that a region is settled up to `until`.
@@ -295,14 +313,14 @@ impl Cluster {
     /// A report is valid only for the boundaries that the region had in `version`. A report for any other
     /// version is ignored, because a range that was split off or merged in may still hold older locks.
     pub(crate) fn settle(&mut self, region: u64, version: u64, until: u64) {
-        let current_version = self.regions.get(region).map(|entry| entry.region.epoch.version);
-        if current_version == Some(version) {
-            let report = self.settled.entry(region).or_default();
-            if report.version == version {
-                report.until = until.max(report.until);
-            } else {
-                *report = SettledReport { version, until };
-            }
+        if !self.is_current_version(region, version) {
+            return;
+        }
+        let report = self.settled.entry(region).or_default();
+        if report.version == version {
+            report.until = until.max(report.until);
+        } else {
+            *report = SettledReport { version, until };
         }
     }
 
@@ -338,6 +356,18 @@ mod tests {
 
     use super::*;
 
+    /// The key `k` in the transactional range of the keyspace `DEFAULT`, whose prefix is `x\0\0\0`.
+    const TXN_KEY: &[u8] = b"x\0\0\0k";
+
+    /// Returns a cluster with the initial regions of the keyspace `DEFAULT`, at epoch version 1.
+    fn cluster_with_initial_regions() -> Cluster {
+        let mut cluster = Cluster::default();
+        for region in initial_layout(&[DEFAULT], &[1], 1) {
+            cluster.regions.load(region);
+        }
+        cluster
+    }
+
     #[test]
     fn the_common_safe_point_waits_for_the_longest_life_time() {
         let mut cluster = Cluster::default();
@@ -353,27 +383,29 @@ mod tests {
                 ..DatabaseRecord::default()
             });
         }
-        let life = |id: Option<u32>| cluster.gc_life_ms(id.map(KeyspaceId), 5_000);
-        assert_eq!(
-            [None, Some(0), Some(3), Some(4)].map(life),
-            [9_000, 5_000, 9_000, 1_000]
-        );
+        let default_ms = 5_000;
+        let life_ms = |id: Option<u32>| cluster.gc_life_ms(id.map(KeyspaceId), default_ms);
+        // Database 5 is gone, so database 3 has the longest life time.
+        assert_eq!(life_ms(None), 9_000);
+        assert_eq!(life_ms(Some(0)), default_ms);
+        assert_eq!(life_ms(Some(3)), 9_000);
+        assert_eq!(life_ms(Some(4)), 1_000);
     }
 
     #[test]
     fn report_from_an_unknown_split_is_ignored() {
-        let mut cluster = Cluster::default();
-        for region in initial_layout(&[DEFAULT], &[1], 1) {
-            cluster.regions.load(region);
-        }
-        let parent = cluster.regions.find(b"x\0\0\0k").unwrap().region.clone();
-        let (low, high) = parent.split(b"x\0\0\0m", 99).unwrap();
+        let mut cluster = cluster_with_initial_regions();
+        let parent = cluster.regions.find(TXN_KEY).unwrap().region.clone();
+        let new_region_id = 99;
+        let (low, high) = parent.split(b"x\0\0\0m", new_region_id).unwrap();
         cluster.settle(parent.id, parent.epoch.version, 5);
         assert_eq!(cluster.collectable(DEFAULT), 5);
 
         // The lower half has no old locks, but the upper half, which is not in the map yet, may have some.
         cluster.settle(low.id, low.epoch.version, 9);
         assert_eq!(cluster.collectable(DEFAULT), 5);
+
+        // Once both halves are in the map, each must be settled, and the lower timestamp applies.
         for region in [&low, &high] {
             cluster.regions.apply_report(Entry {
                 region: region.clone(),
@@ -388,15 +420,13 @@ mod tests {
 
     #[test]
     fn region_must_be_settled_again_after_its_boundaries_change() {
-        let mut cluster = Cluster::default();
-        for region in initial_layout(&[DEFAULT], &[1], 1) {
-            cluster.regions.load(region);
-        }
-        let mut region = cluster.regions.find(b"x\0\0\0k").unwrap().region.clone();
+        let mut cluster = cluster_with_initial_regions();
+        let mut region = cluster.regions.find(TXN_KEY).unwrap().region.clone();
         let id = region.id;
         cluster.settle(id, 1, 9);
         assert_eq!(cluster.collectable(DEFAULT), 9);
 
+        // A new version voids the report, and a late report for version 1 is ignored.
         region.epoch.version = 2;
         cluster.regions.load(region);
         assert_eq!(cluster.collectable(DEFAULT), 0);

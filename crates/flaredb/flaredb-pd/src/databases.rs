@@ -7,6 +7,10 @@
 //! ```
 //!
 //! The record of a deleted database is retained, so that its keyspace ID is never reused.
+//!
+//! The gRPC handlers submit each change to the [`StateOwner`], the one task that changes the cluster state.
+//! Its methods return nested results. The outer error is a storage failure, which ends the leader's term; the
+//! inner error is a refusal for the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -77,14 +81,15 @@ impl DatabaseService {
         identities: &[String],
     ) -> Result<(), Status> {
         let caller = request.extensions().get::<PeerIdentity>();
-        if identities.is_empty() && caller.is_some_and(|caller| caller.path == gateway::IDENTITY) {
+        let is_gateway = caller.is_some_and(|caller| caller.path == gateway::IDENTITY);
+        if is_gateway && identities.is_empty() {
             return Ok(());
         }
         self.check_operator(request)
     }
 
-    /// Waits until the database satisfies `is_usable` and all live stores have the current rules, or until
-    /// the timeout. Returns the database's state at that time, or `None` if it is gone.
+    /// Waits until the database satisfies `is_usable` or is gone, and all live stores have the current rules.
+    /// The timeout is not an error. Returns the database as it is then, or `None` if it is gone.
     pub(crate) async fn wait_for_stores(
         &self,
         id: KeyspaceId,
@@ -95,7 +100,8 @@ impl DatabaseService {
         loop {
             let term = self.shared.term()?;
             let view = term.cluster().database_view(id);
-            let is_done = view.as_ref().is_none_or(is_usable) && term.all_stores_have_current_rules();
+            let is_usable_or_gone = view.as_ref().is_none_or(is_usable);
+            let is_done = is_usable_or_gone && term.all_stores_have_current_rules();
             if is_done || Instant::now() >= deadline {
                 return Ok(view);
             }
@@ -130,11 +136,8 @@ impl Databases for DatabaseService {
             .shared
             .submit(|reply| Event::CreateDatabase(request, reply))
             .await?;
-        let view = self
-            .wait_for_stores(id, started_at, |database| {
-                database.state() != DatabaseState::Making
-            })
-            .await?;
+        let is_made = |database: &Database| database.state() != DatabaseState::Making;
+        let view = self.wait_for_stores(id, started_at, is_made).await?;
         view.map(Response::new).ok_or_else(deleted_concurrently)
     }
 
@@ -189,7 +192,7 @@ impl Databases for DatabaseService {
         let existing = self.shared.term()?.cluster().keyspaces();
         let exists = existing.iter().any(|(_, other)| *other == id);
         if !access.allows(Some(id)) || !exists {
-            // The client puts this text into its message "there is no keyspace".
+            // The client completes this text to "there is no keyspace number N".
             return Err(Status::not_found(format!("number {}", id.0)));
         }
         let safe_point = SafePointRequest {
@@ -197,13 +200,13 @@ impl Databases for DatabaseService {
             ts: request.ts,
             now: self.shared.timestamp().await?,
         };
-        let service = BarrierRequest {
+        let barrier = BarrierRequest {
             service: request.service.into(),
             ttl_s: request.ttl_s.into(),
         };
         let readable_from = self
             .shared
-            .submit(|reply| Event::Barrier(safe_point, service, reply))
+            .submit(|reply| Event::Barrier(safe_point, barrier, reply))
             .await?;
         Ok(Response::new(HoldReply { readable_from }))
     }
@@ -233,16 +236,19 @@ impl Cluster {
 
     /// Fails when the name is taken or there are too many databases.
     pub(crate) fn check_can_add_database(&self, name: &str) -> Result<(), Status> {
-        if self
+        let is_taken = self
             .keyspaces()
             .iter()
-            .any(|(existing_name, _)| existing_name == name)
-        {
+            .any(|(existing_name, _)| existing_name == name);
+        if is_taken {
             return Err(Status::already_exists(format!(
                 "the database `{name}` already exists"
             )));
         }
-        let existing = self.databases.values().filter(|r| r.stage() != Stage::Gone);
+        let existing = self
+            .databases
+            .values()
+            .filter(|record| record.stage() != Stage::Gone);
         if existing.count() >= MAX_DATABASES {
             let message = format!("the limit of {MAX_DATABASES} databases is reached; delete some first");
             return Err(Status::resource_exhausted(message));
@@ -295,8 +301,8 @@ impl Cluster {
                 }
             }
         }
-        // A split changes the region's epoch, which makes its other splits stale. They are sent with a later
-        // heartbeat.
+        // Keep one split per region. A split changes the region's epoch, which would make further splits of
+        // that region stale. Those are sent in the reply to a later heartbeat.
         splits.sort_by_key(|(region, _)| region.id);
         splits.dedup_by_key(|(region, _)| region.id);
         splits.truncate(limit);
@@ -378,11 +384,14 @@ impl Cluster {
 }
 
 impl DatabaseRecord {
-    /// Returns all identities that may access the database. `restore::with_access_of` depends on their order.
+    /// Returns all identities that may access the database: the additional ones, then that of its client
+    /// certificates, then the gateway's. `restore::with_access_of` depends on this order.
     fn allowed_identities(&self) -> Vec<String> {
         let project = self.project.as_ref().map(|project| project.id.as_str());
-        let clients = gateway::client_identity(project, &self.name, self.generation);
-        [&self.identities[..], &[clients, gateway::IDENTITY.to_owned()]].concat()
+        let mut identities = self.identities.clone();
+        identities.push(gateway::client_identity(project, &self.name, self.generation));
+        identities.push(gateway::IDENTITY.to_owned());
+        identities
     }
 }
 
@@ -392,8 +401,11 @@ impl From<Project> for ProjectRecord {
     }
 }
 
-/// Returns a new certificate generation. It is random, so that nobody can obtain a certificate in advance
-/// that is valid after a revocation. It is below 2^53, so that every JSON parser represents it exactly.
+/// Returns a new generation, the number in the identity of a database's client certificates. Replacing it
+/// revokes those certificates.
+///
+/// It is random, so that nobody can obtain a certificate in advance that is valid after a revocation. It is
+/// below 2^53, so that every JSON parser represents it exactly.
 pub(crate) fn new_generation() -> u64 {
     rand::random_range(1..1 << 53)
 }
@@ -451,22 +463,25 @@ impl StateOwner {
         &mut self,
         request: CreateRequest,
     ) -> Result<Result<KeyspaceId, Status>, TermError> {
-        let next = {
+        let keyspace_id = {
             let cluster = self.term.cluster();
-            let not_ready =
-                |message| Status::unavailable(format!("{message}; `hearth db status` shows the stores"));
-            let capacity_check = cluster.check_can_add_database(&request.name);
-            match capacity_check.and_then(|()| cluster.next_keyspace().map_err(not_ready)) {
-                Ok(next) => next,
-                Err(status) => return Ok(Err(status)),
+            if let Err(status) = cluster.check_can_add_database(&request.name) {
+                return Ok(Err(status));
+            }
+            match cluster.next_keyspace() {
+                Ok(id) => id,
+                Err(reason) => {
+                    let message = format!("{reason}; `hearth db status` shows the stores");
+                    return Ok(Err(Status::unavailable(message)));
+                }
             }
         };
-        if next > MAX_KEYSPACE_ID {
+        if keyspace_id > MAX_KEYSPACE_ID {
             let message = "all keyspace IDs are used up";
             return Ok(Err(Status::resource_exhausted(message)));
         }
         let record = DatabaseRecord {
-            id: next,
+            id: keyspace_id,
             name: request.name,
             stage: Stage::Enabled.into(),
             identities: request.identities,
@@ -479,11 +494,14 @@ impl StateOwner {
             ..DatabaseRecord::default()
         };
         self.write_operator_change(record).await?;
-        Ok(Ok(KeyspaceId(next)))
+        Ok(Ok(KeyspaceId(keyspace_id)))
     }
 
     /// Persists a change that the operator requested, stamped with the current Chainfire cluster and rules
-    /// revision. The stamp prevents the rules that a store reports after a restore from overriding it.
+    /// revision.
+    ///
+    /// After Chainfire is restored from a backup, the records are corrected from the rules that the stores
+    /// report. The stamp marks this change as newer than those rules, so that they do not override it.
     pub(crate) async fn write_operator_change(&self, mut record: DatabaseRecord) -> Result<(), TermError> {
         {
             let cluster = self.term.cluster();
@@ -493,15 +511,14 @@ impl StateOwner {
         self.write_database(record).await
     }
 
-    /// Persists a record and then publishes it. Storage format 2 is used only while some database has its
-    /// own GC life time, because older releases refuse that format.
+    /// Persists a record and then makes it visible in memory. Older releases refuse storage format 2, so that
+    /// format is used only while some database needs it for its own GC life time.
     pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), TermError> {
         let needs_format_v2 = {
             let cluster = self.term.cluster();
-            let others = cluster.databases.values().filter(|other| other.id != record.id);
-            others
-                .chain([&record])
-                .any(|candidate| candidate.custom_gc_life_time_s().is_some())
+            let mut others = cluster.databases.values().filter(|other| other.id != record.id);
+            record.custom_gc_life_time_s().is_some()
+                || others.any(|other| other.custom_gc_life_time_s().is_some())
         };
         self.storage.save_database(&record, needs_format_v2).await?;
         tracing::info!(database = record.name, stage = ?record.stage(), record.orphan, "updating a database");
@@ -516,7 +533,10 @@ impl StateOwner {
             return Err(Status::failed_precondition(message));
         }
         let cluster = self.term.cluster();
-        let existing = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
+        let existing = cluster
+            .databases
+            .values()
+            .filter(|record| record.stage() != Stage::Gone);
         // Prefer the enabled database. Others with the same name are still being deleted.
         let named = existing.filter(|record| record.name == name);
         let best_match = named
@@ -551,8 +571,8 @@ impl StateOwner {
             .project
             .map(ProjectRecord::from)
             .or_else(|| record.project.clone());
-        // A new generation revokes the client certificates. A move needs one too, or moving back would make
-        // old certificates valid again.
+        // A new generation revokes the client certificates. A move to another project needs a new generation
+        // too, because moving back would otherwise make the old certificates valid again.
         if request.revoke_credentials || project != record.project {
             record.project = project;
             record.generation = new_generation();
@@ -589,8 +609,8 @@ impl StateOwner {
         Ok(Ok(()))
     }
 
-    /// Returns up to `limit` split operators for regions that `store` leads, to give new databases their own
-    /// regions.
+    /// Returns up to `limit` split operators (commands that a store executes) for regions that `store` leads,
+    /// to give new databases their own regions.
     pub(crate) async fn split_operators(
         &mut self,
         store: u64,
@@ -603,13 +623,15 @@ impl StateOwner {
         };
         let mut operators = Vec::new();
         for (region, split_key) in splits {
-            let Ok(id) = self.alloc(1).await? else { break };
+            let Ok(new_region_id) = self.alloc(1).await? else {
+                break;
+            };
             operators.push(Operator {
                 region: region.id,
                 conf_ver: region.epoch.conf_ver,
                 version: region.epoch.version,
                 act: Some(Act::SplitAt(split_key)),
-                id,
+                id: new_region_id,
                 ..Operator::default()
             });
         }
@@ -647,17 +669,20 @@ pub(crate) async fn erase_deleted_databases(shared: &Shared, own_address: &str, 
     loop {
         next_tick(ERASE_PERIOD).await;
         let Ok(term) = shared.term() else { continue };
-        let deleting: Vec<KeyspaceId> = {
-            let cluster = term.cluster();
-            let deleting = cluster.databases.iter();
-            let deleting = deleting.filter(|(_, record)| record.stage() == Stage::Deleting);
-            deleting.map(|(id, _)| *id).collect()
-        };
+        let deleting: Vec<KeyspaceId> = term
+            .cluster()
+            .databases
+            .iter()
+            .filter(|(_, record)| record.stage() == Stage::Deleting)
+            .map(|(id, _)| *id)
+            .collect();
         if deleting.is_empty() {
-            let _elapsed = tokio::time::timeout(IDLE_ERASE_PERIOD, term.deletions.notified()).await;
+            // Sleep until a database is deleted, or at most for the idle period.
+            let _ = tokio::time::timeout(IDLE_ERASE_PERIOD, term.deletions.notified()).await;
             continue;
         }
-        // Wait until the stores deny access. Otherwise a client could write keys behind the eraser.
+        // Wait until the stores deny access. Otherwise a client could write to a range that is already
+        // erased.
         if !term.all_stores_have_current_rules() {
             continue;
         }

@@ -15,8 +15,8 @@ use crate::state_owner::StateOwner;
 use crate::storage::TermError;
 use crate::term::Term;
 
-/// Finds a store by ID or name. A replacement store has the same name as its predecessor; the name then
-/// refers to the store that is not responding.
+/// Finds a store by ID or name. A replacement store has the same name as its predecessor. If a name matches
+/// both a live and an unresponsive store, the unresponsive store is chosen.
 fn find_store<'a>(term: &Term, cluster: &'a Cluster, name_or_id: &str) -> Result<&'a Store, String> {
     let named = cluster
         .stores
@@ -49,24 +49,29 @@ fn validate_change(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRe
         .iter()
         .filter(|entry| entry.region.replica(record.id).is_some())
         .count();
-    let views = cluster.stores.values().map(|store| term.store_view(store));
-    let available_stores = views
-        .filter(|s| s.id != record.id && s.alive && !s.draining)
+    let name = &record.name;
+    let is_alive = term.store_view(store).alive;
+    let available_stores = cluster
+        .stores
+        .values()
+        .map(|store| term.store_view(store))
+        .filter(|other| other.id != record.id && other.alive && !other.draining)
         .count();
-    // The replicas on a store that is down add no safety, so that store does not count toward the required
-    // number of replicas.
-    let in_use = cluster
+
+    // The number of replicas that a region needs depends on the number of stores in use. A store that is
+    // down protects no data, so it is left out of that number when it is the store to be changed.
+    let stores_in_use = cluster
         .stores
         .values()
         .filter(|store| !store.record.draining)
         .count();
-    let store_count = if term.store_view(store).alive {
-        in_use
+    let counted_stores = if is_alive {
+        stores_in_use
     } else {
-        in_use.saturating_sub(1)
+        stores_in_use.saturating_sub(1)
     };
-    let name = &record.name;
-    let needed = term.replicas_on(store_count);
+    let needed = term.replicas_on(counted_stores);
+
     match request.change() {
         StoreChange::Drain if !record.draining && available_stores < needed => Err(format!(
             "cannot drain `{name}`: regions need {needed} replicas, but only {available_stores} other stores are available; add \
@@ -76,21 +81,21 @@ fn validate_change(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRe
             "`{name}` is not drained: {replica_count} regions have a replica there; run `hearth db store drain {} --wait`",
             request.store
         )),
-        // An unresponsive store is exempt: if the unreported regions were lost with it, they will never be
-        // reported.
-        StoreChange::Remove if term.store_view(store).alive && cluster.unreported_regions() > 0 => {
-            Err(format!(
-                "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
+        // A region that was split off but has not reported yet may have a replica on the store. An
+        // unresponsive store is removed anyway, because a region that was lost with it will never report.
+        StoreChange::Remove if is_alive && cluster.unreported_regions() > 0 => Err(format!(
+            "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
              retry in a few seconds"
-            ))
-        }
+        )),
         _ => Ok((record.clone(), replica_count)),
     }
 }
 
 impl StateOwner {
-    /// Deletes a store's record. The store is first marked as not to be readmitted, so that a crash between
-    /// the two writes cannot let it rejoin.
+    /// Deletes a store's record.
+    ///
+    /// After a restore from a backup, a store without a record may be readmitted unless it is marked as
+    /// reconciled. The mark is written first, so that a crash between the two writes cannot let it rejoin.
     pub(crate) async fn remove_store(&self, id: u64) -> Result<(), TermError> {
         let no_rules_revision = 0;
         self.mark_store_reconciled(id, no_rules_revision).await?;
@@ -99,6 +104,8 @@ impl StateOwner {
         Ok(())
     }
 
+    /// Drains, undrains or removes a store. The outer error is a storage failure, and the inner error a
+    /// refusal for the client.
     pub(crate) async fn change_store(
         &mut self,
         request: ChangeStoreRequest,

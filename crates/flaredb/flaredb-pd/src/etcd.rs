@@ -40,8 +40,9 @@ impl Kv for EtcdService {
                 let keyspaces = gc::accessible_keyspaces(self.0.access(request.extensions())?);
                 gc::safe_point(&term.cluster(), keyspaces.as_deref())
             }
-            // etcd clients query every member in turn, so a follower must respond too. The common safe point
-            // is a lower bound for every keyspace's.
+            // This placement driver is a follower. etcd clients query every member in turn, so it must
+            // respond too. It reads the safe point common to all keyspaces, which is a lower bound for each
+            // of them.
             Err(_) => {
                 let stored = storage::safe_point(client).await;
                 stored.map_err(|error| Status::unavailable(error.to_string()))?
@@ -78,10 +79,13 @@ impl Kv for EtcdService {
         if put.key != SAFE_POINT_KEY {
             return Err(unsupported());
         }
-        let target = str::from_utf8(&put.value).ok().and_then(|text| text.parse().ok());
-        let target =
-            target.ok_or_else(|| Status::invalid_argument("the safe point must be a decimal timestamp"))?;
-        self.0.advance(&caller, None, target).await?;
+        let target = str::from_utf8(&put.value)
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .ok_or_else(|| Status::invalid_argument("the safe point must be a decimal timestamp"))?;
+        // Without a scope, the safe point advances in every keyspace that the caller may access.
+        let keyspace_scope = None;
+        self.0.advance(&caller, keyspace_scope, target).await?;
         Ok(Response::new(PutResponse::default()))
     }
 

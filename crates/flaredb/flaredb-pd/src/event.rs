@@ -1,4 +1,7 @@
 //! The requests that the gRPC handlers queue for the task that owns the cluster state.
+//!
+//! Garbage collection may remove versions up to a *safe point*. A *barrier* keeps a safe point from
+//! advancing.
 
 use bytes::Bytes;
 use flaredb_client::wire::own::{
@@ -16,6 +19,7 @@ pub(crate) enum Event {
     Join(JoinRequest, Reply<JoinReply>),
     Heartbeat(Box<HeartbeatRequest>, Reply<HeartbeatReply>),
     ChangeStore(ChangeStoreRequest, Reply<ChangeStoreReply>),
+    /// Drains and removes the stores of a machine that leaves the cluster.
     Retire(RetireRequest, Reply<RetireReply>),
     /// Allocates this many consecutive IDs. Replies with the last.
     Alloc(u32, Reply<u64>),
@@ -23,14 +27,16 @@ pub(crate) enum Event {
     GcSafePoint(SafePointRequest, Reply<u64>),
     /// Sets or removes a barrier. Replies with the earliest timestamp that is still readable.
     Barrier(SafePointRequest, BarrierRequest, Reply<u64>),
-    /// Reports how far regions are settled. The `u64` is a current timestamp.
+    /// Reports up to which timestamps regions are free of locks. The `u64` is a current timestamp.
     Settle(SettleRequest, u64, Reply<SettleReply>),
     CreateDatabase(CreateRequest, Reply<KeyspaceId>),
     ChangeDatabase(ChangeRequest, Reply<KeyspaceId>),
     DeleteDatabase(String, Reply<KeyspaceId>),
     /// The keys of a deleted database have been erased.
     Erased(KeyspaceId, Reply<()>),
+    /// Corrects the records after a restore from a backup, from what a store reports.
     Reconcile(Box<ReconcileRequest>, Reply<Rules>),
+    /// Makes a database of an orphan: a keyspace that the stores have but the records lacked.
     AdoptOrphan(AdoptOrphanRequest, Reply<KeyspaceId>),
     DeleteOrphan(KeyspaceId, Reply<()>),
     RecoverRegions(RecoverRegionsRequest, Reply<RecoverRegionsReply>),

@@ -2,6 +2,10 @@
 //!
 //! No client reads before a safe point. A barrier keeps a timestamp readable for a service such as a backup.
 //! A region is settled up to a timestamp once it holds no lock of a transaction that had started by then.
+//!
+//! Each keyspace has its own safe point, and a common safe point is a lower bound for all of them. Throughout
+//! this module, `None` in place of a keyspace selects the common safe point. In nested results, the outer
+//! error is a storage failure and the inner error is a refusal for the client.
 
 use flaredb_client::wire::own::{SafePoint, SettleReply, SettleRequest};
 use flaredb_core::access::Access;
@@ -15,12 +19,13 @@ use crate::event::{BarrierRequest, SafePointRequest};
 use crate::state_owner::StateOwner;
 use crate::storage::TermError;
 
-/// Maximum number of barriers for one set of keyspaces. Each is a record in Chainfire. A global limit would
-/// let the clients of one keyspace block the backups of the others.
+/// Maximum number of barriers for one set of keyspaces, because each barrier is a record in Chainfire. The
+/// limit is not global, so that the clients of one keyspace cannot block the backups of the others.
 const MAX_BARRIERS: usize = 1_024;
 /// Maximum length of a service name.
 const MAX_SERVICE_BYTES: usize = 128;
-/// The feature level that all stores must have before old versions are collected.
+/// The feature level that all stores must have before old versions are collected. A store reports the level
+/// of its release in its heartbeats.
 const GC_FEATURE_LEVEL: u32 = 1;
 
 /// Returns the keyspaces that a caller may access, or `None` for all. A caller may move only these safe
@@ -54,7 +59,8 @@ fn barrier_name(keyspaces: Option<&[KeyspaceId]>, service: &[u8]) -> String {
     format!("{scope}/{}", hex::encode(service))
 }
 
-/// Whether the barrier `name` (`SCOPE/SERVICE`) can be set or renewed beside the existing ones.
+/// Whether the scope of the barrier `name` (`SCOPE/SERVICE`) is below its limit. The barrier itself is not
+/// counted, so that it can always be renewed.
 fn has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool {
     let scope = name.split('/').next();
     let others = existing.filter(|other| *other != name && other.split('/').next() == scope);
@@ -99,13 +105,16 @@ impl StateOwner {
             Some(keyspaces) => keyspaces.iter().copied().map(Some).collect(),
         };
         for keyspace in scopes {
-            let barrier = self
+            let barrier_ts = self
                 .term
                 .cluster()
                 .earliest_barrier(keyspace, now_ms())
-                .map(|b| b.ts);
-            self.advance(keyspace, request.ts.min(barrier.unwrap_or(u64::MAX)))
-                .await?;
+                .map(|barrier| barrier.ts);
+            let target = match barrier_ts {
+                Some(barrier_ts) => request.ts.min(barrier_ts),
+                None => request.ts,
+            };
+            self.advance(keyspace, target).await?;
         }
         Ok(Ok(safe_point(&self.term.cluster(), request.keyspaces.as_deref())))
     }
@@ -117,35 +126,38 @@ impl StateOwner {
     pub(crate) async fn update_barrier(
         &self,
         request: SafePointRequest,
-        service: BarrierRequest,
+        barrier_request: BarrierRequest,
     ) -> Result<Result<u64, Status>, TermError> {
-        if service.service.is_empty() || service.service.len() > MAX_SERVICE_BYTES {
+        let BarrierRequest { service, ttl_s } = barrier_request;
+        if service.is_empty() || service.len() > MAX_SERVICE_BYTES {
             let message = format!("a service name must be 1 to {MAX_SERVICE_BYTES} bytes long");
             return Ok(Err(Status::invalid_argument(message)));
         }
-        let name = barrier_name(request.keyspaces.as_deref(), &service.service);
+        let name = barrier_name(request.keyspaces.as_deref(), &service);
         let now_ms = now_ms();
         self.delete_expired_barriers(now_ms).await?;
         let current_safe_point = safe_point(&self.term.cluster(), request.keyspaces.as_deref());
 
-        // A request without a lifetime removes the barrier.
-        let ttl_ms = u64::try_from(service.ttl_s).unwrap_or(0).saturating_mul(1_000);
+        // A TTL of zero or less removes the barrier.
+        let ttl_ms = u64::try_from(ttl_s).unwrap_or(0).saturating_mul(1_000);
         if ttl_ms == 0 {
             if self.term.cluster().barriers.contains_key(&name) {
                 self.delete_barrier(&name).await?;
             }
             return Ok(Ok(current_safe_point));
         }
-        if request.ts < current_safe_point {
+        let is_too_late = request.ts < current_safe_point;
+        if is_too_late {
             return Ok(Ok(current_safe_point));
         }
         if !has_room(self.term.cluster().barriers.keys(), &name) {
             let message = "too many service safe points; remove one, or wait until one expires";
             return Ok(Err(Status::resource_exhausted(message)));
         }
+
         let ids = request.keyspaces.as_deref().unwrap_or_default();
         let record = BarrierRecord {
-            service: String::from_utf8_lossy(&service.service).into_owned(),
+            service: String::from_utf8_lossy(&service).into_owned(),
             all_keyspaces: request.keyspaces.is_none(),
             keyspaces: ids.iter().map(|id| id.0).collect(),
             ts: request.ts,
@@ -154,6 +166,9 @@ impl StateOwner {
         self.storage.save_barrier(&name, Some(&record)).await?;
         let mut cluster = self.term.cluster();
         cluster.barriers.insert(name, record);
+
+        // Another barrier may keep an even earlier timestamp readable. For a request with several keyspaces,
+        // only the first is checked.
         let first_keyspace = ids.first().copied();
         let earliest = cluster.earliest_barrier(first_keyspace, now_ms);
         let readable_from = earliest.map_or(current_safe_point, |barrier| barrier.ts);
@@ -163,7 +178,10 @@ impl StateOwner {
     async fn delete_expired_barriers(&self, now_ms: u64) -> Result<(), TermError> {
         let expired: Vec<String> = {
             let cluster = self.term.cluster();
-            let expired = cluster.barriers.iter().filter(|(_, b)| b.expires_at_ms <= now_ms);
+            let expired = cluster
+                .barriers
+                .iter()
+                .filter(|(_, barrier)| barrier.expires_at_ms <= now_ms);
             expired.map(|(name, _)| name.clone()).collect()
         };
         for name in expired {
@@ -178,8 +196,8 @@ impl StateOwner {
         Ok(())
     }
 
-    /// Advances a safe point as far toward the timestamp `now` as its GC life time and its barriers allow.
-    async fn advance_with_clock(&self, keyspace: Option<KeyspaceId>, now: u64) -> Result<(), TermError> {
+    /// Advances a safe point as far toward the timestamp `now_ts` as its GC life time and its barriers allow.
+    async fn advance_with_clock(&self, keyspace: Option<KeyspaceId>, now_ts: u64) -> Result<(), TermError> {
         let next = {
             let cluster = self.term.cluster();
             let current = keyspace.map_or(cluster.gc_safe_point, |id| cluster.safe_point(id));
@@ -187,7 +205,7 @@ impl StateOwner {
                 .earliest_barrier(keyspace, now_ms())
                 .map(|earliest| earliest.ts);
             let life_ms = cluster.gc_life_ms(keyspace, self.gc_life_ms);
-            safepoint::next_safe_point(now, life_ms, current, barrier)
+            safepoint::next_safe_point(now_ts, life_ms, current, barrier)
         };
         if let Some(next) = next {
             self.advance(keyspace, next).await?;
@@ -200,17 +218,19 @@ impl StateOwner {
     pub(crate) async fn settle(
         &self,
         request: SettleRequest,
-        now: u64,
+        now_ts: u64,
     ) -> Result<Result<SettleReply, Status>, TermError> {
         {
             let mut cluster = self.term.cluster();
             for report in request.regions {
                 cluster.settle(report.region, report.version, report.until);
             }
+            // Forget the reports of regions that no longer exist. The reborrow allows borrowing two fields.
             let cluster = &mut *cluster;
             let regions = &cluster.regions;
             cluster.settled.retain(|id, _| regions.get(*id).is_some());
         }
+
         // Advance the common safe point first, then each keyspace that can go further.
         let keyspaces: Vec<KeyspaceId> = self
             .term
@@ -219,10 +239,11 @@ impl StateOwner {
             .iter()
             .map(|(_, id)| *id)
             .collect();
-        self.advance_with_clock(None, now).await?;
+        self.advance_with_clock(None, now_ts).await?;
         for keyspace in &keyspaces {
-            self.advance_with_clock(Some(*keyspace), now).await?;
+            self.advance_with_clock(Some(*keyspace), now_ts).await?;
         }
+
         let cluster = self.term.cluster();
         let all_stores_support_gc = self.term.min_feature_level(&cluster) >= GC_FEATURE_LEVEL;
         let points = keyspaces.into_iter().map(|id| SafePoint {

@@ -18,7 +18,8 @@ use crate::pd::PdService;
 /// The keyspace ID that kvproto uses for a client without a keyspace.
 const NULL_KEYSPACE: u32 = u32::MAX;
 
-/// The barriers that a caller may see, which excludes those of other tenants.
+/// Returns the unexpired barriers that a caller may see, which excludes those of other tenants. A barrier
+/// keeps a safe point from advancing past its timestamp.
 pub(crate) fn barriers<'a>(
     cluster: &'a Cluster,
     access: &'a Access,
@@ -26,8 +27,8 @@ pub(crate) fn barriers<'a>(
     let now_ms = now_ms();
     cluster.barriers.values().filter(move |barrier| {
         let is_accessible = |id: &u32| access.allows(Some(KeyspaceId(*id)));
-        barrier.expires_at_ms > now_ms
-            && (*access == Access::All || barrier.keyspaces.iter().any(is_accessible))
+        let is_visible = *access == Access::All || barrier.keyspaces.iter().any(is_accessible);
+        is_visible && barrier.expires_at_ms > now_ms
     })
 }
 
@@ -39,8 +40,9 @@ impl PdService {
             None | Some(NULL_KEYSPACE) => return Ok(access),
             Some(id) => KeyspaceId(id),
         };
-        let existing = self.shared.term()?.cluster().keyspaces();
-        if !access.allows(Some(id)) || !existing.iter().any(|(_, existing)| *existing == id) {
+        let keyspaces = self.shared.term()?.cluster().keyspaces();
+        let exists = keyspaces.iter().any(|(_, existing)| *existing == id);
+        if !access.allows(Some(id)) || !exists {
             return Err(Status::not_found(format!("there is no keyspace {}", id.0)));
         }
         Ok(Access::Some([id].into()))
@@ -75,18 +77,18 @@ impl PdService {
         let access = self.scoped_access(caller, request.keyspace_scope)?;
         let term = self.shared.term()?;
         let cluster = term.cluster();
-        let safe_point = gc::safe_point(&cluster, gc::accessible_keyspaces(access.clone()).as_deref());
+        let keyspaces = gc::accessible_keyspaces(access.clone());
+        let safe_point = gc::safe_point(&cluster, keyspaces.as_deref());
         let keyspace_id = request
             .keyspace_scope
             .map_or(NULL_KEYSPACE, |scope| scope.keyspace_id);
-        let visible = barriers(&cluster, &access).map(|barrier| pb::GcBarrierInfo {
-            barrier_id: barrier.service.clone(),
-            barrier_ts: barrier.ts,
-            ttl_seconds: barrier
-                .expires_at_ms
-                .saturating_sub(now_ms())
-                .div_ceil(1_000)
-                .cast_signed(),
+        let visible_barriers = barriers(&cluster, &access).map(|barrier| {
+            let remaining_ms = barrier.expires_at_ms.saturating_sub(now_ms());
+            pb::GcBarrierInfo {
+                barrier_id: barrier.service.clone(),
+                barrier_ts: barrier.ts,
+                ttl_seconds: remaining_ms.div_ceil(1_000).cast_signed(),
+            }
         });
         Ok(pb::GcState {
             keyspace_scope: Some(pb::KeyspaceScope { keyspace_id }),
@@ -96,7 +98,7 @@ impl PdService {
             gc_barriers: if request.exclude_gc_barriers {
                 Vec::new()
             } else {
-                visible.collect()
+                visible_barriers.collect()
             },
         })
     }

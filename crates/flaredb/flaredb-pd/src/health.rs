@@ -23,6 +23,7 @@ struct Summary {
     under_replicated_regions: usize,
     /// The stores that have replicas and send no heartbeats.
     down_stores: Vec<String>,
+    /// The number of keyspaces that were found on the stores without a database record.
     orphans: usize,
     bytes: u64,
 }
@@ -38,6 +39,7 @@ fn under_replicated_regions(cluster: &Cluster, replicas: usize) -> usize {
         .count()
 }
 
+/// Returns `None` on a follower, which has no cluster state.
 fn summary(shared: &Shared) -> Option<Summary> {
     let term = shared.term().ok()?;
     let cluster = term.cluster();
@@ -135,8 +137,10 @@ mod tests {
         let mut cluster = Cluster::default();
         cluster.stores.extend([1, 2, 3].map(|id| (id, Store::default())));
         let mut regions = initial_layout(&[DEFAULT], &[1, 2, 3], 1);
+        // Three regions fall short of three voters: two have two voters left, and one has a single voter.
         regions[0].replicas[2].learner = true;
-        regions[1].replicas[2].store = 4;
+        let removed_store = 4;
+        regions[1].replicas[2].store = removed_store;
         regions[2].replicas.truncate(1);
         for region in regions {
             cluster.regions.load(region);

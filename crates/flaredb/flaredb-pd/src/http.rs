@@ -18,6 +18,9 @@ use crate::pd::PdService;
 /// The number of regions that PD returns for a key range when no limit is given.
 const DEFAULT_LIMIT: i32 = 16;
 
+/// No keys from which to guess the client's API version, so the port alone determines it.
+const NO_VERSION_HINTS: &[&[u8]] = &[];
+
 /// All routes below `/pd/api/v1`.
 pub(crate) fn router(service: PdService) -> Router {
     let regions = Router::new()
@@ -64,25 +67,27 @@ fn region_reply(lookup: &Lookup<'_>, entry: Option<Entry>) -> Reply {
 /// Lists the caller's regions. The count is that of the whole cluster, which reveals nothing about any one
 /// tenant.
 async fn regions(State(service): State<PdService>, caller: Extensions) -> Reply {
-    let lookup = service.lookup(&caller, &[])?;
+    let lookup = service.lookup(&caller, NO_VERSION_HINTS)?;
     let count = service.shared.term()?.cluster().regions.len();
     region_list_reply(&lookup, count, &lookup.all()?)
 }
 
+/// Responds with the cluster's number of regions and an empty list.
 async fn count(State(service): State<PdService>, caller: Extensions) -> Reply {
-    let lookup = service.lookup(&caller, &[])?;
-    region_list_reply(&lookup, service.shared.term()?.cluster().regions.len(), &[])
+    let lookup = service.lookup(&caller, NO_VERSION_HINTS)?;
+    let count = service.shared.term()?.cluster().regions.len();
+    region_list_reply(&lookup, count, &[])
 }
 
 async fn on_store(State(service): State<PdService>, Path(store): Path<u64>, caller: Extensions) -> Reply {
-    let lookup = service.lookup(&caller, &[])?;
+    let lookup = service.lookup(&caller, NO_VERSION_HINTS)?;
     let mut entries = lookup.all()?;
     entries.retain(|entry| entry.region.replica(store).is_some());
     region_list_reply(&lookup, entries.len(), &entries)
 }
 
 async fn by_id(State(service): State<PdService>, Path(id): Path<u64>, caller: Extensions) -> Reply {
-    let lookup = service.lookup(&caller, &[])?;
+    let lookup = service.lookup(&caller, NO_VERSION_HINTS)?;
     region_reply(&lookup, lookup.by_id(id)?)
 }
 
@@ -111,7 +116,7 @@ async fn by_key(
 ) -> Reply {
     let key = uri.path().rsplit('/').next().unwrap_or_default();
     let key = unescape(key, options.format.as_deref())?;
-    let lookup = service.lookup(&caller, &[])?;
+    let lookup = service.lookup(&caller, NO_VERSION_HINTS)?;
     region_reply(&lookup, lookup.region(&key).await?)
 }
 
@@ -121,14 +126,16 @@ async fn in_range(
     uri: http::Uri,
     caller: Extensions,
 ) -> Reply {
-    let parameter = |name: &str| {
+    // A missing parameter is the empty key, which leaves that end of the range open.
+    let key_parameter = |name: &str| {
+        let prefix = format!("{name}=");
         let mut pairs = uri.query().unwrap_or_default().split('&');
-        let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+        let value = pairs.find_map(|pair| pair.strip_prefix(prefix.as_str()));
         unescape(value.unwrap_or_default(), options.format.as_deref())
     };
-    let start = parameter("key")?;
-    let end = parameter("end_key")?;
-    let lookup = service.lookup(&caller, &[])?;
+    let start = key_parameter("key")?;
+    let end = key_parameter("end_key")?;
+    let lookup = service.lookup(&caller, NO_VERSION_HINTS)?;
     let limit = lookup::limit(options.limit.unwrap_or(DEFAULT_LIMIT));
     let entries = lookup.scan(&start, &end, limit).await?;
     region_list_reply(&lookup, entries.len(), &entries)

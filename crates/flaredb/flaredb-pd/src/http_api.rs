@@ -56,6 +56,7 @@ pub(crate) fn router(regions: Router<PdService>, service: PdService) -> Router {
             service.clone(),
             redirect_to_leader,
         ))
+        // The layer applies only to the routes above. Every member serves the routes below itself.
         .route("/config", get(store_config))
         .route("/pd/api/v1/leader", get(leader))
         .route("/pd/api/v1/health", get(health))
@@ -71,18 +72,17 @@ pub(crate) fn router(regions: Router<PdService>, service: PdService) -> Router {
 
 /// Redirects a request to the leader, because only the leader has the cluster state.
 async fn redirect_to_leader(State(service): State<PdService>, request: Request, next: Next) -> Response {
-    if service.shared.term().is_ok() {
-        return next.run(request).await;
+    let is_leader = service.shared.term().is_ok();
+    if !is_leader
+        && let Ok(members) = service.members().await
+        && members.leader.name != service.this_member.name
+        && let Some(url) = members.leader.url(scheme(request.extensions()), service.api)
+    {
+        let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+        return Redirect::temporary(&format!("{url}{path}")).into_response();
     }
-    let leader = service.members().await.ok().map(|members| members.leader);
-    let remote_leader = leader.filter(|leader| leader.name != service.this_member.name);
-    match remote_leader.and_then(|leader| leader.url(scheme(request.extensions()), service.api)) {
-        Some(url) => {
-            let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-            Redirect::temporary(&format!("{url}{path}")).into_response()
-        }
-        None => next.run(request).await,
-    }
+    // If this is a follower with no leader to redirect to, the handler reports the error.
+    next.run(request).await
 }
 
 /// Reports the TiKV protocol version as `version`, because tools select features by it.
@@ -114,14 +114,11 @@ async fn members(State(service): State<PdService>, caller: Extensions) -> Reply 
 }
 
 async fn leader(State(service): State<PdService>, caller: Extensions) -> Reply {
-    Ok(Json(describe_member(
-        &service,
-        &caller,
-        &service.members().await?.leader,
-    )))
+    let members = service.members().await?;
+    Ok(Json(describe_member(&service, &caller, &members.leader)))
 }
 
-/// Reports every listed member as healthy, because one that stops renewing its lease drops out of the list.
+/// Reports every listed member as healthy. A member that stops renewing its lease drops out of the list.
 /// Fails if there is no leader.
 async fn health(State(service): State<PdService>, caller: Extensions) -> Reply {
     let members = service.members().await?;
@@ -138,13 +135,20 @@ async fn health(State(service): State<PdService>, caller: Extensions) -> Reply {
 fn describe_store(term: &Term, cluster: &Cluster, store: &Store, access: &Access) -> Value {
     let record = &store.record;
     let heartbeat_age = store.last_heartbeat.unwrap_or(term.started_at).elapsed();
-    let state = match (record.draining, store.is_alive()) {
-        (true, _) => "Offline",
-        (false, true) => "Up",
-        (false, false) if heartbeat_age >= term.settings.dead_after => "Down",
-        (false, false) => "Disconnected",
+    // These are PD's state names. PD calls a draining store "Offline".
+    let state = if record.draining {
+        "Offline"
+    } else if store.is_alive() {
+        "Up"
+    } else if heartbeat_age >= term.settings.dead_after {
+        "Down"
+    } else {
+        "Disconnected"
     };
-    let zone = (!record.zone.is_empty()).then(|| json!({ "key": "zone", "value": record.zone }));
+    let mut labels = Vec::new();
+    if !record.zone.is_empty() {
+        labels.push(json!({ "key": "zone", "value": record.zone }));
+    }
     let size = |bytes: u64| format!("{}MiB", bytes >> 20);
     let status = match access {
         Access::Some(_) => json!({}),
@@ -160,7 +164,7 @@ fn describe_store(term: &Term, cluster: &Cluster, store: &Store, access: &Access
         "store": {
             "id": record.id,
             "address": record.address,
-            "labels": Vec::from_iter(zone),
+            "labels": labels,
             "version": STORE_VERSION,
             "state_name": state,
         },

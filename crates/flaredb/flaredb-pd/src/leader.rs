@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Leader {
     pub(crate) client: Client,
     pub(crate) shared: Shared,
-    /// This process's name and address, published as its election value and in the member list.
+    /// This process's name and address as JSON, published as its election value and in the member list.
     pub(crate) value: String,
     pub(crate) settings: Settings,
     /// Default time for which overwritten versions stay readable.
@@ -47,20 +47,22 @@ impl Leader {
         let mut last_reason = String::new();
         while !self.tasks.is_stopping() {
             let mut lease_id = None;
-            tokio::select! {
+            let term_result = tokio::select! {
                 () = self.tasks.stopping() => return,
-                ended = self.run_term(&mut events, &mut lease_id) => {
-                    self.shared.set_term(None);
-                    let reason = match ended {
-                        Ok(()) => "the lease is lost".to_owned(),
-                        Err(error) => error.to_string(),
-                    };
-                    if last_reason != reason {
-                        tracing::warn!(why = reason, "this placement driver is not the leader");
-                    }
-                    last_reason = reason;
-                }
+                result = self.run_term(&mut events, &mut lease_id) => result,
+            };
+            self.shared.set_term(None);
+
+            // Log a reason only once while it repeats.
+            let reason = match term_result {
+                Ok(()) => "the lease is lost".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if last_reason != reason {
+                tracing::warn!(why = reason, "this placement driver is not the leader");
             }
+            last_reason = reason;
+
             // Discard the requests of the ended term. Dropping their reply channels fails them.
             while events.try_recv().is_ok() {}
             if let Some(id) = lease_id {
@@ -75,8 +77,8 @@ impl Leader {
 
     /// Revokes the lease of an ended term, which would otherwise keep being renewed and block every election.
     ///
-    /// Call this only after requests can no longer see the term. Otherwise a request could get an earlier
-    /// timestamp than the next leader has already issued.
+    /// Call this only after `set_term(None)`. The revocation lets another leader start, and a request that
+    /// still saw this term could then get an earlier timestamp than that leader has already issued.
     async fn revoke(&self, lease_id: i64) {
         loop {
             match self.client.lease_revoke(lease_id).await {
@@ -116,7 +118,8 @@ impl Leader {
         let is_new_cluster = cluster.record.id == 0;
         if is_new_cluster {
             // The ID is non-zero, and small enough for clients that store it in a signed integer.
-            cluster.record.id = rand::random::<u64>() >> 2 | 1;
+            let random_62_bits = rand::random::<u64>() >> 2;
+            cluster.record.id = random_62_bits | 1;
             storage.save_cluster(&cluster.record, &[]).await?;
         }
         let term = Arc::new(Term::new(
@@ -128,10 +131,12 @@ impl Leader {
         let gc_life_ms = u64::try_from(self.gc_life.as_millis()).unwrap_or(u64::MAX);
         let mut owner = StateOwner::new(storage.clone(), term.clone(), stored.next_id, gc_life_ms);
 
-        // Persist a timestamp window, and then let requests see the term.
+        // Reserve the first window of timestamps durably, and only then let requests see the term.
         renew_window(&storage, &term).await?;
         self.shared.set_term(Some(term.clone()));
         tracing::info!(token = leadership.token(), "this placement driver is the leader");
+
+        // Run the leader's tasks together. The first that returns ends the term.
         tokio::select! {
             () = lease_keepalive.lost() => Ok(()),
             ended = maintain_tso_window(&storage, &term) => ended,
@@ -146,7 +151,7 @@ impl StateOwner {
     /// Passes each queued event to its handler.
     async fn serve(&mut self, events: &mut mpsc::Receiver<Event>) -> Result<(), TermError> {
         while let Some(event) = events.recv().await {
-            let may_delete = matches!(
+            let may_delete_database = matches!(
                 event,
                 Event::DeleteDatabase(..) | Event::DeleteOrphan(..) | Event::Reconcile(..)
             );
@@ -159,8 +164,8 @@ impl StateOwner {
                 Event::GcSafePoint(safe_point, reply) => {
                     send_reply(reply, self.update_safe_point(safe_point).await)?
                 }
-                Event::Barrier(safe_point, service, reply) => {
-                    send_reply(reply, self.update_barrier(safe_point, service).await)?
+                Event::Barrier(safe_point, barrier, reply) => {
+                    send_reply(reply, self.update_barrier(safe_point, barrier).await)?
                 }
                 Event::Settle(request, now, reply) => send_reply(reply, self.settle(request, now).await)?,
                 Event::CreateDatabase(request, reply) => {
@@ -178,7 +183,7 @@ impl StateOwner {
                     send_reply(reply, self.recover_regions(request).await)?
                 }
             }
-            if may_delete {
+            if may_delete_database {
                 // Wake the task that erases deleted databases.
                 self.term.deletions.notify_one();
             }

@@ -1,5 +1,8 @@
 //! Region lookups. Keys are translated to and from the encoding of the client's API version, and results are
 //! limited to what the client may access.
+//!
+//! A client of TiKV's API V2 sends keys with a keyspace prefix. A client of API V1 sends them without, and
+//! sees only one keyspace. Each API has its own port.
 
 use std::time::Duration;
 
@@ -53,32 +56,31 @@ pub(crate) fn limit(requested: i32) -> usize {
 }
 
 impl<'a> Lookup<'a> {
-    /// Creates the view for a request that arrived on the port of `api`. With the V1 fallback enabled, the
-    /// request's keys (`lookups`) determine the client's API version.
+    /// Creates the view for a request that arrived on the port of `api`. The V2 port can be configured to
+    /// serve V1 clients too (`fallback`). The client's version is then guessed from `request_keys`.
     pub(crate) fn new(
         shared: &'a Shared,
         api: Api,
         access: Access,
-        lookups: &[&[u8]],
+        request_keys: &[&[u8]],
     ) -> Result<Lookup<'a>, Status> {
         let term = shared.term()?;
-        let v1 = match api {
+        let v1_mode = match api {
             Api::V1(mode) => Some(mode),
-            Api::V2 { fallback: true } if !lookups.is_empty() => {
+            Api::V2 { fallback: true } if !request_keys.is_empty() => {
                 let last_database = term.cluster().databases.keys().next_back().copied();
                 // `METRICS` has the highest ID of the built-in keyspaces.
                 let last_keyspace = last_database.unwrap_or(METRICS);
-                version1::guess_v1_mode(lookups, &access, last_keyspace)
+                version1::guess_v1_mode(request_keys, &access, last_keyspace)
             }
             Api::V2 { .. } => None,
         };
-        let codec = match v1 {
+        let codec = match v1_mode {
             Some(mode) => {
-                let keyspace = access.v1_keyspace();
-                Codec::V1(
-                    mode,
-                    keyspace.map_err(|error| Status::permission_denied(error.to_string()))?,
-                )
+                let keyspace = access
+                    .v1_keyspace()
+                    .map_err(|error| Status::permission_denied(error.to_string()))?;
+                Codec::V1(mode, keyspace)
             }
             None => Codec::V2,
         };
@@ -93,11 +95,11 @@ impl<'a> Lookup<'a> {
     pub(crate) fn key(&self, key: &[u8]) -> Result<Bytes, Status> {
         self.codec
             .decode_key(key)
-            .map_err(|error| self.wrong_port(&error))
+            .map_err(|error| self.wrong_port_error(&error))
     }
 
     /// Explains an undecodable key by its likely cause: only raw API V1 clients send unencoded keys.
-    fn wrong_port(&self, error: &KeyError) -> Status {
+    fn wrong_port_error(&self, error: &KeyError) -> Status {
         let served = match self.codec {
             Codec::V1(..) => "transactional API V1",
             Codec::V2 => "API V2",
@@ -136,6 +138,7 @@ impl<'a> Lookup<'a> {
             {
                 let cluster = term.cluster();
                 let MapRead { result, is_complete } = read(&cluster.regions);
+                // Before the initial regions exist, there is nothing to wait for.
                 if is_complete || !cluster.record.bootstrapped || Instant::now() >= deadline {
                     return Ok(result);
                 }
@@ -154,12 +157,18 @@ impl<'a> Lookup<'a> {
     /// Returns the region before the one that contains `key`.
     pub(crate) async fn previous(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
         let key = self.key(key)?;
-        let first = match self.codec {
-            Codec::V1(mode, id) => keys::bounds(mode, id).0,
+        let view_start = match self.codec {
+            Codec::V1(mode, id) => {
+                let (start, _end) = keys::bounds(mode, id);
+                start
+            }
             Codec::V2 => Bytes::new(),
         };
         let read = |map: &RegionMap| {
-            if map.find(&key).is_some_and(|entry| entry.region.start == first) {
+            if map
+                .find(&key)
+                .is_some_and(|entry| entry.region.start == view_start)
+            {
                 // The caller's first region has no predecessor to wait for.
                 return MapRead {
                     result: None,
@@ -174,25 +183,30 @@ impl<'a> Lookup<'a> {
     pub(crate) fn by_id(&self, id: u64) -> Result<Option<Entry>, Status> {
         let entry = self.shared.term()?.cluster().regions.get(id).cloned();
         let entry = self.check_access(entry)?;
-        Ok(entry.filter(|entry| self.codec.boundaries(&entry.region).is_some()))
+        Ok(entry.filter(|entry| self.is_in_view(entry)))
+    }
+
+    /// Whether the region overlaps the keys that the client's API version can address.
+    fn is_in_view(&self, entry: &Entry) -> bool {
+        self.codec.boundaries(&entry.region).is_some()
     }
 
     /// All regions in the caller's view.
     pub(crate) fn all(&self) -> Result<Vec<Entry>, Status> {
         let term = self.shared.term()?;
         let cluster = term.cluster();
-        let is_visible =
-            |entry: &&Entry| self.can_access(entry) && self.codec.boundaries(&entry.region).is_some();
+        let is_visible = |entry: &&Entry| self.can_access(entry) && self.is_in_view(entry);
         Ok(cluster.regions.iter().filter(is_visible).cloned().collect())
     }
 
-    /// The regions of a range that the caller has access to.
+    /// Returns up to `limit` regions of a range that the caller has access to. An empty `end` is the end of
+    /// the key space. The read is complete if the regions that it passes leave no gap.
     pub(crate) async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, Status> {
         let start = self.key(start)?;
         let end = self
             .codec
             .decode_end(end)
-            .map_err(|error| self.wrong_port(&error))?;
+            .map_err(|error| self.wrong_port_error(&error))?;
         let read = |map: &RegionMap| {
             let mut entries = Vec::new();
             let mut is_complete = true;
@@ -231,9 +245,11 @@ impl<'a> Lookup<'a> {
     /// Converts a region to its kvproto form. Returns `None` if it is outside the caller's view.
     pub(crate) fn to_wire(&self, entry: &Entry) -> Option<pb::Region> {
         let mut region = to_wire(&entry.region);
-        (region.start_key, region.end_key) = self.codec.boundaries(&entry.region)?;
-        // Clients give up on a region without a leader, so name any voter. It redirects them once a leader is
-        // elected.
+        let (start_key, end_key) = self.codec.boundaries(&entry.region)?;
+        region.start_key = start_key;
+        region.end_key = end_key;
+        // The leader is 0 until one has reported. Clients give up on a region without a leader, so name any
+        // voter. That voter redirects them once a leader is elected.
         let first_voter = entry.region.replicas.iter().find(|replica| !replica.learner);
         let leader = match entry.leader {
             0 => first_voter.map(|replica| replica.store),

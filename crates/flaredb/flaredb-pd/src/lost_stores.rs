@@ -49,6 +49,7 @@ pub(crate) fn has_quorum(region: &Region, lost: &BTreeSet<u64>) -> bool {
 
 /// Returns the store of the surviving replica that is likely to have the most data.
 fn survivor(entry: &Entry, lost: &BTreeSet<u64>) -> Option<u64> {
+    // Prefer the last known leader, and then a voter to a learner.
     let replicas = entry.region.replicas.iter();
     replicas
         .filter(|replica| !lost.contains(&replica.store))
@@ -72,7 +73,7 @@ fn plan(cluster: &Cluster, lost: &BTreeSet<u64>, dry_run: bool) -> Result<Vec<Re
     // A region without a survivor starts empty on this store, which preferably is not draining.
     let fallback_store = match live_stores.min_by_key(|store| store.record.draining) {
         Some(store) => store.record.id,
-        // A dry run creates no replicas, so it needs no running store.
+        // A dry run creates no replicas, so it needs no running store and the 0 is never used.
         None if dry_run => 0,
         None => {
             return Err(Status::invalid_argument(
@@ -105,6 +106,8 @@ fn plan(cluster: &Cluster, lost: &BTreeSet<u64>, dry_run: bool) -> Result<Vec<Re
 }
 
 impl StateOwner {
+    /// Replaces the regions without a quorum, and takes the lost stores out of use. The outer error is a
+    /// storage failure, and the inner error a refusal for the client.
     pub(crate) async fn recover_regions(
         &mut self,
         request: RecoverRegionsRequest,
@@ -112,30 +115,33 @@ impl StateOwner {
         if self.term.started_at.elapsed() < HEARTBEAT_TIMEOUT {
             return Ok(Err(Status::unavailable("the stores have not all reported yet")));
         }
-        let planned = {
+        let (reply, replacements) = {
             let cluster = self.term.cluster();
-            lost_stores(&cluster, &request.stores).and_then(|lost| {
-                let regions = plan(&cluster, &lost, request.dry_run)?;
-                Ok((describe(&cluster, &lost, &regions), regions))
-            })
-        };
-        let (reply, regions) = match planned {
-            Ok(planned) => planned,
-            Err(status) => return Ok(Err(status)),
+            let lost = match lost_stores(&cluster, &request.stores) {
+                Ok(lost) => lost,
+                Err(status) => return Ok(Err(status)),
+            };
+            let replacements = match plan(&cluster, &lost, request.dry_run) {
+                Ok(replacements) => replacements,
+                Err(status) => return Ok(Err(status)),
+            };
+            (describe(&cluster, &lost, &replacements), replacements)
         };
         if request.dry_run {
             return Ok(Ok(reply));
         }
-        for Replacement { old, store, .. } in regions {
+
+        for Replacement { old, store, .. } in replacements {
             match self.alloc(1).await? {
                 Ok(id) => self.replace_region(&old, id, store).await?,
                 Err(status) => return Ok(Err(status)),
             }
         }
         for store in &reply.stores {
-            self.retire_store(*store).await?;
+            self.remove_or_drain_store(*store).await?;
         }
-        // Stores fetch their new regions whenever the rules revision changes.
+        // The rules (each database's access and quotas) have not changed, but a new revision of them is what
+        // makes the stores fetch their new regions.
         self.term.cluster().rules_revision += 1;
         Ok(Ok(reply))
     }
@@ -172,30 +178,27 @@ impl StateOwner {
     }
 
     /// Removes a lost store, or drains it while regions that kept their quorum still list it.
-    async fn retire_store(&mut self, id: u64) -> Result<(), TermError> {
-        let referenced_record = {
+    async fn remove_or_drain_store(&mut self, id: u64) -> Result<(), TermError> {
+        let (record, is_listed) = {
             let cluster = self.term.cluster();
+            let record = cluster.stores.get(&id).map(|store| store.record.clone());
             let is_listed = cluster
                 .regions
                 .iter()
                 .any(|entry| entry.region.replica(id).is_some());
-            match cluster.stores.get(&id) {
-                Some(store) if is_listed => Some(store.record.clone()),
-                _ => None,
-            }
+            (record, is_listed)
         };
-        if let Some(record) = referenced_record {
-            return self
-                .update_store(StoreRecord {
-                    draining: true,
-                    ..record
-                })
-                .await;
+        match record {
+            Some(mut record) if is_listed => {
+                record.draining = true;
+                self.update_store(record).await
+            }
+            _ => self.remove_store(id).await,
         }
-        self.remove_store(id).await
     }
 }
 
+/// Builds the reply. In it, an empty name stands for no database, and store 0 for no survivor.
 fn describe(cluster: &Cluster, lost: &BTreeSet<u64>, replacements: &[Replacement]) -> RecoverRegionsReply {
     let keyspaces = cluster.keyspaces();
     let regions = replacements.iter().map(|Replacement { old, survivor, .. }| {

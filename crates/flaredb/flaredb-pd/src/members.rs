@@ -76,16 +76,18 @@ impl Members {
     pub(crate) async fn load(client: &Client, this_member: &Member) -> Result<Members, Status> {
         let unavailable = |error: Error| Status::unavailable(error.to_string());
         let parse = |kv: KeyValue| serde_json::from_slice::<Member>(&kv.value).ok();
-        let leader = client.get(LEADER_KEY).await.map_err(unavailable)?.and_then(parse);
-        let leader =
-            leader.ok_or_else(|| Status::unavailable("no placement driver is the leader at the moment"))?;
-        let registered = client.list(MEMBERS_PREFIX).await.map_err(unavailable)?.kvs;
+        let leader_entry = client.get(LEADER_KEY).await.map_err(unavailable)?;
+        let Some(leader) = leader_entry.and_then(parse) else {
+            return Err(Status::unavailable(
+                "no placement driver is the leader at the moment",
+            ));
+        };
+        let entries = client.list(MEMBERS_PREFIX).await.map_err(unavailable)?.kvs;
+        let registered = entries.into_iter().filter_map(parse);
+
+        // List each name once, and include this member even if it has not registered yet.
         let mut all = vec![leader.clone()];
-        for member in registered
-            .into_iter()
-            .filter_map(parse)
-            .chain([this_member.clone()])
-        {
+        for member in registered.chain([this_member.clone()]) {
             if all.iter().all(|listed| listed.name != member.name) {
                 all.push(member);
             }
@@ -95,11 +97,13 @@ impl Members {
 
     /// Returns the members that serve `api`, with their URLs.
     pub(crate) fn serving(&self, scheme: &str, api: Api) -> Vec<(&Member, String)> {
-        let urls = self
-            .all
-            .iter()
-            .map(|member| Some((member, member.url(scheme, api)?)));
-        urls.flatten().collect()
+        let mut serving = Vec::new();
+        for member in &self.all {
+            if let Some(url) = member.url(scheme, api) {
+                serving.push((member, url));
+            }
+        }
+        serving
     }
 }
 

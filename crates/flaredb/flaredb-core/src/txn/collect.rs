@@ -46,6 +46,7 @@ pub fn collect<R: Reader>(
         } else if out.records < limit {
             out.remove(key, commit_ts, &write);
         } else {
+            // The limit is reached. A visible delete must stay, because it still hides older records.
             return Ok(out);
         }
         if commit_ts == 0 {
@@ -74,16 +75,18 @@ impl GcChanges {
     }
 }
 
-/// Counts the records that [`collect`] would remove. It is fed the records of one key at a time, newest
-/// first.
+/// Counts the records that [`collect`] would remove. Call `add_record` for each record of a key, newest
+/// first, and then `finish_key` before the next key.
 #[derive(Clone, Debug)]
 pub struct GarbageCounter {
     safe_point: u64,
     /// The kind of the current key's record that is visible at the safe point.
     visible_kind: Option<WriteKind>,
-    garbage: usize,
+    /// The number of the current key's records at or before the safe point, other than the visible record.
+    invisible_records: usize,
     /// The current key's two oldest records after the safe point, oldest last.
     after_safe_point: [Option<(u64, WriteKind)>; 2],
+    /// `u64::MAX` until a record is found that will produce garbage.
     next_garbage_ts: u64,
 }
 
@@ -92,7 +95,7 @@ impl GarbageCounter {
         GarbageCounter {
             safe_point,
             visible_kind: None,
-            garbage: 0,
+            invisible_records: 0,
             after_safe_point: [None; 2],
             next_garbage_ts: u64::MAX,
         }
@@ -101,20 +104,24 @@ impl GarbageCounter {
     /// Accounts for the next record of the current key.
     pub fn add_record(&mut self, commit_ts: u64, kind: WriteKind) {
         if commit_ts > self.safe_point {
+            // Records arrive newest first, so this record is the oldest so far.
             self.after_safe_point = [self.after_safe_point[1], Some((commit_ts, kind))];
         } else if self.visible_kind.is_none() && matches!(kind, WriteKind::Put | WriteKind::Delete) {
             self.visible_kind = Some(kind);
         } else {
-            self.garbage += 1;
+            self.invisible_records += 1;
         }
     }
 
     /// Finishes the current key and returns how many of its records can be removed.
     pub fn finish_key(&mut self) -> usize {
-        let mut removable = self.garbage;
+        let mut removable = self.invisible_records;
         if self.visible_kind == Some(WriteKind::Delete) {
             removable += 1;
         }
+
+        // Find the first record that will produce garbage when the safe point passes it. Usually that is the
+        // oldest one: it either supersedes the visible value or is removable itself.
         let has_visible_value = self.visible_kind == Some(WriteKind::Put);
         let [second_oldest, oldest] = self.after_safe_point;
         let next_garbage = match oldest {
@@ -125,8 +132,9 @@ impl GarbageCounter {
         if let Some((commit_ts, _)) = next_garbage {
             self.next_garbage_ts = self.next_garbage_ts.min(commit_ts);
         }
+
         self.visible_kind = None;
-        self.garbage = 0;
+        self.invisible_records = 0;
         self.after_safe_point = [None; 2];
         removable
     }

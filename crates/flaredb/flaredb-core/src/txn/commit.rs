@@ -9,6 +9,9 @@ use super::{
     roll_back_lock, write_rollback_record,
 };
 
+/// The commit timestamp with which a caller of [`resolve`] asks for a rollback.
+const ROLL_BACK: u64 = 0;
+
 /// Returns the write record that committing `lock` produces.
 pub(super) fn write_for_lock(lock: &Lock) -> Write {
     let kind = match lock.kind() {
@@ -30,7 +33,7 @@ fn commit_lock<R: Reader>(
     key: &Bytes,
     lock: &Lock,
     commit_ts: u64,
-    out: &mut Vec<Change>,
+    changes: &mut Vec<Change>,
 ) -> Result<(), R::Error> {
     let mut write = write_for_lock(lock);
     if write.kind() == WriteKind::Lock {
@@ -38,25 +41,27 @@ fn commit_lock<R: Reader>(
         let previous_change = last_change(reader, key, commit_ts.saturating_sub(1))?;
         write.last_change_ts = Some(previous_change.map_or(0, |(record_ts, _)| record_ts));
     }
+
     // Clients choose the commit timestamp, so newer records can exist. Clear their `last_change_ts`, which
     // would let readers skip this commit.
-    let mut next = reader.write(key, u64::MAX)?;
-    while let Some((record_ts, mut newer)) = next.take_if(|(record_ts, _)| *record_ts > commit_ts) {
-        if newer.last_change_ts.is_some() {
-            newer.last_change_ts = None;
-            out.push(Change::PutWrite(key.clone(), record_ts, newer));
+    let mut seek_ts = u64::MAX;
+    while let Some((record_ts, mut record)) = reader.write(key, seek_ts)? {
+        if record_ts <= commit_ts {
+            // This commit overwrites a record at the same timestamp. If that record marks the rollback of
+            // another transaction, the new record must keep the mark.
+            let marks_rollback = record.kind() == WriteKind::Rollback || record.has_overlapped_rollback;
+            write.has_overlapped_rollback = record_ts == commit_ts && marks_rollback;
+            break;
         }
-        next = reader.write(key, record_ts - 1)?;
+        if record.last_change_ts.is_some() {
+            record.last_change_ts = None;
+            changes.push(Change::PutWrite(key.clone(), record_ts, record));
+        }
+        seek_ts = record_ts - 1;
     }
-    // This commit overwrites any record at the same timestamp, so it must carry that record's rollback.
-    if let Some((record_ts, other)) = next
-        && record_ts == commit_ts
-        && (other.kind() == WriteKind::Rollback || other.has_overlapped_rollback)
-    {
-        write.has_overlapped_rollback = true;
-    }
-    out.push(Change::PutWrite(key.clone(), commit_ts, write));
-    out.push(Change::DeleteLock(key.clone()));
+
+    changes.push(Change::PutWrite(key.clone(), commit_ts, write));
+    changes.push(Change::DeleteLock(key.clone()));
     Ok(())
 }
 
@@ -68,7 +73,7 @@ pub fn commit<R: Reader>(
     start_ts: u64,
     commit_ts: u64,
 ) -> Result<Result<Vec<Change>, KeyError>, R::Error> {
-    let mut out = Vec::new();
+    let mut changes = Vec::new();
     for key in keys {
         match reader.lock(key)? {
             Some(lock) if lock.start_ts == start_ts && lock.kind() != LockKind::Pessimistic => {
@@ -80,7 +85,7 @@ pub fn commit<R: Reader>(
                         min_commit_ts: lock.min_commit_ts.max(start_ts + 1),
                     }));
                 }
-                commit_lock(reader, key, &lock, commit_ts, &mut out)?;
+                commit_lock(reader, key, &lock, commit_ts, &mut changes)?;
             }
             _ => match find_txn_record(reader, key, start_ts)? {
                 TxnRecord::Committed(_) => {}
@@ -90,7 +95,7 @@ pub fn commit<R: Reader>(
             },
         }
     }
-    Ok(Ok(out))
+    Ok(Ok(changes))
 }
 
 /// Returns the timestamp at which the transaction committed `key`, if it did.
@@ -107,20 +112,20 @@ pub fn rollback<R: Reader>(
     keys: &[Bytes],
     start_ts: u64,
 ) -> Result<Result<Vec<Change>, KeyError>, R::Error> {
-    let mut out = Vec::new();
+    let mut changes = Vec::new();
     for key in keys {
         match reader.lock(key)? {
-            Some(lock) if lock.start_ts == start_ts => roll_back_lock(reader, key, &lock, &mut out)?,
+            Some(lock) if lock.start_ts == start_ts => roll_back_lock(reader, key, &lock, &mut changes)?,
             _ => match find_txn_record(reader, key, start_ts)? {
                 TxnRecord::Committed(record_ts) => {
                     return Ok(Err(KeyError::Committed(key.clone(), start_ts, record_ts)));
                 }
                 TxnRecord::RolledBack => {}
-                TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut out)?,
+                TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut changes)?,
             },
         }
     }
-    Ok(Ok(out))
+    Ok(Ok(changes))
 }
 
 /// Rolls back `key` if its lock has expired, or regardless of the TTL if `now` is 0. A sealed lock is never
@@ -142,22 +147,22 @@ pub fn cleanup<R: Reader>(
     rollback(reader, std::slice::from_ref(key), start_ts)
 }
 
-/// Commits or rolls back the given locks. The callback maps a start timestamp to the commit timestamp, to 0
-/// for a rollback, or to `None` to leave the lock in place.
+/// Commits or rolls back the given locks. `commit_ts_of` maps a lock's start timestamp to the commit
+/// timestamp, to 0 for a rollback, or to `None` to leave the lock in place.
 pub fn resolve<R: Reader>(
     reader: &R,
     locked: &[(Bytes, Lock)],
     commit_ts_of: impl Fn(u64) -> Option<u64>,
 ) -> Result<Vec<Change>, R::Error> {
-    let mut out = Vec::new();
+    let mut changes = Vec::new();
     for (key, lock) in locked {
         match commit_ts_of(lock.start_ts) {
             None => {}
-            Some(0) => roll_back_lock(reader, key, lock, &mut out)?,
+            Some(ROLL_BACK) => roll_back_lock(reader, key, lock, &mut changes)?,
             // A pessimistic lock was never prewritten, so there is nothing to commit.
-            Some(_) if lock.kind() == LockKind::Pessimistic => out.push(Change::DeleteLock(key.clone())),
-            Some(commit_ts) => commit_lock(reader, key, lock, commit_ts, &mut out)?,
+            Some(_) if lock.kind() == LockKind::Pessimistic => changes.push(Change::DeleteLock(key.clone())),
+            Some(commit_ts) => commit_lock(reader, key, lock, commit_ts, &mut changes)?,
         }
     }
-    Ok(out)
+    Ok(changes)
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   lock      key            -> the transaction that is changing the key   (prewrite, pessimistic lock)
 //!   write     key, commit_ts -> a commit or rollback record                (commit, rollback)
-//!   default   key, start_ts  -> values too long to be stored inline
+//!   default   key, start_ts  -> values too long to be stored inline        (prewrite)
 //!
 //!   unlocked --prewrite--> locked --commit--> committed at commit_ts
 //!      |                     '------rollback--> rollback record at start_ts, which fails a late prewrite
@@ -85,8 +85,8 @@ pub struct Lock {
     /// For a pessimistic transaction, the timestamp at which the key was locked.
     #[prost(uint64, tag = "5")]
     pub for_update_ts: u64,
-    /// The lowest allowed commit timestamp, which readers can push forward. 0 if the transaction does not
-    /// support that.
+    /// The lowest allowed commit timestamp. A reader can raise it above its own timestamp, so that it need
+    /// not wait for the lock. It is 0 if the transaction does not support that.
     #[prost(uint64, tag = "6")]
     pub min_commit_ts: u64,
     /// Approximate number of keys that the transaction changes.
@@ -136,8 +136,11 @@ pub struct Write {
     #[prost(bool, tag = "4")]
     pub has_overlapped_rollback: bool,
     /// Only on `Lock` records: no put or delete exists between this timestamp and the record, so readers can
-    /// skip to it. Older releases neither write nor clear this field, which is safe as long as commit
-    /// timestamps are issued after the key was locked.
+    /// skip the records in between.
+    ///
+    /// Older releases neither write this field nor clear it when they commit into the skipped range. That is
+    /// safe as long as a commit timestamp is issued after the key was locked, because the commit is then
+    /// newer than every record that has the field.
     #[prost(uint64, optional, tag = "5")]
     pub last_change_ts: Option<u64>,
 }
@@ -292,6 +295,7 @@ pub type KeyResult<T, R> = Result<Result<T, KeyError>, <R as Reader>::Error>;
 pub(crate) enum TxnRecord {
     Missing,
     RolledBack,
+    /// The transaction committed the key at this timestamp.
     Committed(u64),
 }
 

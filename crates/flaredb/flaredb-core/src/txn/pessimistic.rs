@@ -95,16 +95,14 @@ fn lock_key<R: Reader>(
     let should_lock = value.is_some() || !request.only_existing;
     if should_lock {
         // A delayed request must not lower the timestamp or the TTL of an existing lock.
-        let for_update_ts = existing_lock
-            .as_ref()
-            .map_or(0, |lock| lock.for_update_ts)
-            .max(request.for_update_ts);
+        let held_for_update_ts = existing_lock.as_ref().map_or(0, |lock| lock.for_update_ts);
+        let held_ttl_ms = existing_lock.as_ref().map_or(0, |lock| lock.ttl_ms);
         let lock = Lock {
             kind: LockKind::Pessimistic.into(),
             primary: request.primary.clone(),
             start_ts: request.start_ts,
-            ttl_ms: existing_lock.map_or(0, |lock| lock.ttl_ms).max(request.ttl_ms),
-            for_update_ts,
+            ttl_ms: held_ttl_ms.max(request.ttl_ms),
+            for_update_ts: held_for_update_ts.max(request.for_update_ts),
             min_commit_ts: request.min_commit_ts,
             ..Lock::default()
         };
@@ -136,6 +134,7 @@ fn check_unlocked_key<R: Reader>(
         let own_record = find_txn_record(reader, key, request.start_ts)?;
         let has_ended = !matches!(own_record, TxnRecord::Missing);
         if has_ended {
+            // A transaction that has already committed the key is refused with the same reason.
             return Ok(Err(conflict(ConflictReason::SelfRolledBack)));
         }
     }

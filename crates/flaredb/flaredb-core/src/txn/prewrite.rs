@@ -97,6 +97,8 @@ fn prewrite_key<R: Reader>(
     out: &mut Vec<Change>,
 ) -> Result<Result<(), KeyError>, R::Error> {
     let key = &mutation.key;
+
+    // Check for other transactions' locks and commits.
     match reader.lock(key)? {
         Some(lock) if lock.start_ts != request.start_ts => {
             return Ok(Err(if mutation.has_pessimistic_lock {
@@ -107,6 +109,7 @@ fn prewrite_key<R: Reader>(
         }
         // The key is already prewritten, so this request is a retry.
         Some(lock) if lock.kind() != LockKind::Pessimistic => return Ok(Ok(())),
+        // The transaction holds a pessimistic lock, which is replaced below.
         Some(_) => {}
         None => match check_unlocked_key(reader, request, mutation)? {
             UnlockedKey::Writable => {}
@@ -119,6 +122,8 @@ fn prewrite_key<R: Reader>(
     {
         return Ok(Err(KeyError::Exists(key.clone())));
     }
+
+    // Write the lock, and the value too if it does not fit into the lock.
     let kind = match mutation.op() {
         Op::CheckAbsent => return Ok(Ok(())),
         Op::Put | Op::Insert => LockKind::Put,
@@ -155,27 +160,30 @@ fn prewrite_key<R: Reader>(
     Ok(Ok(()))
 }
 
-/// Seals the locks of an async commit and returns the highest seal timestamp among `keys`.
+/// Seals the locks of an async commit and returns the highest seal timestamp among `keys`. An async-commit
+/// transaction is committed once all its locks are sealed. A sealed lock keeps its seal timestamp in
+/// `min_commit_ts`.
 ///
-/// `ts` must have been issued after the locks became visible to readers. `keys` must not include keys that
-/// were only checked with [`Op::CheckAbsent`], because they have no lock.
+/// `seal_ts` must have been issued after the locks became visible to readers. `keys` must not include keys
+/// that were only checked with [`Op::CheckAbsent`], because they have no lock.
 pub fn seal<R: Reader>(
     reader: &R,
     keys: &[Bytes],
     start_ts: u64,
-    ts: u64,
+    seal_ts: u64,
 ) -> KeyResult<(u64, Vec<Change>), R> {
     let mut max_seal_ts = 0;
     let mut out = Vec::new();
     for key in keys {
         match reader.lock(key)? {
+            // An earlier attempt has already sealed the lock.
             Some(lock) if lock.start_ts == start_ts && lock.sealed => {
                 max_seal_ts = max_seal_ts.max(lock.min_commit_ts)
             }
             Some(mut lock) if lock.start_ts == start_ts && lock.awaiting_seal => {
                 lock.awaiting_seal = false;
                 lock.sealed = true;
-                lock.min_commit_ts = lock.min_commit_ts.max(ts);
+                lock.min_commit_ts = lock.min_commit_ts.max(seal_ts);
                 max_seal_ts = max_seal_ts.max(lock.min_commit_ts);
                 out.push(Change::PutLock(key.clone(), lock));
             }

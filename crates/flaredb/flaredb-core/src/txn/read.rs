@@ -37,9 +37,10 @@ pub fn blocks_read(lock: &Lock, key: &[u8], ts: u64, resolved: &[u64]) -> bool {
         return false;
     }
     // A read of the latest value may ignore a primary lock: the transaction is not committed yet, so it takes
-    // effect after this read. That does not hold for a sealed lock, whose transaction may already be
-    // committed.
-    if ts == u64::MAX && lock.primary == key && !lock.sealed {
+    // effect after this read. That does not hold for a sealed lock: an async-commit transaction is committed
+    // as soon as all its locks are sealed.
+    let reads_latest = ts == u64::MAX;
+    if reads_latest && lock.primary == key && !lock.sealed {
         return false;
     }
     let commits_after_read = lock.min_commit_ts > ts;
@@ -58,7 +59,8 @@ pub fn get<R: Reader>(
         resolved,
         ..ReadOptions::default()
     };
-    Ok(read(reader, key, &options)?.map(|version| version.map(|(value, _)| value)))
+    let result = read(reader, key, &options)?;
+    Ok(result.map(|version| version.map(|(value, _commit_ts)| value)))
 }
 
 /// Returns the value of `key` and its commit timestamp. The timestamp is 0 if the value was read from a lock.
@@ -70,20 +72,21 @@ pub fn read<R: Reader>(
     let ts = options.ts;
     match options.isolation {
         Isolation::ReadCommitted => {}
-        Isolation::Snapshot => match reader
-            .lock(key)?
-            .filter(|lock| blocks_read(lock, key, ts, options.resolved))
-        {
-            None => {}
-            Some(lock) if !options.committed.contains(&lock.start_ts) => {
-                return Ok(Err(lock.locked_error(key)));
-            }
-            Some(lock) if lock.kind() == LockKind::Delete => return Ok(Ok(None)),
-            Some(lock) => {
+        Isolation::Snapshot => {
+            if let Some(lock) = reader.lock(key)?
+                && blocks_read(&lock, key, ts, options.resolved)
+            {
+                if !options.committed.contains(&lock.start_ts) {
+                    return Ok(Err(lock.locked_error(key)));
+                }
+                // The client knows that the transaction committed, so the lock holds the visible change.
+                if lock.kind() == LockKind::Delete {
+                    return Ok(Ok(None));
+                }
                 let value = load_value(reader, key, &write_for_lock(&lock))?;
                 return Ok(Ok(Some((value, 0))));
             }
-        },
+        }
         Isolation::CheckTimestamp => {
             if let Some(conflict) = newer_change_conflict(reader, key, options)? {
                 return Ok(Err(conflict));
@@ -148,7 +151,11 @@ pub fn last_change<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<
             WriteKind::Lock | WriteKind::Rollback if commit_ts == 0 => break,
             WriteKind::Lock | WriteKind::Rollback => {
                 // Continue below this record, or jump to the last change if the record names it.
-                seek_ts = write.last_change_ts.unwrap_or(u64::MAX).min(commit_ts - 1)
+                let below_record = commit_ts - 1;
+                seek_ts = match write.last_change_ts {
+                    Some(last_change_ts) => last_change_ts.min(below_record),
+                    None => below_record,
+                };
             }
         }
     }

@@ -41,7 +41,8 @@ pub struct CheckStatus {
     /// The start timestamp of the transaction to check.
     #[prost(uint64, tag = "2")]
     pub start_ts: u64,
-    /// The caller's read timestamp. If possible, the checked transaction is made to commit after it.
+    /// The caller's read timestamp. If possible, the checked transaction is made to commit after it. It is
+    /// `u64::MAX` for a read of the newest value, and 0 if the caller is not reading.
     #[prost(uint64, tag = "3")]
     pub caller_start_ts: u64,
     /// A current timestamp, against which the lock's TTL is checked.
@@ -152,7 +153,8 @@ fn push_min_commit_ts(request: &CheckStatus, mut lock: Lock) -> PrimaryStatus {
     let caller_reads_newest = caller_ts == u64::MAX;
     let caller_is_reader = caller_ts != 0;
     if caller_reads_newest {
-        // A read of the newest value may pass: the transaction is not committed yet, so it takes effect after that read began.
+        // The transaction is not committed yet, so it takes effect after this read began. A read of the
+        // newest value may therefore ignore the lock, and nothing has to be written.
         action = StatusAction::MinCommitTsPushed;
     } else if lock.min_commit_ts != 0 && caller_is_reader {
         // Push only transactions that set `min_commit_ts`, because the others ignore it when they commit.
@@ -176,35 +178,21 @@ fn status_without_lock<R: Reader>(
     request: &CheckStatus,
 ) -> Result<Result<PrimaryStatus, KeyError>, R::Error> {
     let key = &request.primary;
-    Ok(match find_txn_record(reader, key, request.start_ts)? {
-        TxnRecord::Committed(commit_ts) => Ok(PrimaryStatus::without_lock(
-            StatusAction::None,
-            commit_ts,
-            Vec::new(),
-        )),
-        TxnRecord::RolledBack => Ok(PrimaryStatus::without_lock(
-            StatusAction::None,
-            NOT_COMMITTED,
-            Vec::new(),
-        )),
+    let mut changes = Vec::new();
+    let (action, commit_ts) = match find_txn_record(reader, key, request.start_ts)? {
+        TxnRecord::Committed(commit_ts) => (StatusAction::None, commit_ts),
+        TxnRecord::RolledBack => (StatusAction::None, NOT_COMMITTED),
         TxnRecord::Missing if !request.roll_back_absent => {
-            Err(KeyError::NoTxn(key.clone(), request.start_ts))
+            return Ok(Err(KeyError::NoTxn(key.clone(), request.start_ts)));
         }
-        TxnRecord::Missing if request.for_pessimistic => Ok(PrimaryStatus::without_lock(
-            StatusAction::AbsentUnchanged,
-            NOT_COMMITTED,
-            Vec::new(),
-        )),
+        // A pessimistic lock holds no data, so the caller can remove it without ending the transaction.
+        TxnRecord::Missing if request.for_pessimistic => (StatusAction::AbsentUnchanged, NOT_COMMITTED),
         TxnRecord::Missing => {
-            let mut changes = Vec::new();
             write_rollback_record(reader, key, request.start_ts, &mut changes)?;
-            Ok(PrimaryStatus::without_lock(
-                StatusAction::AbsentRolledBack,
-                NOT_COMMITTED,
-                changes,
-            ))
+            (StatusAction::AbsentRolledBack, NOT_COMMITTED)
         }
-    })
+    };
+    Ok(Ok(PrimaryStatus::without_lock(action, commit_ts, changes)))
 }
 
 /// The state of some secondary keys of an async-commit transaction.
@@ -220,8 +208,9 @@ pub struct SecondariesStatus {
 /// Checks secondary keys of an async-commit transaction. Returns their locks if all are present, and
 /// otherwise the transaction's outcome.
 ///
-/// The first key that is neither committed nor properly locked is rolled back. A delayed prewrite or seal of
-/// that key then fails, so the transaction cannot commit after it was reported as rolled back.
+/// The first key that has no record and whose lock is missing, pessimistic or not yet sealed is rolled back.
+/// A delayed prewrite or seal of that key then fails, so the transaction cannot commit after it was reported
+/// as rolled back.
 pub fn check_secondaries<R: Reader>(
     reader: &R,
     keys: &[Bytes],

@@ -3,6 +3,7 @@
 //! Bare numbers are timestamps, as in `prewrite(key, value, start_ts)` and `commit(key, start_ts, commit_ts)`.
 //! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
@@ -15,14 +16,17 @@ use crate::tso::compose;
 mod collect;
 mod guards;
 
+const LOCK_TTL_MS: u64 = 100;
+
 /// An in-memory implementation of the three tables.
 #[derive(Clone, Default)]
 struct MemoryStore {
     locks: BTreeMap<Bytes, Lock>,
-    writes: BTreeMap<(Bytes, std::cmp::Reverse<u64>), Write>,
+    writes: BTreeMap<(Bytes, Reverse<u64>), Write>,
     values: BTreeMap<(Bytes, u64), Bytes>,
     /// The garbage collection timestamp of each key, as if each key were its own region.
     collected: BTreeMap<Bytes, u64>,
+    /// The number of lookups in `writes`.
     seeks: std::cell::Cell<usize>,
 }
 
@@ -35,11 +39,11 @@ impl Reader for MemoryStore {
 
     fn write(&self, key: &[u8], max_ts: u64) -> Result<Option<(u64, Write)>, Infallible> {
         self.seeks.update(|seeks| seeks + 1);
-        let from = (Bytes::copy_from_slice(key), std::cmp::Reverse(max_ts));
-        let entry = self.writes.range(from..).next();
-        Ok(entry
-            .filter(|((k, _), _)| k == key)
-            .map(|((_, record_ts), w)| (record_ts.0, w.clone())))
+        let from = (Bytes::copy_from_slice(key), Reverse(max_ts));
+        let Some(((found_key, Reverse(record_ts)), write)) = self.writes.range(from..).next() else {
+            return Ok(None);
+        };
+        Ok((found_key == key).then(|| (*record_ts, write.clone())))
     }
 
     fn value(&self, key: &[u8], start_ts: u64) -> Result<Option<Bytes>, Infallible> {
@@ -53,10 +57,8 @@ impl MemoryStore {
             match change {
                 Change::PutLock(key, lock) => drop(self.locks.insert(key, lock)),
                 Change::DeleteLock(key) => drop(self.locks.remove(&key)),
-                Change::PutWrite(key, ts, write) => {
-                    drop(self.writes.insert((key, std::cmp::Reverse(ts)), write))
-                }
-                Change::DeleteWrite(key, ts) => drop(self.writes.remove(&(key, std::cmp::Reverse(ts)))),
+                Change::PutWrite(key, ts, write) => drop(self.writes.insert((key, Reverse(ts)), write)),
+                Change::DeleteWrite(key, ts) => drop(self.writes.remove(&(key, Reverse(ts)))),
                 Change::PutValue(key, ts, value) => drop(self.values.insert((key, ts), value)),
                 Change::DeleteValue(key, ts) => drop(self.values.remove(&(key, ts))),
             }
@@ -98,6 +100,7 @@ impl MemoryStore {
         self.prewrite_all(keys, start_ts, has_pessimistic_lock)
     }
 
+    /// Prewrites `keys`, of which the first is the primary.
     fn prewrite_all(
         &mut self,
         keys: &[(&str, Op, &str)],
@@ -114,7 +117,7 @@ impl MemoryStore {
             mutations: keys.iter().map(mutation).collect(),
             primary: Bytes::copy_from_slice(keys[0].0.as_bytes()),
             start_ts,
-            ttl_ms: 100,
+            ttl_ms: LOCK_TTL_MS,
             ..Prewrite::default()
         };
         self.check_not_collected(keys.iter().map(|(key, ..)| key), start_ts)?;
@@ -133,10 +136,10 @@ impl MemoryStore {
                 self.apply(changes);
                 Ok(())
             }
-            // The transaction may have committed and its record may have been collected since.
+            // The transaction may have committed and its record may have been collected since. The outcome is
+            // then unknown, so `TooOld` is reported instead.
             Err(KeyError::NoLock(key, ts)) => {
-                self.check_not_collected([&key], ts)
-                    .map_err(|mut errors| errors.remove(0))?;
+                self.check_not_collected([&key], ts).map_err(first_error)?;
                 Err(KeyError::NoLock(key, ts))
             }
             Err(error) => Err(error),
@@ -150,7 +153,7 @@ impl MemoryStore {
 
     fn get(&self, key: &str, ts: u64) -> Result<Option<String>, KeyError> {
         let Ok(result) = get(self, &key.to_owned().into(), ts, &[]);
-        result.map(|v| v.map(|v| String::from_utf8(v.to_vec()).unwrap()))
+        result.map(|stored| stored.map(|bytes| String::from_utf8(bytes.to_vec()).unwrap()))
     }
 
     fn lock_pessimistic(
@@ -164,7 +167,7 @@ impl MemoryStore {
             primary: key.to_owned().into(),
             start_ts,
             for_update_ts,
-            ttl_ms: 100,
+            ttl_ms: LOCK_TTL_MS,
             ..PessimisticLock::default()
         };
         self.check_not_collected([key], start_ts)?;
@@ -188,6 +191,11 @@ impl MemoryStore {
     }
 }
 
+fn first_error(mut errors: Vec<KeyError>) -> KeyError {
+    errors.remove(0)
+}
+
+/// The result of a read that finds `text`.
 fn value(text: &str) -> Result<Option<String>, KeyError> {
     Ok(Some(text.to_owned()))
 }
@@ -223,6 +231,7 @@ fn value_is_visible_from_its_commit_timestamp() {
 #[test]
 fn conflicting_and_delayed_requests_fail() {
     let mut db = MemoryStore::default();
+    // The first prewrite that competes with transaction 10 meets its lock, and the second its commit.
     db.prewrite("a", "1", 10).unwrap();
     let locked = db.prewrite("a", "2", 11).unwrap_err();
     assert!(matches!(locked[0], KeyError::Locked(..)));
@@ -248,6 +257,8 @@ fn conflicting_and_delayed_requests_fail() {
             ..
         }
     ));
+
+    // A committed transaction cannot be rolled back.
     assert!(matches!(db.rollback("a", 10), Err(KeyError::Committed(..))));
 }
 
@@ -275,6 +286,8 @@ fn insert_requires_an_absent_key() {
     let again = db.prewrite_optimistic(&[("a", Op::Insert, "2")], 20);
     assert_eq!(again, Err(vec![KeyError::Exists("a".into())]));
     assert!(db.prewrite_optimistic(&[("a", Op::CheckAbsent, "")], 20).is_err());
+
+    // After a delete, the key counts as absent again.
     db.prewrite_optimistic(&[("a", Op::Delete, "")], 20).unwrap();
     db.commit("a", 20, 21).unwrap();
     db.prewrite_optimistic(&[("a", Op::CheckAbsent, "")], 22).unwrap();
@@ -291,6 +304,9 @@ fn pessimistic_locks_block_writers_but_not_readers() {
     let mut db = MemoryStore::default();
     db.prewrite("a", "1", 1).unwrap();
     db.commit("a", 1, 2).unwrap();
+
+    // While transaction 10 holds the lock, transaction 11 can neither lock nor prewrite. A read is blocked
+    // only by the prewrite.
     assert_eq!(db.lock_pessimistic("a", 10, 10), Ok(vec![Some("1".into())]));
     assert_eq!(db.get("a", 15), value("1"));
     assert!(db.lock_pessimistic("a", 11, 11).is_err());
@@ -336,12 +352,8 @@ fn status_check_reports_live_expired_and_committed_transactions() {
     let (ttl_ms, changes) = beat.unwrap();
     db.apply(changes);
     assert_eq!(ttl_ms, 500);
-    assert!(
-        db.check_txn_status("a", ts(1_000), ts(1_400))
-            .unwrap()
-            .lock
-            .is_some()
-    );
+    let extended = db.check_txn_status("a", ts(1_000), ts(1_400)).unwrap();
+    assert!(extended.lock.is_some());
     let expired = db.check_txn_status("a", ts(1_000), ts(1_600)).unwrap();
     assert_eq!(expired.action, StatusAction::ExpiredRolledBack);
     assert_eq!(expired.commit_ts, 0);
@@ -397,18 +409,34 @@ struct Transfer {
     plan: TransferPlan,
     start_ts: u64,
     commit_ts: u64,
+    /// The number of the current step, counted from 1. See [`Transfer::advance`] for the steps.
     step: usize,
+    /// The balances of the source and the destination account, as read in the first step.
     balances: [i64; 2],
+    /// Whether the client has completed, failed or crashed.
     is_finished: bool,
     /// Whether all locks of an async commit are sealed, so that the client has reported success.
     acknowledged: bool,
 }
 
 const ACCOUNTS: usize = 4;
-const TOTAL: i64 = 100 * ACCOUNTS as i64;
+const INITIAL_BALANCE: i64 = 100;
+const TOTAL: i64 = INITIAL_BALANCE * ACCOUNTS as i64;
+/// The commit timestamp of the initial balances.
+const ACCOUNTS_CREATED_TS: u64 = 2;
 
 fn account(number: usize) -> String {
     format!("acc{number}")
+}
+
+fn store_with_accounts() -> MemoryStore {
+    let mut db = MemoryStore::default();
+    for number in 0..ACCOUNTS {
+        db.prewrite(&account(number), &INITIAL_BALANCE.to_string(), 1)
+            .unwrap();
+        db.commit(&account(number), 1, ACCOUNTS_CREATED_TS).unwrap();
+    }
+    db
 }
 
 /// Resolves the lock reported in `error` as a client would, from the status of its primary.
@@ -420,11 +448,18 @@ fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     let status = db
         .check_txn_status(&primary, view.start_ts, now + compose(1_000_000, 0))
         .unwrap();
-    let locked = db.locks.iter().filter(|(_, l)| l.start_ts == view.start_ts);
-    let locked: Vec<_> = locked.map(|(k, l)| (k.clone(), l.clone())).collect();
+    let locked: Vec<_> = db
+        .locks
+        .iter()
+        .filter(|(_, lock)| lock.start_ts == view.start_ts)
+        .map(|(key, lock)| (key.clone(), lock.clone()))
+        .collect();
+
+    // A `commit_ts` of 0 makes `resolve` roll the locks back.
     let mut commit_ts = status.commit_ts;
     if let Some(lock) = &status.lock {
-        // An async commit is committed at its highest seal timestamp if all secondaries are sealed.
+        // Only a sealed lock survives the check. Its transaction is committed if all secondaries are sealed
+        // too, at the highest seal timestamp. A lock keeps its seal timestamp in `min_commit_ts`.
         assert!(lock.sealed);
         let Ok(secondaries) = check_secondaries(db, &lock.secondaries, view.start_ts);
         db.apply(secondaries.changes);
@@ -438,10 +473,11 @@ fn resolve_blocking_lock(db: &mut MemoryStore, error: &KeyError, now: u64) {
     db.apply(changes);
 }
 
-fn sum(db: &mut MemoryStore, ts: u64) -> i64 {
+fn total_balance(db: &mut MemoryStore, ts: u64) -> i64 {
     (0..ACCOUNTS).map(|number| balance(db, number, ts)).sum()
 }
 
+/// Reads a balance at `ts`, and resolves every lock that blocks the read.
 fn balance(db: &mut MemoryStore, number: usize, ts: u64) -> i64 {
     loop {
         match db.get(&account(number), ts) {
@@ -461,17 +497,58 @@ fn ignore_too_old(result: Result<(), KeyError>) -> Result<(), KeyError> {
 }
 
 impl Transfer {
+    fn new(plan: TransferPlan) -> Transfer {
+        Transfer {
+            plan,
+            start_ts: 0,
+            commit_ts: 0,
+            step: 0,
+            balances: [0; 2],
+            is_finished: false,
+            acknowledged: false,
+        }
+    }
+
+    fn new_balances(&self) -> [i64; 2] {
+        [
+            self.balances[0] - self.plan.amount,
+            self.balances[1] + self.plan.amount,
+        ]
+    }
+
+    /// Takes a start timestamp and reads both balances. A pessimistic transfer reads them by locking the
+    /// accounts, and tries the second account even if the first fails.
+    fn start(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
+        *clock += 1;
+        self.start_ts = *clock;
+        if !self.plan.pessimistic {
+            self.balances = [
+                balance(db, self.plan.from, self.start_ts),
+                balance(db, self.plan.to, self.start_ts),
+            ];
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (index, number) in [self.plan.from, self.plan.to].into_iter().enumerate() {
+            match db.lock_pessimistic(&account(number), self.start_ts, *clock) {
+                Ok(values) => {
+                    let text = values[0].clone().unwrap();
+                    self.balances[index] = std::str::from_utf8(&text).unwrap().parse().unwrap();
+                }
+                Err(errors) => result = Err(first_error(errors)),
+            }
+        }
+        result
+    }
+
     /// Performs the next step of an async commit. Each key takes two steps: the prewrite and the seal.
     fn advance_async_commit(&mut self, db: &mut MemoryStore, clock: &mut u64) -> Result<(), KeyError> {
         let keys = [account(self.plan.from), account(self.plan.to)];
-        let values = [
-            self.balances[0] - self.plan.amount,
-            self.balances[1] + self.plan.amount,
-        ];
+        let values = self.new_balances();
 
-        // Steps 2 and 3 are for the first key, and steps 4 and 5 for the second.
+        // Steps 2 and 3 are for the first key, and steps 4 and 5 for the second. Step 6 commits both.
         let index = (self.step - 2) / 2;
-        if index >= 2 {
+        if index >= keys.len() {
             // All locks are sealed, so the transaction is committed even if the client crashes now.
             self.acknowledged = true;
             self.is_finished = true;
@@ -488,24 +565,24 @@ impl Transfer {
                 }],
                 primary: keys[0].clone().into(),
                 start_ts: self.start_ts,
-                ttl_ms: 100,
+                ttl_ms: LOCK_TTL_MS,
                 async_commit: true,
                 secondaries: vec![keys[1].clone().into()],
                 ..Prewrite::default()
             };
             db.check_not_collected([&keys[index]], self.start_ts)
-                .map_err(|errors| errors[0].clone())?;
+                .map_err(first_error)?;
             let Ok(result) = prewrite(db, &request);
-            return result
-                .map(|changes| db.apply(changes))
-                .map_err(|errors| errors[0].clone());
+            return result.map(|changes| db.apply(changes)).map_err(first_error);
         }
+
         *clock += 1;
         let Ok(result) = seal(db, &[keys[index].clone().into()], self.start_ts, *clock);
         let (seal_ts, changes) = result?;
         db.apply(changes);
         self.commit_ts = self.commit_ts.max(seal_ts);
-        self.acknowledged = index == 1;
+        let is_last_seal = index == keys.len() - 1;
+        self.acknowledged = is_last_seal;
         Ok(())
     }
 
@@ -516,44 +593,18 @@ impl Transfer {
         let keys = [from.as_str(), to.as_str()];
         self.step += 1;
         let result: Result<(), KeyError> = match self.step {
-            // Start, and read both balances.
-            1 => {
-                *clock += 1;
-                self.start_ts = *clock;
-                if self.plan.pessimistic {
-                    let mut lock_result = Ok(());
-                    for (index, key) in keys.into_iter().enumerate() {
-                        match db.lock_pessimistic(key, self.start_ts, *clock) {
-                            Ok(values) => {
-                                let text = values[0].clone().unwrap();
-                                self.balances[index] = std::str::from_utf8(&text).unwrap().parse().unwrap();
-                            }
-                            Err(errors) => lock_result = Err(errors[0].clone()),
-                        }
-                    }
-                    lock_result
-                } else {
-                    self.balances = [
-                        balance(db, self.plan.from, self.start_ts),
-                        balance(db, self.plan.to, self.start_ts),
-                    ];
-                    Ok(())
-                }
-            }
+            1 => self.start(db, clock),
+            // The numbered steps below are those of an ordinary two-phase commit.
             _ if self.plan.asynchronous => self.advance_async_commit(db, clock),
             // Prewrite both accounts.
             2 => {
-                let new_balances = [
-                    self.balances[0] - self.plan.amount,
-                    self.balances[1] + self.plan.amount,
-                ];
-                let texts = new_balances.map(|n| n.to_string());
+                let texts = self.new_balances().map(|balance| balance.to_string());
                 let mutations = [
                     (keys[0], Op::Put, texts[0].as_str()),
                     (keys[1], Op::Put, texts[1].as_str()),
                 ];
                 db.prewrite_all(&mutations, self.start_ts, self.plan.pessimistic)
-                    .map_err(|errors| errors[0].clone())
+                    .map_err(first_error)
             }
             // Commit the primary, which commits the transaction.
             3 => {
@@ -568,6 +619,8 @@ impl Transfer {
                 Ok(())
             }
         };
+
+        // A client whose step fails resolves the lock that blocked it, if any, and rolls its transfer back.
         if let Err(error) = result {
             let is_primary_committed = !self.plan.asynchronous && self.step >= 4;
             assert!(
@@ -585,18 +638,23 @@ impl Transfer {
 }
 
 fn plans() -> impl Strategy<Value = Vec<TransferPlan>> {
+    let from = 0..ACCOUNTS;
+    // The destination is given as a distance from the source, so that the two always differ.
+    let distance = 1..ACCOUNTS;
+    let amount = 1i64..50;
+    let crash_after_steps = 1usize..9;
     let plan = (
-        0..ACCOUNTS,
-        1..ACCOUNTS,
-        1i64..50,
-        1usize..9,
+        from,
+        distance,
+        amount,
+        crash_after_steps,
         any::<bool>(),
         any::<bool>(),
     );
     let plan = plan.prop_map(
-        |(from, step, amount, crash_after_steps, pessimistic, asynchronous)| TransferPlan {
+        |(from, distance, amount, crash_after_steps, pessimistic, asynchronous)| TransferPlan {
             from,
-            to: (from + step) % ACCOUNTS,
+            to: (from + distance) % ACCOUNTS,
             amount,
             crash_after_steps,
             pessimistic,
@@ -610,15 +668,11 @@ proptest! {
     /// Every snapshot has the same total, however transfers interleave and whenever clients crash.
     #[test]
     fn transfers_preserve_the_total_balance(plans in plans(), order in proptest::collection::vec(0usize..12, 1..80)) {
-        let mut db = MemoryStore::default();
+        let mut db = store_with_accounts();
         let mut clock = 10;
-        for number in 0..ACCOUNTS {
-            db.prewrite(&account(number), "100", 1).unwrap();
-            db.commit(&account(number), 1, 2).unwrap();
-        }
-        let mut running: Vec<Transfer> = plans.into_iter().map(|plan| Transfer {
-            plan, start_ts: 0, commit_ts: 0, step: 0, balances: [0; 2], is_finished: false, acknowledged: false,
-        }).collect();
+        let mut running: Vec<Transfer> = plans.into_iter().map(Transfer::new).collect();
+
+        // Each element of `order` picks the transfer that takes the next step.
         for (index, pick) in order.into_iter().enumerate() {
             let count = running.len();
             let txn = &mut running[pick % count];
@@ -627,12 +681,13 @@ proptest! {
             }
             if index % 5 == 0 {
                 clock += 1;
-                prop_assert_eq!(sum(&mut db, clock), TOTAL);
+                prop_assert_eq!(total_balance(&mut db, clock), TOTAL);
             }
         }
+
+        // An acknowledged transfer must resolve to committed, at the acknowledged timestamp.
         for txn in running.iter().filter(|txn| txn.acknowledged) {
             for key in [account(txn.plan.from), account(txn.plan.to)] {
-                // An acknowledged transfer must resolve to committed, at the acknowledged timestamp.
                 if let Some(lock) = db.locks.get(key.as_bytes()).cloned() {
                     let error = lock.locked_error(&key.clone().into());
                     resolve_blocking_lock(&mut db, &error, clock);
@@ -641,8 +696,9 @@ proptest! {
                 prop_assert!(matches!(record, TxnRecord::Committed(commit_ts) if commit_ts == txn.commit_ts));
             }
         }
-        for ts in 2..=clock {
-            prop_assert_eq!(sum(&mut db, ts), TOTAL, "at {}", ts);
+
+        for ts in ACCOUNTS_CREATED_TS..=clock {
+            prop_assert_eq!(total_balance(&mut db, ts), TOTAL, "at {}", ts);
         }
     }
 }
@@ -658,6 +714,7 @@ fn a_read_skips_the_records_of_transactions_that_only_locked() {
     }
     db.seeks.set(0);
     assert_eq!(db.get("k", 2_000), Ok(Some("old".to_owned())));
+    // The read finds the newest lock record, which points directly to the put.
     assert_eq!(db.seeks.get(), 2);
 
     // A put that commits at an older timestamp than those records must not be skipped.

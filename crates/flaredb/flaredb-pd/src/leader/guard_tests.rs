@@ -1,5 +1,8 @@
 //! Tests that the leader persists state before it responds, and refuses requests that would lose data. They
 //! use a real Chainfire but no running stores.
+//!
+//! The leader's handlers return nested results. The first `unwrap` is for a storage failure, and the inner
+//! result says whether the request was accepted.
 
 use access_test::Chainfire;
 use flaredb_client::wire::own::{
@@ -55,7 +58,8 @@ async fn become_leader(chainfire: &Chainfire) -> StateOwner {
     )
 }
 
-/// Registers stores 1 to 4. Stores 1 to 3 have a replica of every region, and store 4 is empty.
+/// Registers stores 1 to 4, where store N has disk N and is on the machine `nN`. Stores 1 to 3 have a replica
+/// of each of the regions 100 to 104, and store 4 is empty.
 fn set_stores(owner: &StateOwner, running: &[u64], draining: &[u64]) {
     let mut cluster = owner.term.cluster();
     for id in 1..=4 {
@@ -103,12 +107,10 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     assert!(stored.next_id > id);
     assert!(stored.tso_until_ms >= grant.physical_ms);
 
-    // Depose the leader.
+    // Depose the leader by deleting the election key. It can then reserve neither IDs nor timestamps.
     let client = chainfire.client("operator/root");
-    client
-        .txn(chainfire_client::Txn::new().then([chainfire_client::Op::delete(LEADER_KEY)]))
-        .await
-        .unwrap();
+    let delete_leader = chainfire_client::Txn::new().then([chainfire_client::Op::delete(LEADER_KEY)]);
+    client.txn(delete_leader).await.unwrap();
     let successor = become_leader(&chainfire).await;
     assert!(matches!(owner.alloc(MAX_IDS).await, Err(TermError::Deposed)));
     // An oracle without a window forces the renewal to write.
@@ -119,7 +121,7 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     ));
     assert!(owner.term.oracle().grant(1, now_ms()).is_err());
 
-    // The successor loads the state, unless its format is unknown.
+    // The successor loads the state in the known storage format 2, but refuses an unknown format.
     client.put("/flaredb/v1/format", "2").await.unwrap();
     assert_eq!(successor.storage.load().await.unwrap().next_id, stored.next_id);
     client.put("/flaredb/v1/format", "99").await.unwrap();
@@ -129,6 +131,7 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
     ));
 }
 
+/// Garbage collection may remove versions up to the safe point, and a barrier holds that point back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn safe_point_stops_at_barriers_and_never_decreases() {
     let chainfire = Chainfire::start().await;
@@ -139,6 +142,7 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
         ts: ts_at(second),
         now: ts_at(100),
     };
+    // Returns the earliest timestamp that is still readable.
     let set_barrier = async |second, ttl_s| {
         let service = BarrierRequest {
             service: "backup".into(),
@@ -158,13 +162,13 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
             .unwrap()
             .unwrap();
     };
-    let stored = async || owner.storage.load().await.unwrap().cluster;
+    let load_stored = async || owner.storage.load().await.unwrap().cluster;
 
     // The time is second 100. The safe point moves neither into the future nor back.
     advance_safe_point(101).await.unwrap_err();
     assert_eq!(advance_safe_point(10).await.unwrap(), ts_at(10));
     assert_eq!(advance_safe_point(5).await.unwrap(), ts_at(10));
-    assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(10));
+    assert_eq!(load_stored().await.safe_point(KEYSPACE), ts_at(10));
     assert_eq!(
         set_barrier(9, 600).await,
         ts_at(10),
@@ -173,7 +177,7 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
 
     // A barrier stops requests for its keyspace, requests for all keyspaces, and the stores' GC rounds.
     assert_eq!(set_barrier(20, 600).await, ts_at(20));
-    assert_eq!(stored().await.barriers.len(), 1);
+    assert_eq!(load_stored().await.barriers.len(), 1);
     assert_eq!(advance_safe_point(30).await.unwrap(), ts_at(20));
     let for_all_keyspaces = SafePointRequest {
         keyspaces: None,
@@ -181,12 +185,12 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
     };
     owner.update_safe_point(for_all_keyspaces).await.unwrap().unwrap();
     run_gc_round().await;
-    assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(20));
+    assert_eq!(load_stored().await.safe_point(KEYSPACE), ts_at(20));
 
     // A TTL of 0 removes the barrier. The safe point then trails the clock by the GC life time of 1 s.
     set_barrier(20, 0).await;
     run_gc_round().await;
-    assert_eq!(stored().await.gc_safe_point, ts_at(99));
+    assert_eq!(load_stored().await.gc_safe_point, ts_at(99));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -227,6 +231,7 @@ async fn retiring_a_machine_removes_only_an_empty_store(owner: &mut StateOwner) 
         set_stores(owner, &[1, 2, 3, 4], &[]);
         let request = RetireRequest {
             node: format!("n{store}"),
+            // The name alone identifies the machine.
             address: String::new(),
             remove: true,
         };
@@ -236,6 +241,7 @@ async fn retiring_a_machine_removes_only_an_empty_store(owner: &mut StateOwner) 
 }
 
 async fn a_recovery_needs_lost_stores_down_and_a_survivor_running(owner: &mut StateOwner) {
+    // The request declares stores 1 and 2 lost.
     for (running, is_allowed) in [
         (&[3, 4][..], true),
         (&[2, 3, 4], false), // store 2 is not lost
@@ -246,11 +252,8 @@ async fn a_recovery_needs_lost_stores_down_and_a_survivor_running(owner: &mut St
             stores: vec!["1".to_owned(), "2".to_owned()],
             dry_run: true,
         };
-        assert_eq!(
-            owner.recover_regions(request).await.unwrap().is_ok(),
-            is_allowed,
-            "{running:?}"
-        );
+        let outcome = owner.recover_regions(request).await.unwrap();
+        assert_eq!(outcome.is_ok(), is_allowed, "{running:?}");
         assert!(
             owner.term.cluster().regions.get(100).is_some(),
             "a dry run replaces nothing"
@@ -259,6 +262,7 @@ async fn a_recovery_needs_lost_stores_down_and_a_survivor_running(owner: &mut St
 }
 
 async fn a_store_cannot_use_its_id_with_another_disk(owner: &mut StateOwner) {
+    // Store 1 is still registered with disk 1 from the previous step.
     for (disk, store, is_known) in [(1, 1, true), (9, 1, false)] {
         let request = JoinRequest {
             name: "store".to_owned(),
@@ -271,22 +275,20 @@ async fn a_store_cannot_use_its_id_with_another_disk(owner: &mut StateOwner) {
     }
 }
 
+/// An orphan is a keyspace that was found on the stores without a record. Only an orphan may be deleted as
+/// such, and only a deleted database may be marked as erased.
 async fn a_live_database_is_neither_deleted_as_an_orphan_nor_erased(owner: &mut StateOwner) {
     let id = KeyspaceId(50);
-    for (is_orphan, stage) in [(false, Stage::Enabled), (true, Stage::Gone)] {
-        owner
-            .write_database(DatabaseRecord {
-                id: id.0,
-                orphan: is_orphan,
-                ..DatabaseRecord::default()
-            })
-            .await
-            .unwrap();
+    for (is_orphan, expected_stage) in [(false, Stage::Enabled), (true, Stage::Gone)] {
+        let record = DatabaseRecord {
+            id: id.0,
+            orphan: is_orphan,
+            ..DatabaseRecord::default()
+        };
+        owner.write_database(record).await.unwrap();
         assert_eq!(owner.delete_orphan(id).await.unwrap().is_ok(), is_orphan);
         owner.mark_erased(id).await.unwrap().unwrap();
-        assert_eq!(
-            owner.storage.load().await.unwrap().cluster.databases[&id].stage(),
-            stage
-        );
+        let stored = owner.storage.load().await.unwrap().cluster;
+        assert_eq!(stored.databases[&id].stage(), expected_stage);
     }
 }

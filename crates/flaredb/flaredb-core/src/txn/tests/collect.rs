@@ -1,12 +1,14 @@
 //! Garbage collection tests: collection never changes what readers see in random histories, and injected bugs
 //! are detected.
+//!
+//! The store and the bank transfers come from the parent module.
 
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 
 use super::*;
 
 /// Generates the kind of one record in a key's history.
-fn record() -> impl Strategy<Value = WriteKind> {
+fn record_kind() -> impl Strategy<Value = WriteKind> {
     prop_oneof![
         4 => Just(WriteKind::Put),
         2 => Just(WriteKind::Delete),
@@ -59,7 +61,8 @@ fn read_all_timestamps(db: &MemoryStore, key: &Bytes, from: u64, to: u64) -> Vec
     (from..=to).map(read_at).collect()
 }
 
-/// Collects a key's history in batches of `limit`, and checks that no batch changes what readers see.
+/// Collects a key's history at each of `safe_points` in batches of `limit`, and checks that no batch changes
+/// what readers see.
 fn check_key_history(
     history: &[WriteKind],
     safe_points: &[u64],
@@ -67,36 +70,49 @@ fn check_key_history(
     collect_fn: CollectFn,
 ) -> Result<(), TestCaseError> {
     let key = Bytes::from("k");
-    let end = history.len() as u64 + 2;
+    // Reads continue a little past the newest record.
+    let last_read_ts = history.len() as u64 + 2;
     let mut db = store_with_history(&key, history);
     let mut gc_ts = 0;
     for safe_point in safe_points {
+        // The safe point never moves back.
         gc_ts = gc_ts.max(*safe_point);
+
+        // Predict how many records the collection will remove.
         let mut counter = GarbageCounter::new(gc_ts);
         for ((_, record_ts), write) in &db.writes {
             counter.add_record(record_ts.0, write.kind());
         }
-        let mut expected = counter.finish_key();
+        let mut predicted_garbage = counter.finish_key();
 
         // No further garbage appears before the predicted timestamp.
-        for between in gc_ts + 1..counter.next_garbage_ts().min(end) {
+        for later_safe_point in gc_ts + 1..counter.next_garbage_ts().min(last_read_ts) {
             prop_assert_eq!(
-                collect_correctly(&db, &key, between, usize::MAX).records,
-                expected
+                collect_correctly(&db, &key, later_safe_point, usize::MAX).records,
+                predicted_garbage
             );
         }
+
+        // Collect in batches until nothing is left to remove.
         loop {
-            let before = read_all_timestamps(&db, &key, gc_ts, end);
+            let before = read_all_timestamps(&db, &key, gc_ts, last_read_ts);
             let removals = collect_fn(&db, &key, gc_ts, limit);
             prop_assert!(removals.records <= limit.max(1));
             db.apply(removals.changes);
-            prop_assert_eq!(before, read_all_timestamps(&db, &key, gc_ts, end), "at {}", gc_ts);
+            prop_assert_eq!(
+                before,
+                read_all_timestamps(&db, &key, gc_ts, last_read_ts),
+                "at {}",
+                gc_ts
+            );
             if removals.records == 0 {
                 break;
             }
-            expected = expected.saturating_sub(removals.records);
+            predicted_garbage = predicted_garbage.saturating_sub(removals.records);
         }
-        prop_assert_eq!(expected, 0);
+        prop_assert_eq!(predicted_garbage, 0);
+
+        // At or before the safe point, only the visible version may remain.
         let old_records = db
             .writes
             .keys()
@@ -136,7 +152,7 @@ fn store_with_history(key: &Bytes, history: &[WriteKind]) -> MemoryStore {
 /// Generates a key's records, the safe points to collect at, and the batch limit.
 fn key_histories() -> impl Strategy<Value = (Vec<WriteKind>, Vec<u64>, usize)> {
     (
-        proptest::collection::vec(record(), 0..24),
+        proptest::collection::vec(record_kind(), 0..24),
         proptest::collection::vec(0u64..26, 1..4),
         1usize..6,
     )
@@ -152,8 +168,8 @@ enum Violation {
     OldTxnsNotRejected,
 }
 
-/// Runs one garbage collection round. Each account acts as its own region, and the bits of `pick` select the
-/// ones to skip.
+/// Runs one garbage collection round, in which each account acts as its own region. The random number `pick`
+/// decides how far the safe point lags behind `clock`, and its bits select the accounts to skip.
 fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: usize, violation: Violation) {
     let random_lag = pick as u64 % 4;
     let mut safe_point = clock.saturating_sub(random_lag);
@@ -162,7 +178,8 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
         let old_locks: Vec<(Bytes, Lock)> =
             old_locks.map(|(key, lock)| (key.clone(), lock.clone())).collect();
         for (key, lock) in old_locks {
-            // A running transaction holds the safe point back. The lock of any other is resolved.
+            // The safe point must stay before the start of a running transfer. The locks of finished or
+            // crashed transfers are resolved, unless an earlier iteration has already done so.
             let owner = running.iter().find(|txn| txn.start_ts == lock.start_ts);
             if owner.is_some_and(|txn| !txn.is_finished) {
                 safe_point = safe_point.min(lock.start_ts - 1);
@@ -171,13 +188,15 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
             }
         }
     }
+
     for number in 0..ACCOUNTS {
         let is_skipped = (pick >> number) & 1 == 1;
         if is_skipped {
             continue;
         }
         let key = Bytes::from(account(number));
-        if safe_point < db.collected.get(&key).copied().unwrap_or(0) {
+        let collected_up_to = db.collected.get(&key).copied().unwrap_or(0);
+        if safe_point < collected_up_to {
             continue;
         }
         let before = read_all_timestamps(db, &key, safe_point, clock + 1);
@@ -195,6 +214,7 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
 fn resume_stalled_client(db: &mut MemoryStore, txn: &Transfer, clock: &mut u64) {
     let from = account(txn.plan.from);
     let to = account(txn.plan.to);
+    // Step 2 of an ordinary two-phase commit is the prewrite of both accounts.
     let stopped_after_prewrite = txn.step == 2 && !txn.plan.asynchronous;
     if !stopped_after_prewrite {
         return;
@@ -221,22 +241,9 @@ fn check_transfers(
     order: &[usize],
     violation: Violation,
 ) -> Result<(), TestCaseError> {
-    let mut db = MemoryStore::default();
+    let mut db = store_with_accounts();
     let mut clock = 10;
-    for number in 0..ACCOUNTS {
-        db.prewrite(&account(number), "100", 1).unwrap();
-        db.commit(&account(number), 1, 2).unwrap();
-    }
-    let running = plans.into_iter().map(|plan| Transfer {
-        plan,
-        start_ts: 0,
-        commit_ts: 0,
-        step: 0,
-        balances: [0; 2],
-        is_finished: false,
-        acknowledged: false,
-    });
-    let mut running: Vec<Transfer> = running.collect();
+    let mut running: Vec<Transfer> = plans.into_iter().map(Transfer::new).collect();
     for (index, pick) in order.iter().enumerate() {
         let count = running.len();
         let txn = &mut running[pick % count];
@@ -245,6 +252,8 @@ fn check_transfers(
         } else {
             txn.advance(&mut db, &mut clock);
         }
+
+        // Collect after every fourth step.
         if index % 4 == 3 {
             clock += 1;
             run_gc_round(&mut db, &running, clock, *pick, violation);
@@ -253,13 +262,19 @@ fn check_transfers(
         // Check the total only rarely, because reading resolves the locks that it meets.
         if index % 17 == 16 {
             clock += 1;
-            prop_assert_eq!(sum(&mut db, clock), TOTAL);
+            prop_assert_eq!(total_balance(&mut db, clock), TOTAL);
         }
     }
-    // Check every snapshot that is still readable. The accounts exist from timestamp 2.
-    let from = db.collected.values().copied().max().unwrap_or(2);
-    for ts in from..=clock + 1 {
-        prop_assert_eq!(sum(&mut db, ts), TOTAL, "at {}", ts);
+
+    // Check every snapshot that is still readable.
+    let oldest_readable_ts = db
+        .collected
+        .values()
+        .copied()
+        .max()
+        .unwrap_or(ACCOUNTS_CREATED_TS);
+    for ts in oldest_readable_ts..=clock + 1 {
+        prop_assert_eq!(total_balance(&mut db, ts), TOTAL, "at {}", ts);
     }
     Ok(())
 }
@@ -280,6 +295,7 @@ proptest! {
     }
 }
 
+/// Returns a deterministic runner that does not shrink or record failures, because they are expected.
 fn runner() -> TestRunner {
     let config = Config {
         cases: 4_096,

@@ -1,13 +1,17 @@
 //! Tests of the safety checks that stop a request from committing, rolling back or taking over a lock when it
 //! must not.
 //!
-//! Bare numbers are timestamps. An async commit *seals* each lock after its prewrite, and is committed once
-//! all its locks are sealed.
+//! Bare numbers are timestamps, and a transaction is named by its start timestamp. Commands return nested
+//! results: the first `unwrap` is for the storage error, which cannot occur, and the inner result is the
+//! reply.
+//!
+//! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
 use super::*;
 
 const KEY: &str = "k";
 
+/// Returns a store in which `lock` is a primary lock on `KEY`.
 fn with_lock(lock: Lock) -> MemoryStore {
     let mut db = MemoryStore::default();
     db.locks.insert(
@@ -23,7 +27,8 @@ fn with_lock(lock: Lock) -> MemoryStore {
 #[test]
 fn a_request_changes_only_the_lock_of_its_own_transaction() {
     // Each row has a name, the kind of lock that transaction 10 holds, and a request that is made for the
-    // transaction `ts` and returns its changes.
+    // transaction `ts` and returns its changes. A refused request has none. The 50 stands for any commit
+    // timestamp, seal timestamp or TTL that is high enough.
     type Request = fn(&MemoryStore, u64) -> Vec<Change>;
     let requests: [(&str, LockKind, Request); 9] = [
         ("commit", LockKind::Put, |db, ts| {
@@ -50,7 +55,11 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
             check_secondaries(db, &[KEY.into()], ts).unwrap().changes
         }),
         ("status", LockKind::Put, |db, ts| {
-            db.clone().check_txn_status(KEY, ts, u64::MAX).unwrap().changes
+            let after_expiry = u64::MAX;
+            db.clone()
+                .check_txn_status(KEY, ts, after_expiry)
+                .unwrap()
+                .changes
         }),
         ("unlock", LockKind::Pessimistic, |db, ts| {
             pessimistic_rollback(db, &[KEY.into()], ts, 50).unwrap()
@@ -93,6 +102,7 @@ fn prewritten_lock() -> Lock {
     }
 }
 
+/// The same transaction's pessimistic lock, before its prewrite.
 fn lock_before_prewrite() -> Lock {
     Lock {
         kind: LockKind::Pessimistic.into(),
@@ -111,25 +121,16 @@ fn lock_state_limits_commit_and_rollback() {
 
     // A commit needs a prewritten lock and a timestamp of at least `min_commit_ts`.
     for (lock, commit_ms, commits) in [(&lock, 20, true), (&lock, 19, false), (&pessimistic, 20, false)] {
-        assert_eq!(
-            with_lock(lock.clone())
-                .commit(KEY, ts_at_ms(10), ts_at_ms(commit_ms))
-                .is_ok(),
-            commits,
-            "{lock:?} at {commit_ms}"
-        );
+        let mut db = with_lock(lock.clone());
+        let result = db.commit(KEY, ts_at_ms(10), ts_at_ms(commit_ms));
+        assert_eq!(result.is_ok(), commits, "{lock:?} at {commit_ms}");
     }
 
     // Other clients can roll back only an expired lock, and never a sealed one.
     for (lock, now_ms, is_rolled_back) in [(&lock, 111, true), (&lock, 110, false), (&sealed, 111, false)] {
         let mut db = with_lock(lock.clone());
-        assert_eq!(
-            cleanup(&db, &KEY.into(), ts_at_ms(10), ts_at_ms(now_ms))
-                .unwrap()
-                .is_ok(),
-            is_rolled_back,
-            "{lock:?} at {now_ms}"
-        );
+        let result = cleanup(&db, &KEY.into(), ts_at_ms(10), ts_at_ms(now_ms)).unwrap();
+        assert_eq!(result.is_ok(), is_rolled_back, "{lock:?} at {now_ms}");
         db.check_txn_status(KEY, ts_at_ms(10), ts_at_ms(now_ms)).unwrap();
         assert_eq!(db.locks.is_empty(), is_rolled_back, "{lock:?} at {now_ms}");
     }
@@ -139,16 +140,12 @@ fn lock_state_limits_commit_and_rollback() {
 fn only_a_pessimistic_lock_is_released_or_acquired_again() {
     for (lock, is_pessimistic) in [(prewritten_lock(), false), (lock_before_prewrite(), true)] {
         let mut db = with_lock(lock);
-        assert_eq!(
-            pessimistic_rollback(&db, &[KEY.into()], ts_at_ms(10), ts_at_ms(10))
-                .unwrap()
-                .len(),
-            usize::from(is_pessimistic)
-        );
-        assert_eq!(
-            db.lock_pessimistic(KEY, ts_at_ms(10), ts_at_ms(10)).is_ok(),
-            is_pessimistic
-        );
+        let start_ts = ts_at_ms(10);
+        let for_update_ts = start_ts;
+        let released = pessimistic_rollback(&db, &[KEY.into()], start_ts, for_update_ts).unwrap();
+        assert_eq!(released.len(), usize::from(is_pessimistic));
+        let acquired = db.lock_pessimistic(KEY, start_ts, for_update_ts);
+        assert_eq!(acquired.is_ok(), is_pessimistic);
     }
 }
 
@@ -176,6 +173,7 @@ fn a_status_check_that_verifies_the_primary_fails_on_a_secondary() {
 
 #[test]
 fn rollback_and_commit_at_the_same_timestamp_are_both_preserved() {
+    // Transaction 10 commits at 20, and transaction 20 is rolled back. Both records belong at timestamp 20.
     for is_rollback_first in [true, false] {
         let mut db = MemoryStore::default();
         db.prewrite(KEY, "kept", 10).unwrap();
@@ -214,6 +212,7 @@ fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
             usize::from(counts_as_locked),
             "{kind:?}, {awaiting_seal}"
         );
+        // Only a lock that awaits its seal can be sealed.
         let is_sealed = seal(&db, &[KEY.into()], 10, 20).unwrap().is_ok();
         assert_eq!(is_sealed, awaiting_seal, "{kind:?}, {awaiting_seal}");
     }
@@ -222,6 +221,7 @@ fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
 #[test]
 fn a_secondary_that_was_found_missing_cannot_arrive_later() {
     let mut db = MemoryStore::default();
+    // The check finds no lock and rolls transaction 10 back. Other transactions are not affected.
     let status = check_secondaries(&db, &[KEY.into()], 10).unwrap();
     db.apply(status.changes);
     db.prewrite(KEY, "late", 10).unwrap_err();

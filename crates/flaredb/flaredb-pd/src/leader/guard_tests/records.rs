@@ -2,7 +2,12 @@
 //! that is still needed.
 //!
 //! The rules are each database's access and quotas, of which every store keeps a copy. A barrier holds back
-//! garbage collection. An orphan is a keyspace that the stores have but the leader had no record of.
+//! garbage collection. An orphan is a keyspace that the stores have but the leader had no record of. A
+//! database's generation is part of the identity in its client certificates, so a new generation revokes
+//! them.
+//!
+//! The leader's handlers return nested results. The first `unwrap` is for a storage failure, and the inner
+//! result says whether the request was accepted.
 
 use chainfire_client::{Op, Txn};
 use flaredb_client::gateway;
@@ -16,6 +21,7 @@ use crate::storage::RESTORE_KEY;
 
 const SHOP: KeyspaceId = KeyspaceId(50);
 const TENANT: &str = "tenant/acme";
+/// The ID of the FlareDB cluster.
 const CLUSTER_ID: u64 = 7;
 
 fn shop_record() -> DatabaseRecord {
@@ -53,6 +59,7 @@ fn record_of(owner: &StateOwner, id: KeyspaceId) -> DatabaseRecord {
     owner.term.cluster().databases[&id].clone()
 }
 
+/// Forgets all databases and barriers, and registers the running stores 1 to 4. Store N has disk N.
 fn reset(owner: &StateOwner) {
     *owner.term.cluster() = Cluster::default();
     set_stores(owner, &[1, 2, 3, 4], &[]);
@@ -65,7 +72,8 @@ async fn outdated_or_unreadable_records_never_grant_access_or_release_data() {
     let mut owner = become_leader(&chainfire).await;
     an_unreadable_record_ends_the_term(&owner, &client).await;
 
-    // There is no restore record, so the leader must assume that the other records come from a backup.
+    // There is no restore record, so the leader must assume that the other records come from a backup. In the
+    // next two steps, the stores report what they know and the leader corrects its records.
     let mut loaded = owner.storage.load().await.unwrap();
     loaded.cluster.record.id = CLUSTER_ID;
     restore::begin_term(&client, &owner.storage, &mut loaded, now_ms())
@@ -155,15 +163,17 @@ async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut StateOwner) {
 }
 
 async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
-    // Any other Chainfire cluster ID marks the record as coming from a backup.
-    let lost_cluster = owner.term.cluster().restore.chainfire_cluster_id ^ 1;
+    // The record was changed in another Chainfire cluster, so it counts as coming from a backup. Flipping a
+    // bit yields such an ID.
+    let earlier_chainfire_id = owner.term.cluster().restore.chainfire_cluster_id ^ 1;
     let from_backup = DatabaseRecord {
-        changed_in_cluster: lost_cluster,
+        changed_in_cluster: earlier_chainfire_id,
         ..shop_record()
     };
     owner.write_database(from_backup).await.unwrap();
 
-    // Store 3 has older rules than store 2, and only the first report of each store is used.
+    // The first report sets generation 2, and neither later report changes it: store 3 has older rules, and
+    // store 2 has already reported.
     for (store, revision, generation) in [(2, 200, 2), (3, 150, 3), (2, 300, 4)] {
         let rule = Rule {
             keyspace: SHOP.0,
@@ -176,6 +186,7 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
                 revision,
                 databases: vec![rule],
             }),
+            // Each store's disk has the same number as the store.
             ..reconcile_request(store, store)
         };
         owner.reconcile(request).await.unwrap().unwrap();
@@ -185,6 +196,7 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
         );
     }
 
+    // Only a keyspace without a record becomes an orphan. A built-in keyspace needs no record.
     let unknown = KeyspaceId(60);
     for (id, is_orphan) in [(SHOP, false), (unknown, true)] {
         owner.record_if_orphan(id).await.unwrap();
@@ -198,6 +210,7 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
 async fn moving_to_another_project_revokes_credentials_permanently(owner: &mut StateOwner) {
     let first = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
     let second = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
+    // With `None`, the request leaves the project unchanged.
     let move_to = |project: Option<&str>| ChangeRequest {
         name: "shop".to_owned(),
         project: project.map(|id| Project {
@@ -208,17 +221,14 @@ async fn moving_to_another_project_revokes_credentials_permanently(owner: &mut S
     };
     reset(owner);
     owner.write_database(shop_record()).await.unwrap();
+
     // A name is not a project ID.
-    owner
-        .change_database(move_to(Some("web")))
-        .await
-        .unwrap()
-        .unwrap_err();
-    owner
-        .change_database(move_to(Some(first)))
-        .await
-        .unwrap()
-        .unwrap();
+    let move_by_name = move_to(Some("web"));
+    owner.change_database(move_by_name).await.unwrap().unwrap_err();
+
+    // A certificate is issued while the database is in the first project.
+    let first_move = move_to(Some(first));
+    owner.change_database(first_move).await.unwrap().unwrap();
     let issued_identity = gateway::client_identity(Some(first), "shop", record_of(owner, SHOP).generation);
     for (project, is_valid) in [
         (None, true),
@@ -246,7 +256,8 @@ async fn revocation_and_deletion_end_all_access(owner: &mut StateOwner) {
         assert_eq!(is_admitted(owner, &shop_client_identity(1)), !is_revoked);
     }
 
-    // Add deleted databases of the same name, with IDs just below and above the live one.
+    // Add deleted databases of the same name, with IDs just below and above the live database's. They still
+    // list the tenant, but grant it no access.
     for id in [SHOP.0 - 1, SHOP.0 + 1] {
         let same_name = DatabaseRecord {
             id,
@@ -257,6 +268,8 @@ async fn revocation_and_deletion_end_all_access(owner: &mut StateOwner) {
     }
     assert!(!is_admitted(owner, TENANT));
     assert!(is_admitted(owner, gateway::IDENTITY));
+
+    // The deletion picks the live database. Afterwards it can be neither accessed nor changed.
     assert_eq!(owner.delete_database("shop").await.unwrap().unwrap(), SHOP);
     assert!(!is_admitted(owner, gateway::IDENTITY));
     owner.change_database(change(false)).await.unwrap().unwrap_err();
@@ -276,25 +289,26 @@ async fn an_orphan_is_adopted_without_its_credentials(owner: &mut StateOwner) {
         ..shop_record()
     };
     owner.write_database(orphan).await.unwrap();
+
+    // An orphan can be neither accessed nor deleted as a database.
     assert!(!is_admitted(owner, TENANT));
     owner.delete_database("shop").await.unwrap().unwrap_err();
-    // A built-in keyspace has this name.
+
+    let under_built_in_name = adoption(SHOP, "iam");
     owner
-        .adopt_orphan(adoption(SHOP, "iam"))
+        .adopt_orphan(under_built_in_name)
         .await
         .unwrap()
         .unwrap_err();
 
+    // After the adoption, the gateway has access but the old credentials do not.
     owner.adopt_orphan(adoption(SHOP, "shop")).await.unwrap().unwrap();
     assert!(is_admitted(owner, gateway::IDENTITY));
     assert!(!is_admitted(owner, TENANT));
     assert!(!is_admitted(owner, &shop_client_identity(1)));
-    // The database is no longer an orphan.
-    owner
-        .adopt_orphan(adoption(SHOP, "other"))
-        .await
-        .unwrap()
-        .unwrap_err();
+
+    let second_adoption = adoption(SHOP, "other");
+    owner.adopt_orphan(second_adoption).await.unwrap().unwrap_err();
 }
 
 async fn a_tenant_advances_and_sees_only_its_own_safe_point(owner: &StateOwner) {
@@ -303,46 +317,40 @@ async fn a_tenant_advances_and_sees_only_its_own_safe_point(owner: &StateOwner) 
         ts,
         now: 100,
     };
-    let service = |name: &'static str, ttl_s: i64| BarrierRequest {
-        service: name.into(),
-        ttl_s,
+    let set_barrier = async |id: KeyspaceId, ts: u64, service: &'static str, ttl_s: i64| {
+        let barrier = BarrierRequest {
+            service: service.into(),
+            ttl_s,
+        };
+        owner
+            .update_barrier(gc_request(id, ts), barrier)
+            .await
+            .unwrap()
+            .unwrap();
+    };
+    let advance_safe_point = async |id: KeyspaceId, ts: u64| {
+        owner
+            .update_safe_point(gc_request(id, ts))
+            .await
+            .unwrap()
+            .unwrap()
     };
     reset(owner);
-    owner
-        .update_barrier(gc_request(KEYSPACE, 20), service("backup", 600))
-        .await
-        .unwrap()
-        .unwrap();
-    owner
-        .update_barrier(gc_request(KEYSPACE, 30), service("report", 600))
-        .await
-        .unwrap()
-        .unwrap();
 
-    // Another tenant removes a barrier with the same name and advances its own safe point.
-    owner
-        .update_barrier(gc_request(SHOP, 20), service("backup", 0))
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(
-        owner
-            .update_safe_point(gc_request(SHOP, 50))
-            .await
-            .unwrap()
-            .unwrap(),
-        50
-    );
+    // The tenant of `KEYSPACE` sets barriers at timestamps 20 and 30.
+    let ttl_s = 600;
+    set_barrier(KEYSPACE, 20, "backup", ttl_s).await;
+    set_barrier(KEYSPACE, 30, "report", ttl_s).await;
+
+    // Another tenant removes a barrier with the same name (by a TTL of 0) and advances its own safe point.
+    set_barrier(SHOP, 20, "backup", 0).await;
+    assert_eq!(advance_safe_point(SHOP, 50).await, 50);
+
+    // The first tenant's safe point has not moved, and its barrier at 20 still holds.
     assert_eq!(owner.term.cluster().safe_point(KEYSPACE), 0);
-    assert_eq!(
-        owner
-            .update_safe_point(gc_request(KEYSPACE, 50))
-            .await
-            .unwrap()
-            .unwrap(),
-        20
-    );
+    assert_eq!(advance_safe_point(KEYSPACE, 50).await, 20);
 
+    // Only the operator and the first tenant see the two barriers.
     let cluster = owner.term.cluster();
     for (access, visible) in [
         (Access::All, 2),
@@ -358,23 +366,26 @@ async fn a_tenant_advances_and_sees_only_its_own_safe_point(owner: &StateOwner) 
 }
 
 async fn nothing_is_collected_while_a_store_runs_an_older_release(owner: &StateOwner) {
-    // Store 4 is silent, but it may come back.
+    // Store 4 is silent, but it may come back, so the feature level of its release still counts.
     set_stores(owner, &[1, 2, 3], &[]);
-    // Collection needs feature level 1. Below it, the reply allows collection only up to timestamp 0.
-    for (oldest_level, expected) in [(0, 0), (1, 5)] {
+    // Collection needs feature level 1 on every store. Without it, the reply allows collection only up to
+    // timestamp 0.
+    for (oldest_level, collectable_ts) in [(0, 0), (1, 5)] {
         for (id, store) in &mut owner.term.cluster().stores {
             store.feature_level = if *id == 4 { oldest_level } else { 1 };
         }
-        let transactional = Settled {
+        // Region 103, the only transactional region of `KEYSPACE`, has no locks up to timestamp 5.
+        let report = Settled {
             region: 103,
             until: 5,
             version: 1,
         };
         let request = SettleRequest {
-            regions: vec![transactional],
+            regions: vec![report],
         };
-        let reply = owner.settle(request, 100).await.unwrap().unwrap();
-        assert_eq!(reply.keyspaces[0].settled, expected);
+        let now_ts = 100;
+        let reply = owner.settle(request, now_ts).await.unwrap().unwrap();
+        assert_eq!(reply.keyspaces[0].settled, collectable_ts);
     }
 }
 
@@ -386,6 +397,8 @@ fn nothing_is_erased_before_every_store_has_the_rules(owner: &mut StateOwner) {
         owner.term.cluster().stores.get_mut(&id).unwrap().rules_revision = 1;
     }
     assert!(owner.term.all_stores_have_current_rules());
+
+    // A new leader cannot be sure yet that it has heard from every live store.
     restart_term(owner);
     assert!(!owner.term.all_stores_have_current_rules());
 }

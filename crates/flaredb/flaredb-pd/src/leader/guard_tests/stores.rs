@@ -1,4 +1,11 @@
 //! Tests of when a store may leave the cluster, and of how the leader validates joins and heartbeats.
+//!
+//! The fixture has stores 1 to 4, and store N is on the machine `nN`. *Retiring* a machine drains its stores,
+//! and removes them once they are empty. A region is *unreported* if it was split off but is not in the
+//! leader's map yet, so its replicas may be on any store.
+//!
+//! The leader's handlers return nested results. The first `unwrap` is for a storage failure, and the inner
+//! result says whether the request was accepted.
 
 use flaredb_client::wire::own::{ChangeStoreReply, HeartbeatRequest, RegionReport};
 use flaredb_core::map::RegionMap;
@@ -14,14 +21,16 @@ const ALL_STORES: &[u64] = &[1, 2, 3, 4];
 /// What a request did to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
+    /// The request failed, and the store is unchanged.
     Refused,
+    /// The store is neither draining nor removed.
     Unchanged,
     Draining,
     Removed,
 }
 
 /// Resets the cluster to regions 100 to 104, replicated on `voters`. Stores that are not `running` have been
-/// silent for a minute.
+/// silent for a minute, which is long enough to count as lost.
 fn reset(owner: &mut StateOwner, voters: &[u64], running: &[u64]) {
     Arc::get_mut(&mut owner.term).unwrap().started_at = Instant::now() - Duration::from_secs(60);
     *owner.term.cluster() = Cluster::default();
@@ -72,7 +81,7 @@ fn removal_request(id: u64) -> RetireRequest {
     }
 }
 
-/// Asks to retire a machine's stores, and returns the effect on store `id`. Store N is on machine `nN`.
+/// Asks to retire a machine's stores, and returns the effect on store `id`.
 async fn retire(owner: &mut StateOwner, id: u64, request: RetireRequest) -> Outcome {
     let reply = owner.retire(request).await.unwrap();
     let state = state_of(owner, id);
@@ -110,6 +119,7 @@ async fn a_store_leaves_only_when_other_stores_have_all_its_data() {
 }
 
 async fn unreported_regions_delay_a_removal(owner: &mut StateOwner) {
+    // Store 4 has no known replica. The gap is at the start, in the middle or at the end of the map.
     for (unreported, expected) in [
         (Some(100), Outcome::Draining),
         (Some(102), Outcome::Draining),
@@ -119,7 +129,8 @@ async fn unreported_regions_delay_a_removal(owner: &mut StateOwner) {
         reset(owner, &[1, 2, 3], ALL_STORES);
         report_all_regions_except(owner, unreported);
         let reply = owner.retire(removal_request(4)).await.unwrap().unwrap();
-        assert_eq!(reply.regions, u32::from(unreported.is_some()));
+        let regions_that_may_need_the_store = reply.regions;
+        assert_eq!(regions_that_may_need_the_store, u32::from(unreported.is_some()));
         assert_eq!(state_of(owner, 4), expected, "{unreported:?}");
     }
 
@@ -135,6 +146,7 @@ async fn unreported_regions_delay_a_removal(owner: &mut StateOwner) {
 }
 
 async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut StateOwner) {
+    // Store 4 is already draining, so `Draining` means that its removal was refused.
     for (unreported, running, expected) in [
         (Some(102), ALL_STORES, Outcome::Draining),
         (Some(102), &[1, 2, 3][..], Outcome::Removed),
@@ -163,7 +175,7 @@ async fn only_the_named_machine_is_removed(owner: &mut StateOwner) {
         // A part of the machine's name does not match.
         ("n", "192.0.2.5", true, Outcome::Unchanged),
         ("4", "", true, Outcome::Unchanged),
-        // The address alone does.
+        // The address alone is enough for a match.
         ("other", "192.0.2.4", true, Outcome::Removed),
     ] {
         reset(owner, &[1, 2, 3], ALL_STORES);
@@ -178,14 +190,15 @@ async fn only_the_named_machine_is_removed(owner: &mut StateOwner) {
 }
 
 async fn a_removal_loses_no_write(owner: &mut StateOwner) {
+    // Store 1 is to be removed.
     for (voters, running, expected) in [
         (&[1, 2, 3][..], ALL_STORES, Outcome::Draining),
         (&[1, 2, 3], &[2, 3, 4], Outcome::Draining),
         // Store 4, which would take the replicas, is down.
         (&[1, 2, 3], &[1, 2, 3], Outcome::Refused),
-        // The only survivor of three voters may have missed writes. The survivor of two voters has all of
-        // them.
+        // Stores 1 and 2 are down. The only survivor of three voters may have missed writes.
         (&[1, 2, 3], &[3, 4], Outcome::Refused),
+        // The survivor of two voters has every write, because each write needed both.
         (&[1, 2], &[2, 3, 4], Outcome::Removed),
         // No voter that stays is running.
         (&[1, 2], &[1, 3, 4], Outcome::Refused),
@@ -197,14 +210,15 @@ async fn a_removal_loses_no_write(owner: &mut StateOwner) {
         assert_eq!(outcome, expected, "voters {voters:?}, running {running:?}");
     }
 
-    // A single region without a complete copy causes a refusal, and a learner does not count as a complete
-    // copy.
+    // Region 102 has only a learner on the surviving store 2. A learner may lack writes, and one such region
+    // is enough for a refusal.
     reset(owner, &[1, 2], &[2, 3, 4]);
     edit_region(owner, 102, |region| region.replicas[1].learner = true);
     assert_eq!(retire(owner, 1, removal_request(1)).await, Outcome::Refused);
 }
 
 async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut StateOwner) {
+    // Store 1 is to be removed. `Unchanged` means that the leader waits instead of refusing or recovering.
     for (voters, running, restarting) in [
         // The store to be removed has only just fallen silent.
         (&[1, 2][..], &[2, 3, 4][..], 1),
@@ -224,6 +238,7 @@ async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut StateOwner) {
         );
     }
 
+    // A new leader waits too, because store 1 may not have sent its first heartbeat yet.
     reset(owner, &[1, 2, 3], &[2, 3, 4]);
     restart_term(owner);
     assert_eq!(retire(owner, 1, removal_request(1)).await, Outcome::Unchanged);
@@ -239,14 +254,14 @@ async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut StateOwn
     edit_store(owner, 4, |store| store.stopping = true);
     drain(owner, "1").await.unwrap_err();
 
-    // A name that two stores share is ambiguous until one of them is silent.
+    // A name that two running stores share is ambiguous.
     let name = "flaredb-1-n1";
     reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 4, |store| store.record.name = name.to_owned());
     drain(owner, name).await.unwrap_err();
-    edit_store(owner, 1, |store| store.last_heartbeat = None);
 
-    // A retired store with the same name does not hide the current ones.
+    // Once store 1 is silent, the name refers to it, even if a retired store had that name too.
+    edit_store(owner, 1, |store| store.last_heartbeat = None);
     owner.term.cluster().record.retired = vec![name.to_owned()];
     drain(owner, name).await.unwrap();
     assert_eq!(state_of(owner, 1), Outcome::Draining);
@@ -254,11 +269,14 @@ async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut StateOwn
 }
 
 async fn a_recovery_skips_regions_with_a_quorum(owner: &mut StateOwner) {
+    // Store 1 is down. A new leader refuses to recover, because it cannot tell yet which stores are lost.
     reset(owner, &[1, 2, 3], &[2, 3, 4]);
     restart_term(owner);
     let request = RecoverRegionsRequest::default();
     owner.recover_regions(request.clone()).await.unwrap().unwrap_err();
 
+    // Region 102 has only the voters 1 and 2, so it alone loses its quorum. The other regions still list
+    // store 1, which is therefore drained and not removed.
     reset(owner, &[1, 2, 3], &[2, 3, 4]);
     edit_region(owner, 102, |region| region.replicas.truncate(2));
     let reply = owner.recover_regions(request).await.unwrap().unwrap();
@@ -268,12 +286,14 @@ async fn a_recovery_skips_regions_with_a_quorum(owner: &mut StateOwner) {
 
     let cluster = owner.term.cluster();
     assert!(cluster.regions.get(102).is_none());
+    // Region 102 lies between the raw keys (prefix `r`) and the transactional keys (prefix `x`).
     let key_in_region_102 = b"s";
     let replacement = &cluster.regions.find(key_in_region_102).unwrap().region;
     assert_eq!(replacement.replicas[0].store, 2, "the survivor has the data");
 }
 
 async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut StateOwner) {
+    // Regions 100 to 102 have changed since they were created, so store 1 is given only 103 and 104.
     reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 1, |store| store.record.draining = true);
     edit_region(owner, 100, |region| region.epoch.version = 2);
@@ -300,7 +320,7 @@ async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut S
     // A store with a new disk has lost its Raft votes, so it must not get its old ID back.
     let replaced = JoinRequest {
         disk: 9,
-        store: 0,
+        store: 0, // no ID yet
         ..request
     };
     // Use up IDs 1 to 4, which the fixture's stores took without allocating them.
@@ -311,6 +331,7 @@ async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut S
 }
 
 async fn only_current_reports_of_known_stores_are_stored(owner: &mut StateOwner) {
+    // Only this step persists region 103, so the region is in storage only if the report was accepted.
     for (store, version, is_stored) in [
         (9, 3, false), // an unknown store
         (1, 1, false), // older than the map's version 2
@@ -368,6 +389,7 @@ async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &StateOwner, clie
             remove,
             ..removal_request(machine)
         };
+        // A leader that resigns fails the request, so that the client retries at the successor.
         let reply = service.hand_over_if_removed(&request).await;
         assert_eq!(reply.is_err(), resigns, "{request:?}");
         let resignation = tokio::time::timeout(Duration::ZERO, owner.term.resignation.notified()).await;
