@@ -41,12 +41,13 @@ fn configure(dir: &Path, pki: &Pki) -> Config {
     hearth_service::config::load(&dir.join("conf.toml")).unwrap()
 }
 
+/// Plants an old backup and runs the member until it has deleted that backup in favour of a new one.
 async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     let old_backup = scenario.dir().join("backups/m1-1700000000-r1.chainfire");
     fs::create_dir(scenario.dir().join("backups")).unwrap();
     fs::write(&old_backup, "old").unwrap();
     scenario.assume_durable();
-    // Ignore the files that change in the background.
+    // Ignore the files that change in the background. `reserve` only holds space for when the disk is full.
     for pattern in [
         "running/raft/*.raftlog*",
         "running/raft/*.rewrite",
@@ -57,7 +58,9 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     ] {
         scenario.ignore(pattern);
     }
+    // At every moment, at least one backup must be durable: the old one or its replacement.
     scenario.protect("backups/*.chainfire");
+
     let tasks = Tasks::new();
     crate::run(config, tasks.clone()).await.unwrap();
     wait::until_async("the old backup is deleted", WAIT_TIMEOUT, async || {
@@ -71,6 +74,7 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
+    // `begin` runs this test again in a traced child process, and returns a scenario only there.
     let Some(scenario) = power_cut::begin() else {
         return;
     };
@@ -83,8 +87,8 @@ async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
     offline::export(&backup, &scenario.dir().join("etcd.db")).unwrap();
     scenario.acknowledge("export");
 
-    // A rebuilt directory is not used until its marker file says that it is complete, so the order of these
-    // writes does not matter.
+    // `restore` and `recover` build their result in a `*.rebuilt` directory. That directory is not used until
+    // its marker file says that it is complete, so the order of the writes inside it does not matter.
     for pattern in ["*.rebuilt/*/*", "*.rebuilt/incarnation"] {
         scenario.allow_any_order(pattern);
     }
@@ -97,7 +101,8 @@ async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
     offline::restore(&backup, &configs, &options).unwrap();
     scenario.acknowledge("restore");
 
-    // Opening the old state deletes fjall's outdated version files. They may reappear after a power cut.
+    // Recover the restored member as a new cluster. Opening its state makes fjall, the storage engine, delete
+    // outdated version files. It is harmless if they reappear after a power cut.
     scenario.ignore("keyspaces/*/v*");
     let options = RecoverOptions {
         bump: DEFAULT_BUMP,

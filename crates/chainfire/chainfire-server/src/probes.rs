@@ -112,7 +112,8 @@ impl Check {
 
     async fn run(self, node: &Node) -> Result<(), String> {
         match self {
-            // The corrupt member stops. The other members report the alarm until it is disarmed.
+            // A member whose state is corrupt stops, so only the other members answer here. They fail this
+            // check until the alarm is disarmed.
             Check::DataCorruption => {
                 let corrupt = node.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
                 if corrupt {
@@ -141,46 +142,47 @@ impl Check {
 /// other members, and `exclude=NOSPACE` ignores that alarm.
 async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
     let query = query.as_deref();
-    let failure = health_failure(&node, query).await;
-    let reason = failure.clone().unwrap_or_default();
-    let healthy = failure.is_none();
-    let text = format!(
-        "{{\"health\":\"{healthy}\",\"reason\":{}}}",
-        serde_json::Value::from(reason)
-    );
-    if healthy {
-        node.shared.activity.health_successes.inc();
-        text_response(StatusCode::OK, text)
-    } else {
-        node.shared.activity.health_failures.inc();
-        text_response(StatusCode::SERVICE_UNAVAILABLE, text + "\n")
+    match check_health(&node, query).await {
+        Ok(()) => {
+            node.shared.activity.health_successes.inc();
+            text_response(StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned())
+        }
+        Err(reason) => {
+            node.shared.activity.health_failures.inc();
+            let reason_json = serde_json::Value::from(reason);
+            let body = format!(r#"{{"health":"false","reason":{reason_json}}}"#);
+            text_response(StatusCode::SERVICE_UNAVAILABLE, body + "\n")
+        }
     }
 }
 
-/// Returns why `/health` fails, or `None` if the member is healthy.
-async fn health_failure(node: &Node, query: Option<&str>) -> Option<String> {
+/// Runs the checks of `/health`. The error is the reason to report.
+async fn check_health(node: &Node, query: Option<&str>) -> Result<(), String> {
     let serializable = query_values(query, "serializable").contains("true");
     let excluded = query_values(query, "exclude");
-    let alarms = node.alarms().into_iter().map(|alarm| match alarm.kind {
-        AlarmKind::NoSpace => "NOSPACE",
-        AlarmKind::Corrupt => "CORRUPT",
-    });
-    let alarm = alarms.into_iter().find(|name| !excluded.contains(name));
-    if let Some(name) = alarm {
-        Some(format!("ALARM {name}"))
-    } else if !serializable && node.leader_info().leader.is_none() {
-        Some("RAFT NO LEADER".to_owned())
-    } else if !node.has_state() {
-        Some(NO_STATE_MESSAGE.to_owned())
-    } else {
-        let consistency = if serializable {
-            Consistency::Serializable
-        } else {
-            Consistency::Linearizable
+    for alarm in node.alarms() {
+        let name = match alarm.kind {
+            AlarmKind::NoSpace => "NOSPACE",
+            AlarmKind::Corrupt => "CORRUPT",
         };
-        let result = read(node, consistency).await;
-        result.err().map(|error| format!("RANGE ERROR:{error}"))
+        if !excluded.contains(name) {
+            return Err(format!("ALARM {name}"));
+        }
     }
+    if !serializable && node.leader_info().leader.is_none() {
+        return Err("RAFT NO LEADER".to_owned());
+    }
+    if !node.has_state() {
+        return Err(NO_STATE_MESSAGE.to_owned());
+    }
+
+    let consistency = if serializable {
+        Consistency::Serializable
+    } else {
+        Consistency::Linearizable
+    };
+    let result = read(node, consistency).await;
+    result.map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
 async fn run_all_checks(
@@ -209,13 +211,14 @@ async fn run_checks(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Res
     let mut lines = String::new();
     let mut failed = false;
     for check in checks {
-        lines += &match check.run(node).await {
+        let line = match check.run(node).await {
             Ok(()) => format!("[+]{} ok\n", check.name()),
             Err(reason) => {
                 failed = true;
                 format!("[-]{} failed: {reason}\n", check.name())
             }
         };
+        lines.push_str(&line);
     }
     if failed {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, lines + "\n");

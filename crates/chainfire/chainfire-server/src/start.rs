@@ -65,10 +65,12 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
     let identity = load_identity(&config)?;
     // Bind the ports first, so that a second process for the same member fails before it touches any file.
     let client_port = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
+    // For plain-text connections, the client port finds out which local Unix user is calling.
     let client_port = client_port
         .identify_users(&config.service.data_dir)
         .with_max_streams(config.chainfire.max_concurrent_streams);
     let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
+
     let dialer = Dialer::hearth(identity.clone(), &config.chainfire);
     let started = start_member(
         config,
@@ -85,7 +87,7 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
     } else {
         ClientAuth::Optional
     };
-    let options = ServeOptions {
+    let client_options = ServeOptions {
         tls: Some((identity.clone(), client_auth)),
         plaintext_loopback: started.node.config.plaintext_loopback,
         common_names: true,
@@ -93,15 +95,18 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
         drain: started.drain,
     };
     let client_port = client_port.with_dispatch(started.client_dispatch);
-    let clients = serve(client_port, started.client_router, options, tasks.clone());
+    let clients = serve(client_port, started.client_router, client_options, tasks.clone());
     tasks.spawn("client port", Kind::Critical, async move { Ok(clients.await?) });
-    let options = ServeOptions {
+
+    // The peer port is in the group that stops last, because client requests need the peers until they
+    // finish.
+    let peer_options = ServeOptions {
         max_connections: MAX_PEERS,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
     let peer_tasks = tasks.dependency_group();
     let peer_port = peer_port.with_dispatch(Dispatch::Inline);
-    let peers = serve(peer_port, started.peer_router, options, peer_tasks.clone());
+    let peers = serve(peer_port, started.peer_router, peer_options, peer_tasks.clone());
     peer_tasks.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
     Ok(())
 }
@@ -157,11 +162,15 @@ pub(crate) async fn start_member(
     let (reporter, grpc_health) = tonic_health::server::health_reporter();
     let running = start(config, tuning, dialer, storage, reporter, tasks).await?;
     let node = running.node;
+
     let backup_node = node.clone();
     tasks.spawn("backups", Kind::Critical, async move {
         backups::run(&backup_node).await;
         Ok(())
     });
+
+    // The JSON gateway translates HTTP requests into calls to the gRPC routes, so it is built from the
+    // finished routes.
     let routes = add_services(running.routes, &node, running.changer).add_service(grpc_health);
     let (routes, client_dispatch) = with_metrics(&node, with_admission(&node, routes), &running.health)?;
     let gateway = gateway::router(&routes, &node, policy)

@@ -27,6 +27,10 @@ use tonic::{
 
 /// The lowest bcrypt cost, because these tests hash many passwords.
 const FAST_BCRYPT: &str = "bcrypt_cost = 4";
+const DENIED: &str = "etcdserver: permission denied";
+const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+/// The line that a member logs when it installs a snapshot.
+const SNAPSHOT_INSTALLED_LOG: &str = "the state was replaced by a snapshot";
 
 /// Runs etcdctl over TLS with a certificate that has only a common name, and optionally as a user.
 struct Etcdctl<'a> {
@@ -88,8 +92,9 @@ impl<'a> Etcdctl<'a> {
     }
 }
 
-/// Returns an etcdctl that uses TLS without a client certificate.
+/// Returns an etcdctl that uses TLS without a client certificate. `user` is `NAME:PASSWORD`.
 fn without_client_cert<'a>(cluster: &'a Cluster, user: Option<&'a str>) -> Etcdctl<'a> {
+    // The certificate is issued only to get the path of the CA.
     let ca = format!("--cacert={}", cluster.issue_certificate("nobody").ca.display());
     Etcdctl {
         cluster,
@@ -120,14 +125,22 @@ async fn etcdctl_manages_users_and_roles_over_tls() {
         ctl.user("root:r").ok(&["auth", "enable"]),
         "Authentication Enabled\n"
     );
+
     check_permissions_are_enforced(&ctl);
     check_auth_changes_take_effect(&ctl);
+
+    // Once auth is disabled, anybody may write, and credentials do no harm.
     let root = ctl.user("root:r");
     assert_eq!(root.ok(&["auth", "disable"]), "Authentication Disabled\n");
     assert_eq!(ctl.ok(&["put", "anything", "1"]), "OK\n");
     ctl.user("root:r").ok(&["get", "anything"]);
 }
 
+/// Creates these users, and the keys `k`, `p1` and `q`:
+///
+/// - `root`, with the password `r`.
+/// - `alice`, with the password `a`. Her role `reader` may read `k` and the prefix `p`.
+/// - `bob`, without a password. His role `writer` may read and write `w..w5`, and write from `z` on.
 fn create_users_and_roles(ctl: &Etcdctl<'_>) {
     assert_eq!(ctl.ok(&["user", "add", "root:r"]), "User root created\n");
     assert_eq!(ctl.ok(&["user", "add", "alice:a"]), "User alice created\n");
@@ -187,10 +200,12 @@ fn create_users_and_roles(ctl: &Etcdctl<'_>) {
     ctl.ok(&["put", "q", "1"]);
 }
 
+/// Expects the users and keys of [`create_users_and_roles`], with auth enabled.
 fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
-    let denied = "etcdserver: permission denied";
     // The certificate's common name is not a user.
-    ctl.fails(&["get", "k"], denied);
+    ctl.fails(&["get", "k"], DENIED);
+
+    // Alice may read `k` and the prefix `p`, and nothing else.
     let alice = ctl.user("alice:a");
     assert_eq!(alice.ok(&["get", "k"]), "k\n1\n");
     assert_eq!(alice.ok(&["get", "p", "--prefix"]), "p1\n1\n");
@@ -207,7 +222,7 @@ fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
         "compact 3",
     ] {
         let args: Vec<&str> = forbidden.split(' ').collect();
-        alice.fails(&args, denied);
+        alice.fails(&args, DENIED);
     }
 
     // A user sees only itself and its own roles, and cannot administer the cluster.
@@ -215,36 +230,40 @@ fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
         alice.ok(&["user", "get", "alice"]),
         "User: alice\nRoles: reader\n"
     );
-    alice.fails(&["user", "get", "bob"], denied);
+    alice.fails(&["user", "get", "bob"], DENIED);
     alice.ok(&["role", "get", "reader"]);
-    alice.fails(&["role", "get", "writer"], denied);
-    alice.fails(&["member", "remove", "1"], denied);
-    alice.fails(&["defrag"], denied);
+    alice.fails(&["role", "get", "writer"], DENIED);
+    alice.fails(&["member", "remove", "1"], DENIED);
+    alice.fails(&["defrag"], DENIED);
     alice.ok(&["member", "list"]);
     alice.ok(&["endpoint", "status"]);
-    alice.fails(&["auth", "disable"], denied);
+    alice.fails(&["auth", "disable"], DENIED);
 
     // A wrong password, an unknown user and a user without a password get the same error.
     let failed = "etcdserver: authentication failed, invalid user ID or password";
     ctl.user("alice:wrong").fails(&["get", "k"], failed);
     ctl.user("nobody:a").fails(&["get", "k"], failed);
     ctl.user("bob:x").fails(&["get", "k"], failed);
-    // Bob authenticates with a certificate.
+
+    // Bob authenticates with a certificate. From `z` on he may only write, so he cannot read a previous
+    // value.
     let bob = Etcdctl::new(ctl.cluster, "bob");
     assert_eq!(bob.ok(&["put", "w1", "1"]), "OK\n");
     assert_eq!(bob.ok(&["get", "w", "w5"]), "w1\n1\n");
     assert_eq!(bob.ok(&["put", "zz", "1"]), "OK\n");
-    bob.fails(&["get", "zz"], denied);
-    bob.fails(&["put", "zz", "2", "--prev-kv"], denied);
-    bob.fails(&["put", "w5", "1"], denied);
+    bob.fails(&["get", "zz"], DENIED);
+    bob.fails(&["put", "zz", "2", "--prev-kv"], DENIED);
+    bob.fails(&["put", "w5", "1"], DENIED);
     // A token takes precedence over the certificate.
-    bob.user("alice:a").fails(&["put", "w1", "2"], denied);
+    bob.user("alice:a").fails(&["put", "w1", "2"], DENIED);
 }
 
+/// Expects the users and keys of [`create_users_and_roles`], with auth enabled.
 fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
-    let denied = "etcdserver: permission denied";
     let root = ctl.user("root:r");
     let alice = ctl.user("alice:a");
+
+    // The root user and its role cannot be taken away.
     root.fails(&["user", "delete", "root"], "etcdserver: invalid auth management");
     root.fails(&["role", "delete", "root"], "etcdserver: invalid auth management");
     root.fails(
@@ -258,22 +277,22 @@ fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
         &["role", "revoke-permission", "reader", "k"],
         "etcdserver: permission is not granted to the role",
     );
-    alice.fails(&["get", "k"], denied);
+    alice.fails(&["get", "k"], DENIED);
     root.ok(&["user", "revoke-role", "alice", "reader"]);
     root.fails(
         &["user", "revoke-role", "alice", "reader"],
         "etcdserver: role is not granted to the user",
     );
-    alice.fails(&["get", "p1"], denied);
+    alice.fails(&["get", "p1"], DENIED);
     // Even root may not write keys that belong to Hearth's services.
-    root.fails(&["put", "/aegis/x", "1"], denied);
+    root.fails(&["put", "/aegis/x", "1"], DENIED);
 
     // Deleting a role takes it from its users.
     root.ok(&["user", "grant-role", "alice", "writer"]);
     assert_eq!(alice.ok(&["put", "w2", "1"]), "OK\n");
     root.ok(&["role", "delete", "writer"]);
     assert_eq!(root.ok(&["user", "get", "alice"]), "User: alice\nRoles:\n");
-    alice.fails(&["put", "w2", "1"], denied);
+    alice.fails(&["put", "w2", "1"], DENIED);
 
     // A password stops working when it is changed, or when its user is deleted.
     let mut passwd = root.cluster.etcdctl_command();
@@ -283,7 +302,8 @@ fn check_auth_changes_take_effect(ctl: &Etcdctl<'_>) {
     let out = common::run_with_stdin(passwd, "new\n");
     assert!(out.status.success(), "{out:?}");
     alice.fails(&["get", "p1"], "authentication failed");
-    ctl.user("alice:new").fails(&["get", "p1"], denied);
+    // With the new password alice signs in, and is then denied because she has no role left.
+    ctl.user("alice:new").fails(&["get", "p1"], DENIED);
     assert_eq!(root.ok(&["user", "delete", "alice"]), "User alice deleted\n");
     ctl.user("alice:new")
         .fails(&["get", "p1"], "authentication failed");
@@ -310,6 +330,13 @@ impl RawClient {
             channel: Endpoint::from_shared(url).unwrap().connect_lazy(),
             token: None,
         }
+    }
+
+    /// Returns one client for each member, in the order of the members.
+    fn connect_to_each(cluster: &Cluster) -> Vec<RawClient> {
+        (0..cluster.members.len())
+            .map(|member| RawClient::connect(cluster, member))
+            .collect()
     }
 
     fn with_token(&self, token: &str) -> RawClient {
@@ -355,6 +382,7 @@ impl RawClient {
         self.auth().user_grant_role(self.request(message)).await.unwrap();
     }
 
+    /// Lets `role` read and write the keys from `key` up to `end`. An empty `end` selects only `key`.
     async fn grant_permission(&self, role: &str, key: &'static str, end: &'static str) {
         let message = pb::AuthRoleGrantPermissionRequest {
             name: role.into(),
@@ -384,7 +412,7 @@ impl RawClient {
 
     /// Creates the users `root` and `alice`, gives `alice` access to the keys `a..c` through the role `r`,
     /// and enables auth.
-    async fn set_up(&self) {
+    async fn enable_auth_for_root_and_alice(&self) {
         for name in ["root", "alice"] {
             self.add_user(name).await;
         }
@@ -396,6 +424,7 @@ impl RawClient {
         self.auth().auth_enable(enable).await.unwrap();
     }
 
+    /// Returns a token for the user `name`, whose password is its name.
     async fn authenticate(&self, name: &str) -> Result<String, Status> {
         let message = pb::AuthenticateRequest {
             name: name.into(),
@@ -403,6 +432,11 @@ impl RawClient {
         };
         let reply = self.auth().authenticate(self.request(message)).await?;
         Ok(reply.into_inner().token)
+    }
+
+    /// Returns a copy that sends a new token of the user `name`.
+    async fn signed_in_as(&self, name: &str) -> RawClient {
+        self.with_token(&self.authenticate(name).await.unwrap())
     }
 
     /// Puts a key. Returns an error as its code and message.
@@ -471,31 +505,25 @@ fn refused(code: Code, text: &str) -> Result<(), Refusal> {
     })
 }
 
-/// The line that a member logs when it installs a snapshot.
-const SNAPSHOT_INSTALLED_LOG: &str = "the state was replaced by a snapshot";
-const DENIED: &str = "etcdserver: permission denied";
-const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     let cluster = Cluster::start_with(1, FAST_BCRYPT).await;
     let client = RawClient::connect(&cluster, 0);
     let mut pre_auth_watch = client.watch("a", "").await;
     assert!(next_response(&mut pre_auth_watch).await.created);
-    client.set_up().await;
+    client.enable_auth_for_root_and_alice().await;
     // The anonymous watch is canceled once auth is enabled.
     let end = next_response(&mut pre_auth_watch).await;
     assert!(end.canceled && end.cancel_reason == DENIED, "{end:?}");
-    let root = client.with_token(&client.authenticate("root").await.unwrap());
-    let alice = client.with_token(&client.authenticate("alice").await.unwrap());
+    let root = client.signed_in_as("root").await;
+    let alice = client.signed_in_as("alice").await;
 
     check_unauthorized_watches_are_refused(&client, &alice).await;
 
     check_open_watches_end_with_their_permission(&root, &alice).await;
 }
 
-/// `client` has no token.
-async fn check_unauthorized_watches_are_refused(client: &RawClient, alice: &RawClient) {
+async fn check_unauthorized_watches_are_refused(without_token: &RawClient, alice: &RawClient) {
     // Each range reaches beyond alice's `a..c`. The end `\0` is unbounded.
     for (key, end) in [("a", "d"), ("a", "\0"), ("c", ""), ("\0", "\0")] {
         let refused = next_response(&mut alice.watch(key, end).await).await;
@@ -503,13 +531,14 @@ async fn check_unauthorized_watches_are_refused(client: &RawClient, alice: &RawC
         assert_eq!(refused.watch_id, -1);
         assert_eq!(refused.cancel_reason.as_str(), DENIED);
     }
-    let anonymous = next_response(&mut client.watch("a", "").await).await;
+    let anonymous = next_response(&mut without_token.watch("a", "").await).await;
     assert_eq!(anonymous.cancel_reason, "etcdserver: user name is empty");
-    let bad_token = next_response(&mut client.with_token("rubbish.1").watch("a", "").await).await;
+    let bad_token = next_response(&mut without_token.with_token("rubbish.1").watch("a", "").await).await;
     assert_eq!(bad_token.cancel_reason, INVALID_TOKEN);
 }
 
 async fn check_open_watches_end_with_their_permission(root: &RawClient, alice: &RawClient) {
+    // Alice watches her range `a..c` and, through a second permission of her role `r`, the key `x`.
     root.grant_permission("r", "x", "").await;
     let mut range_watch = alice.watch("a", "c").await;
     let mut key_watch = alice.watch("x", "").await;
@@ -517,11 +546,14 @@ async fn check_open_watches_end_with_their_permission(root: &RawClient, alice: &
     assert!(next_response(&mut key_watch).await.created);
     root.put("b").await.unwrap();
     assert_eq!(next_response(&mut range_watch).await.events.len(), 1);
+
+    // Revoking the range's permission cancels its watch, which must not deliver the next write.
     root.revoke_permission("r", "a", "c").await;
     root.put("b").await.unwrap();
     let end = next_response(&mut range_watch).await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
     assert_eq!(end.cancel_reason, DENIED);
+
     // The other watch keeps working until its user is deleted.
     root.put("x").await.unwrap();
     assert_eq!(next_response(&mut key_watch).await.events.len(), 1);
@@ -538,10 +570,8 @@ async fn check_open_watches_end_with_their_permission(root: &RawClient, alice: &
 #[tokio::test(flavor = "multi_thread")]
 async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
     let mut cluster = Cluster::start_with(3, FAST_BCRYPT).await;
-    let clients: Vec<RawClient> = (0..3)
-        .map(|member| RawClient::connect(&cluster, member))
-        .collect();
-    clients[0].set_up().await;
+    let clients = RawClient::connect_to_each(&cluster);
+    clients[0].enable_auth_for_root_and_alice().await;
     let token = clients[0].authenticate("alice").await.unwrap();
     // The token works immediately, even on members that have not applied its log entry yet.
     for client in &clients {
@@ -582,7 +612,8 @@ async fn check_token_outlives_its_issuer(cluster: &mut Cluster, clients: &[RawCl
     }
 }
 
-/// Users and roles outlive a restart of all members.
+/// Checks that users and roles outlive a restart of all members. Expects that member 0 is already down, and
+/// that the keys `a` and `b` exist.
 async fn check_full_restart(cluster: &mut Cluster) {
     for member in &mut cluster.members[1..] {
         member.kill();
@@ -592,11 +623,8 @@ async fn check_full_restart(cluster: &mut Cluster) {
     }
     common::eventually("the members serve", async || {
         for member in 0..3 {
-            if RawClient::connect(cluster, member)
-                .authenticate("alice")
-                .await
-                .is_err()
-            {
+            let client = RawClient::connect(cluster, member);
+            if client.authenticate("alice").await.is_err() {
                 return false;
             }
         }
@@ -604,7 +632,7 @@ async fn check_full_restart(cluster: &mut Cluster) {
     })
     .await;
     let restarted = RawClient::connect(cluster, 1);
-    let alice = restarted.with_token(&restarted.authenticate("alice").await.unwrap());
+    let alice = restarted.signed_in_as("alice").await;
     assert_eq!(alice.get("a", "c").await, Ok(2));
     assert_eq!(alice.get("c", "").await, Err(DENIED.into()));
     assert_eq!(
@@ -618,7 +646,7 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     let mut cluster = Cluster::start_with(3, &format!("{FAST_BCRYPT}\nkeep_log_entries = 20")).await;
     let client = RawClient::connect(&cluster, 0);
     let lagging = RawClient::connect(&cluster, 2);
-    // Create state that the member knows before it falls behind. The permission is revoked while it is down.
+    // Member 2 will fall behind. Before that, it learns that mallory may use `a..z`.
     client.add_user("mallory").await;
     client.add_role("old").await;
     client.grant_permission("old", "a", "z").await;
@@ -631,6 +659,8 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
         response.is_ok_and(|response| !response.into_inner().roles.is_empty())
     })
     .await;
+
+    // While member 2 is down, auth is enabled and mallory loses her permission.
     cluster.members[2].kill();
     let snapshots_before = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
     // Wait until the two remaining members agree on a leader.
@@ -638,8 +668,8 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
         client.put("a").await.is_ok()
     })
     .await;
-    client.set_up().await;
-    let root = client.with_token(&client.authenticate("root").await.unwrap());
+    client.enable_auth_for_root_and_alice().await;
+    let root = client.signed_in_as("root").await;
     root.revoke_permission("old", "a", "z").await;
 
     // Write enough to truncate the log, so that the member needs a snapshot.
@@ -663,8 +693,9 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     check_only_alice_has_access(&lagging).await;
 }
 
+/// Expects that alice may use `a..c`, of which only `a` exists, and that mallory has no permission left.
 async fn check_only_alice_has_access(lagging: &RawClient) {
-    let alice = lagging.with_token(&lagging.authenticate("alice").await.unwrap());
+    let alice = lagging.signed_in_as("alice").await;
     assert_eq!(alice.get("a", "c").await, Ok(1));
     assert_eq!(alice.get("filler", "").await, Err(DENIED.into()));
     assert_eq!(alice.put("b").await, Ok(()));
@@ -673,7 +704,7 @@ async fn check_only_alice_has_access(lagging: &RawClient) {
         lagging.put("a").await.unwrap_err().message,
         "etcdserver: user name is empty"
     );
-    let mallory = lagging.with_token(&lagging.authenticate("mallory").await.unwrap());
+    let mallory = lagging.signed_in_as("mallory").await;
     assert_eq!(mallory.get("a", "").await, Err(DENIED.into()));
     assert_eq!(mallory.put("a").await, refused(Code::PermissionDenied, DENIED));
     let watch = next_response(&mut mallory.watch("a", "").await).await;
@@ -690,10 +721,8 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
         secret.display()
     );
     let cluster = Cluster::start_with(3, &extra_config).await;
-    let clients: Vec<RawClient> = (0..3)
-        .map(|member| RawClient::connect(&cluster, member))
-        .collect();
-    clients[0].set_up().await;
+    let clients = RawClient::connect_to_each(&cluster);
+    clients[0].enable_auth_for_root_and_alice().await;
     let token = clients[0].authenticate("alice").await.unwrap();
     for client in &clients {
         assert_eq!(client.with_token(&token).put("a").await, Ok(()));
@@ -704,7 +733,7 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
     }
 
     // Any auth change makes the signed tokens stale.
-    let root = clients[1].with_token(&clients[1].authenticate("root").await.unwrap());
+    let root = clients[1].signed_in_as("root").await;
     root.add_role("another").await;
     let old_revision_error = "etcdserver: revision of auth store is old";
     for client in &clients {
@@ -737,17 +766,17 @@ async fn signed_tokens_are_valid_on_every_member_until_auth_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lagging_member_rejects_no_request_during_auth_changes() {
     let cluster = Cluster::start_with(3, FAST_BCRYPT).await;
-    let clients: Vec<RawClient> = (0..3)
-        .map(|member| RawClient::connect(&cluster, member))
-        .collect();
-    clients[0].set_up().await;
-    let signed_in = async |name: &str| -> Vec<RawClient> {
+    let clients = RawClient::connect_to_each(&cluster);
+    clients[0].enable_auth_for_root_and_alice().await;
+    // Signs in once, and returns a client with that token for each member.
+    let sign_in_everywhere = async |name: &str| -> Vec<RawClient> {
         let token = clients[0].authenticate(name).await.unwrap();
         clients.iter().map(|client| client.with_token(&token)).collect()
     };
-    let roots = signed_in("root").await;
-    let alices = signed_in("alice").await;
+    let roots = sign_in_everywhere("root").await;
+    let alices = sign_in_everywhere("alice").await;
     for round in 0..20 {
+        // Alice works through every member while root adds a role.
         let work = alices.iter().map(async |alice| {
             for _ in 0..5 {
                 assert_eq!(alice.put("a").await, Ok(()), "round {round}");
@@ -770,17 +799,19 @@ async fn a_lagging_member_rejects_no_request_during_auth_changes() {
 fn key_pair(dir: &Path, name: &str, genpkey_args: &[&str]) -> Option<(PathBuf, PathBuf)> {
     let private = dir.join(format!("{name}.key"));
     let public = dir.join(format!("{name}.pub"));
-    let openssl = |args: &[&str], paths: &[&Path]| {
-        let out = Command::new("openssl").args(args).args(paths).output().ok()?;
+    let mut generate = Command::new("openssl");
+    generate
+        .arg("genpkey")
+        .args(genpkey_args)
+        .arg("-out")
+        .arg(&private);
+    let mut extract_public = Command::new("openssl");
+    extract_public.args(["pkey", "-pubout", "-in"]).arg(&private);
+    extract_public.arg("-out").arg(&public);
+    for mut command in [generate, extract_public] {
+        let out = command.output().ok()?;
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-        Some(())
-    };
-    let genpkey = [&["genpkey"], genpkey_args, &["-out"]].concat();
-    openssl(&genpkey, &[&private])?;
-    openssl(
-        &["pkey", "-pubout", "-in"],
-        &[&private, Path::new("-out"), &public],
-    )?;
+    }
     Some((private, public))
 }
 
@@ -798,6 +829,7 @@ async fn tokens_are_signed_with_keys_of_every_family() {
         ),
         ("EdDSA", &["-algorithm", "ED25519"]),
     ];
+    // The token of the previous family's cluster. The first round has only a malformed one.
     let mut foreign_token = "a.b.c".to_owned();
     for (method, genpkey_args) in families {
         let Some((private, public)) = key_pair(dir.path(), method, genpkey_args) else {
@@ -811,7 +843,7 @@ async fn tokens_are_signed_with_keys_of_every_family() {
         );
         let cluster = Cluster::start_with(1, &extra_config).await;
         let client = RawClient::connect(&cluster, 0);
-        client.set_up().await;
+        client.enable_auth_for_root_and_alice().await;
         let token = client.authenticate("alice").await.unwrap();
         assert_eq!(client.with_token(&token).put("a").await, Ok(()), "{method}");
         assert_eq!(
@@ -820,9 +852,9 @@ async fn tokens_are_signed_with_keys_of_every_family() {
         );
         // Reject a token signed with another key, and a valid token with one character of its signature
         // changed.
-        let (signed, signature) = token.rsplit_once('.').unwrap();
-        let other = if signature.starts_with('A') { "B" } else { "A" };
-        let tampered = format!("{signed}.{other}{}", &signature[1..]);
+        let (payload, signature) = token.rsplit_once('.').unwrap();
+        let other_character = if signature.starts_with('A') { "B" } else { "A" };
+        let tampered = format!("{payload}.{other_character}{}", &signature[1..]);
         for bad_token in [&foreign_token, &tampered] {
             assert_eq!(
                 client.with_token(bad_token).put("a").await,
@@ -848,10 +880,15 @@ async fn a_client_without_a_certificate_needs_a_token_if_certificates_are_option
         "TLS must require a client certificate"
     );
 
+    // Without auth, a client without a certificate may connect but has no permissions.
     let lenient = Cluster::start_with(1, &format!("{FAST_BCRYPT}\nclient_cert_required = false")).await;
     without_client_cert(&lenient, None).fails(&["put", "a", "1"], DENIED);
     without_client_cert(&lenient, None).fails(&["get", "a"], DENIED);
-    RawClient::connect(&lenient, 0).set_up().await;
+
+    // With auth, it gets the permissions of the user that it signs in as.
+    RawClient::connect(&lenient, 0)
+        .enable_auth_for_root_and_alice()
+        .await;
     without_client_cert(&lenient, None).fails(&["put", "a", "1"], "user name is empty");
     assert_eq!(
         without_client_cert(&lenient, Some("alice:alice")).ok(&["put", "a", "1"]),
@@ -864,30 +901,30 @@ async fn a_client_without_a_certificate_needs_a_token_if_certificates_are_option
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_with_credentials_signs_in_and_renews_its_token() {
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4\nauth_token_ttl_s = 1").await;
-    let clients: Vec<RawClient> = (0..3)
-        .map(|member| RawClient::connect(&cluster, member))
-        .collect();
+    let clients = RawClient::connect_to_each(&cluster);
     let config = ClientConfig::new(cluster.endpoints());
     let connect_user =
         |name: &str, password: &str| Client::connect_as(&config, None, name, password).unwrap();
     // While auth is disabled, the credentials are ignored.
     let early = connect_user("alice", "not-hers-yet");
     early.put("free", "1").await.unwrap();
-    clients[0].set_up().await;
+
+    clients[0].enable_auth_for_root_and_alice().await;
     let alice = connect_user("alice", "alice");
     alice.put("a", "1").await.unwrap();
-    let first = alice.put("a", "2").await.unwrap().revision;
-    let mut watcher = alice.watch_with(WatchOptions::key("a").from_revision(first));
-    let mut seen = 0;
-    for n in 1..=3 {
-        // Let the token expire.
+    let first_watched_revision = alice.put("a", "2").await.unwrap().revision;
+    let mut watcher = alice.watch_with(WatchOptions::key("a").from_revision(first_watched_revision));
+    let mut seen_events = 0;
+    for round in 1..=3 {
+        // Let the token expire. Its lifetime is one second.
         tokio::time::sleep(Duration::from_millis(2500)).await;
         alice.put("a", "3").await.unwrap();
-        // The watch has the put at `first`, and one more for each round.
-        while seen <= n {
+        // The watch has the put of "2", and one more for each round.
+        let expected_events = 1 + round;
+        while seen_events < expected_events {
             let update = tokio::time::timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap();
             if let WatchUpdate::Events { events, .. } = update.unwrap() {
-                seen += events.len();
+                seen_events += events.len();
             }
         }
         assert_eq!(alice.get("a").await.unwrap().unwrap().value, "3");
@@ -910,8 +947,9 @@ async fn a_client_with_credentials_signs_in_and_renews_its_token() {
         anonymous.to_string().contains("user name is empty"),
         "{anonymous}"
     );
-    // An auth change invalidates all tokens, so the client, including its watch, signs in again.
-    let root = clients[0].with_token(&clients[0].authenticate("root").await.unwrap());
+
+    // The client also keeps working after an auth change.
+    let root = clients[0].signed_in_as("root").await;
     root.add_user("bob").await;
     alice.put("a", "4").await.unwrap();
 }

@@ -19,6 +19,8 @@ const CLOCK_OFFSETS_S: [[i64; 3]; 4] = [[1800, 0, 0], [1800, 1800, 3000], [0, 30
 /// Time to live of the lease that is left to expire.
 const SHORT_TTL_S: i64 = 4;
 const RENEWED_TTL_S: i64 = 6;
+/// Time to live of the lease that is never renewed, but is far from expiring during the test.
+const LONG_TTL_S: i64 = 600;
 
 /// Returns the environment that makes a process offset its wall clock by the value in `file`. The monotonic
 /// clock is unaffected.
@@ -86,11 +88,10 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
     let client = cluster.plain();
     let renewed = client.lease_grant(RENEWED_TTL_S).await.unwrap();
     client.put_with_lease("kept", "x", renewed.id()).await.unwrap();
-    // This lease is never renewed, but is far from expiring during the test.
-    let long_lease = client.lease_grant(600).await.unwrap();
+    let long_lease = client.lease_grant(LONG_TTL_S).await.unwrap();
     client.put_with_lease("long", "x", long_lease.id()).await.unwrap();
-    let first = client.put("k", "begin").await.unwrap().revision;
-    let mut watcher = client.watch("k", first);
+    let first_revision = client.put("k", "begin").await.unwrap().revision;
+    let mut watcher = client.watch("k", first_revision);
     let mut puts = 1;
 
     // After each jump, renewals and writes succeed, and an unrenewed lease expires on time.
@@ -110,6 +111,9 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
             client.put("k", "x").await.unwrap();
             puts += 1;
         }
+
+        // Keep renewing one lease while another expires. `renewing` never ends, so the expiry ends the
+        // `select!`.
         let renewing = async {
             loop {
                 assert_eq!(
@@ -126,8 +130,8 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
         assert!(client.get("kept").await.unwrap().is_some());
         let remaining_s = client.lease_time_to_live(long_lease.id()).await.unwrap().ttl;
         assert!(
-            (300..=600).contains(&remaining_s),
-            "{remaining_s} s are left of 600"
+            (LONG_TTL_S / 2..=LONG_TTL_S).contains(&remaining_s),
+            "{remaining_s} s are left of {LONG_TTL_S}"
         );
     }
 
@@ -135,7 +139,7 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
     restart_leader_with_a_wrong_clock(&mut cluster, &offset_files, &client).await;
 }
 
-/// Returns the clock offset file of each member.
+/// Restarts every member with libfaketime and an offset of 0. Returns the clock offset file of each member.
 async fn restart_under_faketime(cluster: &mut Cluster) -> Vec<PathBuf> {
     let mut offset_files: Vec<PathBuf> = Vec::new();
     for member in &mut cluster.members {
@@ -173,7 +177,7 @@ async fn assert_each_put_is_seen_once(watcher: &mut chainfire_client::Watcher, p
     assert_eq!(seen, puts);
 }
 
-/// Returns once writes succeed again.
+/// Restarts the leader with its clock 40 minutes ahead, and waits until writes succeed again.
 async fn restart_leader_with_a_wrong_clock(cluster: &mut Cluster, offset_files: &[PathBuf], client: &Client) {
     let leader = cluster.leader().await;
     set_offset(&offset_files[leader], 2400);

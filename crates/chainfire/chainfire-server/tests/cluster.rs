@@ -1,13 +1,22 @@
 //! Tests with real member processes: reads and writes through any member, `kill -9`, restarts, permissions,
 //! and leases across a leader change.
+//!
+//! A client's certificate carries an identity, such as `operator/root` or `service/aegis`. A fixed table
+//! gives each identity its permissions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use crate::common;
 use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::{Client, Compare, Error, Op, Txn, WatchEvent, WatchUpdate};
 use hearth_service::tasks::Tasks;
 use tokio::time::{sleep, timeout};
+
+/// The start revision with which a watch sees only new events.
+const FROM_NOW: i64 = 0;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_member_serves_requests_and_a_killed_member_catches_up() {
@@ -16,7 +25,7 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
     check_writes_are_visible_through_every_member(&cluster).await;
     assert_eq!(root.member_list().await.unwrap().len(), 3);
 
-    let mut watcher = root.watch("load/", 0);
+    let mut watcher = root.watch("load/", FROM_NOW);
     // Poll the watcher so that its stream is open before the writes start.
     assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
 
@@ -28,25 +37,23 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
 }
 
 async fn check_writes_are_visible_through_every_member(cluster: &Cluster) {
-    for n in 0..3 {
-        let member_client = cluster.client_of(n, "operator/root");
-        let put = member_client.put(format!("via/{n}"), "x").await.unwrap();
-        for m in 0..3 {
-            let read = cluster
-                .client_of(m, "operator/root")
-                .get(format!("via/{n}"))
-                .await
-                .unwrap()
-                .unwrap();
+    for writer in 0..3 {
+        let key = format!("via/{writer}");
+        let writing_client = cluster.client_of(writer, "operator/root");
+        let put = writing_client.put(&key, "x").await.unwrap();
+        for reader in 0..3 {
+            let reading_client = cluster.client_of(reader, "operator/root");
+            let read = reading_client.get(&key).await.unwrap().unwrap();
             assert_eq!(
                 read.mod_revision, put.revision,
-                "written through {n}, read through {m}"
+                "written through {writer}, read through {reader}"
             );
         }
     }
 }
 
-/// Writes while one member is down, the leader in every other round. Returns the acknowledged pairs.
+/// In each round, kills a member, writes, and restarts the member. Even rounds kill the leader, and odd
+/// rounds take turns. Returns the acknowledged pairs.
 async fn write_while_killing_members(cluster: &mut Cluster, root: &Client) -> BTreeMap<String, String> {
     let mut acknowledged = BTreeMap::new();
     for round in 0..6 {
@@ -127,16 +134,17 @@ async fn check_watched_pairs(
     assert_eq!(&seen, acknowledged);
 }
 
-/// Waits until all members report the same checksum of the whole history.
+/// Waits until all members report the same checksum of the whole history. Does nothing without etcdctl.
 async fn wait_for_equal_state_hashes(cluster: &Cluster) {
-    let Some(_) = cluster.etcdctl(&["version"]) else {
+    let is_etcdctl_installed = cluster.etcdctl(&["version"]).is_some();
+    if !is_etcdctl_installed {
         return;
-    };
+    }
     eventually("equal hashes", async || {
         let out = cluster.etcdctl(&["endpoint", "hashkv"]).unwrap();
         let text = String::from_utf8_lossy(&out.stdout).into_owned();
-        let hashes: std::collections::BTreeSet<&str> =
-            text.lines().filter_map(|line| line.split(", ").nth(1)).collect();
+        // Each member has a line that starts with `ENDPOINT, HASH`.
+        let hashes: BTreeSet<&str> = text.lines().filter_map(|line| line.split(", ").nth(1)).collect();
         text.lines().count() == cluster.members.len() && hashes.len() == 1
     })
     .await;
@@ -152,9 +160,11 @@ async fn killing_all_members_at_once_loses_no_data() {
     let lease = root.lease_grant(600).await.unwrap();
     root.put_with_lease("leased", "v", lease.id()).await.unwrap();
     let before = root.list("k/").await.unwrap();
+
     cluster.members.iter_mut().for_each(common::Member::kill);
     cluster.members.iter_mut().for_each(common::Member::start);
     cluster.ready().await;
+
     let after = root.list("k/").await.unwrap();
     assert_eq!(after.kvs, before.kvs);
     assert_eq!(root.lease_time_to_live(lease.id()).await.unwrap().keys.len(), 1);
@@ -167,29 +177,32 @@ async fn a_renewed_lease_survives_a_leader_change_and_an_abandoned_one_expires()
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     let tasks = Tasks::new();
-    let renewed = root.lease_grant(4).await.unwrap();
+    let ttl_s = 4;
+    let renewed = root.lease_grant(ttl_s).await.unwrap();
     let mut keep_alive = renewed.keep_alive_in(&tasks);
-    let abandoned = root.lease_grant(4).await.unwrap();
+    let abandoned = root.lease_grant(ttl_s).await.unwrap();
     root.put_with_lease("kept", "v", renewed.id()).await.unwrap();
     root.put_with_lease("forgotten", "v", abandoned.id())
         .await
         .unwrap();
+
     let leader = cluster.leader().await;
     cluster.members[leader].kill();
     eventually("the abandoned lease expires", async || {
         matches!(root.get("forgotten").await, Ok(None))
     })
     .await;
+
+    // Wait for longer than the TTL, so that only renewals with the new leader can have kept the lease.
     sleep(Duration::from_secs(5)).await;
     assert!(
         root.get("kept").await.unwrap().is_some(),
         "a renewed lease must not expire"
     );
-    assert!(
-        timeout(Duration::from_millis(10), keep_alive.lost())
-            .await
-            .is_err()
-    );
+    let is_reported_lost = timeout(Duration::from_millis(10), keep_alive.lost())
+        .await
+        .is_ok();
+    assert!(!is_reported_lost);
     assert_eq!(abandoned.keep_alive_once().await, Err(Error::LeaseNotFound));
     tasks.stop("end of test");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
@@ -201,11 +214,14 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
     let aegis = cluster.client("service/aegis");
     let node = cluster.client("node/node01");
     let plain = cluster.plain();
+
+    // A service may write its own keys. It may neither write another service's keys nor list all keys.
     aegis.put("/aegis/v1/secret/x", "1").await.unwrap();
     assert_eq!(aegis.put("/plasmavmc/x", "1").await, Err(Error::PermissionDenied));
     assert_eq!(aegis.list("").await, Err(Error::PermissionDenied));
 
-    // A node may access only its own keys, however it names the others.
+    // A node may access only its own keys. It cannot reach others through a longer name, a nested transaction
+    // or a watch.
     node.put("/plasmavmc/v1/sessions/node01", "up").await.unwrap();
     assert_eq!(
         node.put("/plasmavmc/v1/sessions/node011", "up").await,
@@ -225,7 +241,7 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
         node.txn(nested_forbidden_read).await,
         Err(Error::PermissionDenied)
     );
-    let mut watcher = node.watch("/aegis/", 0);
+    let mut watcher = node.watch("/aegis/", FROM_NOW);
     assert_eq!(
         timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap(),
         Err(Error::PermissionDenied)
@@ -239,6 +255,7 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
     );
     assert_eq!(plain.delete_prefix("/").await, Err(Error::PermissionDenied));
     plain.put("/other", "1").await.unwrap();
+
     // A client must not be able to delete another identity's keys by revoking their lease.
     let lease = aegis.lease_grant(60).await.unwrap();
     aegis
@@ -246,6 +263,7 @@ async fn permissions_apply_to_reads_writes_transactions_and_watches() {
         .await
         .unwrap();
     assert_eq!(node.lease_revoke(lease.id()).await, Err(Error::PermissionDenied));
+
     // An identity that is not in the access table has no permissions.
     let unknown_identity = cluster.client("user/somebody");
     assert_eq!(unknown_identity.get("/other").await, Err(Error::PermissionDenied));

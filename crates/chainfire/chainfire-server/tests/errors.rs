@@ -1,7 +1,7 @@
 //! Tests every row of etcd's error table. Each row is either produced by a call to a real member, tested
 //! elsewhere, or documented as impossible. A new row does not compile without an entry here.
 
-use crate::common::Cluster;
+use crate::common::{self, Cluster};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     self as pb, cluster_client::ClusterClient, downgrade_request::DowngradeAction as Downgrade,
@@ -23,18 +23,21 @@ enum Coverage {
     /// The error cannot occur, for the given reason.
     Impossible(&'static str),
 }
-use crate::common;
 use Coverage::{Impossible, TestedElsewhere};
 
-/// These errors need users and roles, which have their own tests.
-const TESTED_IN_AUTH: Coverage = TestedElsewhere("the tests of users and roles");
-const NO_DOWNGRADES: Coverage = Impossible("no target is valid, so no downgrade is ever under way");
+const LATEST_REVISION: i64 = 0;
+const UNKNOWN_SORT_ORDER: i32 = 9;
+const UNKNOWN_MEMBER_ID: u64 = 12345;
+const UNKNOWN_LEASE_ID: i64 = 404;
+const VALID_TTL_S: i64 = 600;
+const MAX_TTL_S: i64 = 9_000_000_000;
+const MAX_TXN_OPS: usize = 128;
 
 fn expect_error<T>(reply: Result<T, Status>) -> Coverage {
     Coverage::Produced(reply.err().expect("the call must fail"))
 }
 
-fn put(key: &'static str) -> pb::PutRequest {
+fn put_request(key: &'static str) -> pb::PutRequest {
     pb::PutRequest {
         key: key.into(),
         value: "v".into(),
@@ -42,15 +45,11 @@ fn put(key: &'static str) -> pb::PutRequest {
     }
 }
 
-fn op(put: pb::PutRequest) -> pb::RequestOp {
+fn put_op(put: pb::PutRequest) -> pb::RequestOp {
     pb::RequestOp {
         request: Some(Op::RequestPut(put)),
     }
 }
-
-const LATEST_REVISION: i64 = 0;
-const UNKNOWN_SORT_ORDER: i32 = 9;
-const UNKNOWN_MEMBER_ID: u64 = 12345;
 
 fn range_at(revision: i64) -> pb::RangeRequest {
     pb::RangeRequest {
@@ -60,7 +59,7 @@ fn range_at(revision: i64) -> pb::RangeRequest {
     }
 }
 
-/// gRPC clients for one member.
+/// gRPC clients for one member. The methods that return a [`Coverage`] make a call that must fail.
 struct MemberClients {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
@@ -69,11 +68,11 @@ struct MemberClients {
 }
 
 impl MemberClients {
-    async fn put(&mut self, put: pb::PutRequest) -> Coverage {
+    async fn failing_put(&mut self, put: pb::PutRequest) -> Coverage {
         expect_error(self.kv.put(put).await)
     }
 
-    async fn txn(&mut self, success: Vec<pb::RequestOp>) -> Coverage {
+    async fn failing_txn(&mut self, success: Vec<pb::RequestOp>) -> Coverage {
         let txn = pb::TxnRequest {
             success,
             ..Default::default()
@@ -81,17 +80,17 @@ impl MemberClients {
         expect_error(self.kv.txn(txn).await)
     }
 
-    /// Makes sure that lease 5 exists, then grants it again with `ttl`.
+    /// Makes sure that a lease exists, then grants its id again with `ttl`.
     async fn grant_existing_lease(&mut self, ttl: i64) -> Coverage {
-        self.lease
-            .lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 5 })
-            .await
-            .ok();
-        expect_error(self.lease.lease_grant(pb::LeaseGrantRequest { ttl, id: 5 }).await)
+        let id = 5;
+        let first_grant = pb::LeaseGrantRequest { ttl: VALID_TTL_S, id };
+        // This fails if an earlier call has already granted the lease.
+        let _ = self.lease.lease_grant(first_grant).await;
+        expect_error(self.lease.lease_grant(pb::LeaseGrantRequest { ttl, id }).await)
     }
 
     async fn read_compacted_revision(&mut self) -> Coverage {
-        let put = self.kv.put(put("a")).await.unwrap().into_inner();
+        let put = self.kv.put(put_request("a")).await.unwrap().into_inner();
         let revision = put.header.unwrap().revision;
         let physical = true;
         self.kv
@@ -121,36 +120,39 @@ impl MemberClients {
         status.into_inner().header.unwrap().member_id
     }
 
+    /// Provokes the error `row` if this test can, and otherwise says why it does not.
     async fn coverage(&mut self, row: OpError) -> Coverage {
         use OpError as E;
         match row {
-            E::EmptyKey => self.put(put("")).await,
+            E::EmptyKey => self.failing_put(put_request("")).await,
             E::KeyNotFound => {
                 let keep_value = pb::PutRequest {
                     value: Bytes::new(),
                     ignore_value: true,
-                    ..put("missing")
+                    ..put_request("missing")
                 };
-                self.put(keep_value).await
+                self.failing_put(keep_value).await
             }
             E::ValueProvided => {
-                self.put(pb::PutRequest {
+                self.failing_put(pb::PutRequest {
                     ignore_value: true,
-                    ..put("a")
+                    ..put_request("a")
                 })
                 .await
             }
             E::LeaseProvided => {
-                self.put(pb::PutRequest {
+                self.failing_put(pb::PutRequest {
                     ignore_lease: true,
                     lease: 1,
-                    ..put("a")
+                    ..put_request("a")
                 })
                 .await
             }
-            // The limit is 128 operations.
-            E::TooManyOps => self.txn(vec![op(put("a")); 129]).await,
-            E::DuplicateKey => self.txn(vec![op(put("a")); 2]).await,
+            E::TooManyOps => {
+                self.failing_txn(vec![put_op(put_request("a")); MAX_TXN_OPS + 1])
+                    .await
+            }
+            E::DuplicateKey => self.failing_txn(vec![put_op(put_request("a")); 2]).await,
             E::InvalidSortOption => {
                 let request = pb::RangeRequest {
                     sort_order: UNKNOWN_SORT_ORDER,
@@ -161,28 +163,29 @@ impl MemberClients {
             E::Compacted => self.read_compacted_revision().await,
             E::FutureRevision => expect_error(self.kv.range(range_at(i64::MAX)).await),
             E::LeaseNotFound => {
-                self.put(pb::PutRequest {
-                    lease: 404,
-                    ..put("a")
+                self.failing_put(pb::PutRequest {
+                    lease: UNKNOWN_LEASE_ID,
+                    ..put_request("a")
                 })
                 .await
             }
-            E::LeaseExists => self.grant_existing_lease(600).await,
-            // One second above the maximum. The TTL is checked before the id.
-            E::LeaseTtlTooLarge => self.grant_existing_lease(9_000_000_001).await,
+            E::LeaseExists => self.grant_existing_lease(VALID_TTL_S).await,
+            // The TTL is checked before the id, so it does not matter that the lease exists.
+            E::LeaseTtlTooLarge => self.grant_existing_lease(MAX_TTL_S + 1).await,
             E::RequestTooLarge => {
                 // Above the request limit of 1.5 MiB, but within gRPC's 2 MiB.
                 let large = Bytes::from(vec![b'x'; 1_700_000]);
-                self.put(pb::PutRequest {
+                self.failing_put(pb::PutRequest {
                     value: large,
-                    ..put("a")
+                    ..put_request("a")
                 })
                 .await
             }
             E::KeyReserved | E::LeaseReserved | E::OwnerRequired | E::SpaceReserved => {
                 TestedElsewhere("local_users.rs")
             }
-            E::PermissionDenied => self.put(put("/aegis/v1/secret")).await,
+            // A client without a certificate may not write the keys of Hearth's services.
+            E::PermissionDenied => self.failing_put(put_request("/aegis/v1/secret")).await,
             E::BadLeaderTransferee => {
                 let target = pb::MoveLeaderRequest {
                     target_id: UNKNOWN_MEMBER_ID,
@@ -247,11 +250,13 @@ impl MemberClients {
             | E::AuthNotEnabled
             | E::InvalidAuthToken
             | E::InvalidAuthMgmt
-            | E::AuthOldRevision => TESTED_IN_AUTH,
+            | E::AuthOldRevision => TestedElsewhere("the tests of users and roles"),
             E::WrongDowngradeVersionFormat => self.downgrade(Downgrade::Validate, "old").await,
             E::InvalidDowngradeTargetVersion => self.downgrade(Downgrade::Enable, "3.5").await,
             E::NoInflightDowngrade => self.downgrade(Downgrade::Cancel, "").await,
-            E::ClusterVersionUnavailable | E::DowngradeInProcess => NO_DOWNGRADES,
+            E::ClusterVersionUnavailable | E::DowngradeInProcess => {
+                Impossible("no target is valid, so no downgrade is ever under way")
+            }
         }
     }
 }
@@ -284,6 +289,7 @@ async fn every_row_of_the_error_table_is_covered() {
             Impossible(reason) => println!("{row:?}: cannot occur: {reason}"),
         }
     }
+    // No row that this test produces today may become `TestedElsewhere` or `Impossible` unnoticed.
     assert!(produced >= 17, "only {produced} rows were produced");
 }
 
@@ -295,10 +301,15 @@ async fn an_oversized_message_is_rejected_by_grpc() {
     let value = Bytes::from(vec![b'x'; 3_000_000]);
     let error = clients
         .kv
-        .put(pb::PutRequest { value, ..put("a") })
+        .put(pb::PutRequest {
+            value,
+            ..put_request("a")
+        })
         .await
         .unwrap_err();
     assert_eq!(error.code(), tonic::Code::ResourceExhausted);
+    // The reported size is that of the value plus a few bytes of encoding, so only its first digits are
+    // checked.
     let text = error.message();
     assert!(
         text.starts_with("grpc: received message larger than max (30000") && text.ends_with(" vs. 2097152)"),
@@ -317,6 +328,7 @@ async fn a_member_without_a_majority_returns_no_leader() {
         async || {
             let mut request = Request::new(range_at(LATEST_REVISION));
             request.get_mut().serializable = true;
+            // This header makes a member without a leader refuse even a serializable read.
             request
                 .metadata_mut()
                 .insert("hasleader", "true".parse().unwrap());

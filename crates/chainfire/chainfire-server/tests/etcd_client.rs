@@ -25,7 +25,7 @@ use tokio_rustls::{
 };
 
 /// Number of steps that the tour runs with the argument `all`. Each prints one line.
-const STEPS: usize = 19;
+const TOUR_STEP_COUNT: usize = 19;
 
 /// The address that is hard-coded in the crate's own tests.
 const UPSTREAM_TEST_ADDRESS: &str = "localhost:2379";
@@ -53,7 +53,7 @@ async fn etcd_client_api_tour_passes() {
     let stdout = String::from_utf8_lossy(&out.stdout);
     let stderr = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success(), "{stdout}{stderr}\n{}", cluster.logs());
-    assert_eq!(stdout.lines().count(), STEPS, "{stdout}");
+    assert_eq!(stdout.lines().count(), TOUR_STEP_COUNT, "{stdout}");
 }
 
 /// Runs the crate's published tests. They connect to one address in plain text and without a user, so a
@@ -64,6 +64,7 @@ async fn etcd_client_upstream_tests_pass() {
     if test_env::requires_full("the etcd-client crate's own test suite") {
         return;
     }
+    // Building the tour shows whether the crate can be built here at all.
     if build_tour().is_none() {
         println!("SKIPPED: the etcd-client crate needs protoc");
         return;
@@ -71,6 +72,8 @@ async fn etcd_client_upstream_tests_pass() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     create_upstream_test_package(dir.path(), &listener.local_addr().unwrap().to_string());
+
+    // The crate's tests expect a root user with this password.
     let cluster = Cluster::start_with(3, "bcrypt_cost = 4\nauth_token_ttl_s = 2").await;
     let mut auth = AuthClient::connect(format!("http://{}", cluster.members[0].client))
         .await
@@ -87,37 +90,45 @@ async fn etcd_client_upstream_tests_pass() {
     };
     auth.user_grant_role(grant).await.unwrap();
 
-    // Runs tests through a tunnel to `member`, whose certificate has the common name `name`.
-    let assert_tests_pass_via = async |member: usize, name: &str, test_args: &[&str]| {
-        let member = &cluster.members[member].client;
-        let files = cluster.issue_certificate(name);
+    // Runs tests through a tunnel to `member`. The tunnel's client certificate has `common_name`.
+    let assert_tests_pass_via = async |member: usize, common_name: &str, test_args: &[&str]| {
+        let member_address = &cluster.members[member].client;
+        let files = cluster.issue_certificate(common_name);
         let tests = run_upstream_tests(dir.path(), test_args);
         let out = tokio::select! {
             out = tests => out,
-            () = tunnel(&listener, member, &files) => unreachable!("the tunnel runs forever"),
+            () = tunnel(&listener, member_address, &files) => unreachable!("the tunnel runs forever"),
         };
         let stdout = String::from_utf8_lossy(&out.stdout);
         let stderr = String::from_utf8_lossy(&out.stderr);
         println!("{stdout}");
         assert!(out.status.success(), "{stderr}\n{}", cluster.logs());
     };
+
+    // The authentication tests sign in by themselves, so their certificate names no user.
     assert_tests_pass_via(0, "nobody", &["test_auth"]).await;
-    // One of the remaining tests transfers leadership, and only the leader accepts that request.
+
+    // The remaining tests run as root with authentication enabled. One of them transfers leadership, and only
+    // the leader accepts that request.
     let leader = cluster.leader().await;
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-    // The crate marks the tests that need etcd 3.7 as ignored, and one test that needs a host named `node4`.
+    // Include the tests that the crate ignores because they need etcd 3.7. Skip `test_cluster`, which needs a
+    // host named `node4`.
     let remaining_tests = ["--include-ignored", "--skip=test_auth", "--skip=test_cluster"];
     assert_tests_pass_via(leader, "root", &remaining_tests).await;
 }
 
 /// Creates a package in `dir` with a copy of the crate's tests that connects to `address`.
 fn create_upstream_test_package(dir: &Path, address: &str) {
+    // An empty library with the tour's dependencies, which include the crate.
     let tour_package = tour_dir();
     for file in ["Cargo.toml", "Cargo.lock"] {
         fs::copy(tour_package.join(file), dir.join(file)).unwrap();
     }
     fs::create_dir(dir.join("src")).unwrap();
     fs::write(dir.join("src/lib.rs"), "").unwrap();
+
+    // Find the crate's sources, which cargo has downloaded.
     let out = cargo("metadata", &tour_package)
         .args(["--format-version=1"])
         .output()
@@ -126,9 +137,10 @@ fn create_upstream_test_package(dir: &Path, address: &str) {
     let packages = metadata["packages"].as_array().unwrap();
     let upstream_package = packages.iter().find(|package| package["name"] == "etcd-client");
     let manifest = upstream_package.unwrap()["manifest_path"].as_str().unwrap();
-    let tests = Path::new(manifest).with_file_name("tests");
+    let upstream_tests = Path::new(manifest).with_file_name("tests");
+
     fs::create_dir(dir.join("tests")).unwrap();
-    for file in fs::read_dir(tests).unwrap() {
+    for file in fs::read_dir(upstream_tests).unwrap() {
         let file = file.unwrap();
         let text = fs::read_to_string(file.path()).unwrap();
         let text = text.replace(UPSTREAM_TEST_ADDRESS, address);
@@ -164,14 +176,16 @@ async fn tunnel(listener: &TcpListener, member: &str, files: &TlsConfig) {
         // Either side may close the connection, so errors are ignored.
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     };
-    stream::repeat(())
-        .then(|()| async { listener.accept().await.unwrap().0 })
-        .for_each_concurrent(None, forward)
+    let connections = stream::repeat(()).then(|()| async { listener.accept().await.unwrap().0 });
+    let no_concurrency_limit = None;
+    connections
+        .for_each_concurrent(no_concurrency_limit, forward)
         .await;
 }
 
 /// The directory of the tour. It is a separate workspace because `etcd-client` needs protoc to build.
 fn tour_dir() -> PathBuf {
+    // This crate is `ROOT/crates/chainfire/chainfire-server`.
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     root.join("tests/compat/etcd-client")
 }

@@ -3,13 +3,20 @@
 
 use std::{
     io::{BufRead, BufReader, Write},
-    process::{Command, Output, Stdio},
+    process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
 
+use nix::{
+    sys::signal::{self, Signal},
+    unistd::Pid,
+};
 use test_env::wait;
 
 use crate::common;
 use crate::common::Cluster;
+
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Etcdctl<'a> {
     cluster: &'a Cluster,
@@ -86,6 +93,17 @@ impl<'a> Etcdctl<'a> {
         String::from_utf8_lossy(&out.stderr).into_owned()
     }
 
+    /// Runs a command that must fail with `expected_error` in its standard error.
+    fn fails_with(&self, args: &[&str], expected_error: &str) {
+        let errors = self.fails(args);
+        assert!(errors.contains(expected_error), "etcdctl {args:?}: {errors}");
+    }
+
+    /// Starts a command in the background, with its standard output piped.
+    fn spawn(&self, args: &[&str]) -> Child {
+        self.command(args).stdout(Stdio::piped()).spawn().unwrap()
+    }
+
     /// Runs a command with text on its standard input.
     fn ok_with_stdin(&self, args: &[&str], input: &str) -> String {
         let mut child = self
@@ -111,17 +129,27 @@ impl<'a> Etcdctl<'a> {
     }
 }
 
+fn stdout_lines(child: &mut Child) -> impl Iterator<Item = String> + use<> {
+    BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok)
+}
+
+fn kill_and_wait(mut child: Child) {
+    child.kill().unwrap();
+    child.wait().unwrap();
+}
+
 /// Parses the first integer field called `name` in a JSON response, which etcdctl prints on one line.
 fn json_integer(text: &str, name: &str) -> i64 {
-    let rest = text
-        .split(&format!("\"{name}\":"))
-        .nth(1)
+    let (_, rest) = text
+        .split_once(&format!("\"{name}\":"))
         .unwrap_or_else(|| panic!("no {name} in {text}"));
-    rest.chars()
+    let digits: String = rest
+        .chars()
         .take_while(|c| c.is_ascii_digit() || *c == '-')
-        .collect::<String>()
-        .parse()
-        .unwrap()
+        .collect();
+    digits.parse().unwrap()
 }
 
 fn is_etcdctl_installed(cluster: &Cluster) -> bool {
@@ -150,10 +178,11 @@ async fn etcdctl_commands_work_with_tls_and_auth() {
     ctl.ok(&["user", "add", "root:r"]);
     let root = Etcdctl::with_certificate(&cluster).with_user("root:r");
     root.ok(&["auth", "enable"]);
-    let denied = ctl.fails(&["put", "a", "1"]);
-    assert!(denied.contains("etcdserver: permission denied"), "{denied}");
+    // The certificate's common name is not a user, so it has no permissions.
+    ctl.fails_with(&["put", "a", "1"], "etcdserver: permission denied");
     tour(&root).await;
-    // A client without a certificate gets no response.
+
+    // A client that has only the CA, and no certificate, gets no response.
     let cacert_flag = ctl.auth_flags[0].clone();
     let without_certificate = Etcdctl {
         auth_flags: vec![cacert_flag],
@@ -162,18 +191,21 @@ async fn etcdctl_commands_work_with_tls_and_auth() {
     without_certificate.fails(&["get", "a", "--command-timeout=2s", "--dial-timeout=1s"]);
 }
 
+/// Tries each group of etcdctl's commands. The order matters: `check_keys` starts with an empty store, and
+/// leaves the key `a` with the value `2` and a compacted history, which later checks use.
 async fn tour(ctl: &Etcdctl<'_>) {
-    keys(ctl);
-    transactions(ctl);
-    watches(ctl);
-    leases(ctl);
-    locks(ctl);
-    interactive(ctl);
-    continuous_keep_alive(ctl);
-    elections(ctl);
-    mirrors(ctl).await;
-    snapshots(ctl);
-    cluster_and_maintenance(ctl);
+    check_keys(ctl);
+    check_transactions(ctl);
+    check_watches(ctl);
+    check_leases(ctl);
+    check_locks(ctl);
+    check_interactive_mode(ctl);
+    check_continuous_keep_alive(ctl);
+    check_elections(ctl);
+    check_mirroring(ctl).await;
+    check_snapshots(ctl);
+    check_status_and_maintenance(ctl);
+    check_membership_changes(ctl);
 }
 
 /// Runs etcdctl's own benchmark, which prints `FAIL` unless the cluster sustains 150 writes a second for a
@@ -191,13 +223,14 @@ async fn check_perf() {
     let report = ctl.ok(&["check", "perf", "--load=s"]);
     println!("{report}");
     assert!(report.contains("PASS") && !report.contains("FAIL"), "{report}");
+    // The benchmark deletes its keys when it ends.
     assert_eq!(
         ctl.ok(&["get", "/etcdctl-check-perf/", "--prefix", "--keys-only"]),
         ""
     );
 }
 
-fn keys(ctl: &Etcdctl<'_>) {
+fn check_keys(ctl: &Etcdctl<'_>) {
     assert_eq!(ctl.ok(&["put", "a", "1"]), "OK\n");
     assert_eq!(ctl.ok(&["put", "a", "2", "--prev-kv"]), "OK\na\n1\n");
     assert_eq!(ctl.ok(&["put", "ab", "3"]), "OK\n");
@@ -216,75 +249,69 @@ fn keys(ctl: &Etcdctl<'_>) {
         "ab\n3\n"
     );
     assert_eq!(ctl.ok(&["get", "", "--from-key", "--print-value-only"]), "2\n3\n");
+
+    // The revision before the second put of `a` still has the first value.
     let json = ctl.ok(&["get", "a", "-w", "json"]);
     let revision = json_integer(&json, "mod_revision");
     assert_eq!(
         ctl.ok(&["get", "a", &format!("--rev={}", revision - 1)]),
         "a\n1\n"
     );
+    // `s` stands for serializable.
     assert_eq!(ctl.ok(&["get", "a", "--consistency=s"]), "a\n2\n");
+
     assert_eq!(ctl.ok(&["del", "ab", "--prev-kv"]), "1\nab\n3\n");
     assert_eq!(ctl.ok(&["del", "--prefix", "nothing"]), "0\n");
 
-    invalid_requests(ctl, revision);
-
-    oversized_value(ctl);
+    check_invalid_requests(ctl, revision);
+    check_oversized_value(ctl);
 }
 
 /// etcdctl prints etcd's message for each invalid request. Compacts the history just past `revision`.
-fn invalid_requests(ctl: &Etcdctl<'_>, revision: i64) {
+fn check_invalid_requests(ctl: &Etcdctl<'_>, revision: i64) {
     ctl.ok(&["put", "later", "1"]);
     ctl.ok(&["compact", &format!("{}", revision + 1)]);
-    assert!(
-        ctl.fails(&["get", "a", "--rev=2"])
-            .contains("required revision has been compacted")
+    ctl.fails_with(&["get", "a", "--rev=2"], "required revision has been compacted");
+    ctl.fails_with(
+        &["get", "a", "--rev=999999"],
+        "required revision is a future revision",
     );
-    assert!(
-        ctl.fails(&["get", "a", "--rev=999999"])
-            .contains("required revision is a future revision")
+    ctl.fails_with(
+        &["put", "a", "--ignore-value", "--lease=77"],
+        "requested lease not found",
     );
-    assert!(
-        ctl.fails(&["put", "a", "--ignore-value", "--lease=77"])
-            .contains("requested lease not found")
-    );
-    assert!(
-        ctl.fails(&["put", "missing", "--ignore-value"])
-            .contains("key not found")
-    );
-    assert!(
-        ctl.fails(&["put", "/aegis/x", "1"])
-            .contains("etcdserver: permission denied")
-    );
+    ctl.fails_with(&["put", "missing", "--ignore-value"], "key not found");
+    // This prefix is reserved for one of Hearth's services.
+    ctl.fails_with(&["put", "/aegis/x", "1"], "etcdserver: permission denied");
 }
 
 /// An oversized value is passed on standard input, because it is too long for an argument.
-fn oversized_value(ctl: &Etcdctl<'_>) {
-    let big = ctl
+fn check_oversized_value(ctl: &Etcdctl<'_>) {
+    // The request limit is 1.5 MiB.
+    let value = vec![b'x'; 1_600_000];
+    let mut put = ctl
         .command(&["put", "big"])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
-        .spawn();
-    let mut big = big.unwrap();
-    big.stdin
-        .take()
-        .unwrap()
-        .write_all(&vec![b'x'; 1_600_000])
+        .spawn()
         .unwrap();
-    let stderr = big.wait_with_output().unwrap().stderr;
+    put.stdin.take().unwrap().write_all(&value).unwrap();
+    let stderr = put.wait_with_output().unwrap().stderr;
     assert!(String::from_utf8_lossy(&stderr).contains("etcdserver: request is too large"));
 }
 
-fn transactions(ctl: &Etcdctl<'_>) {
+fn check_transactions(ctl: &Etcdctl<'_>) {
     // Blank lines separate the comparisons, the success operations and the failure operations.
     let input = "value(\"a\") = \"2\"\n\nput a 3\nget a\n\nput a 9\n\n";
     assert_eq!(ctl.ok_with_stdin(&["txn"], input), "SUCCESS\n\nOK\n\na\n3\n");
+    // `a` is now `3`, so the same comparison fails.
     assert_eq!(
         ctl.ok_with_stdin(&["txn"], "value(\"a\") = \"2\"\n\nput a 3\n\nget a\n\n"),
         "FAILURE\n\na\n3\n"
     );
 }
 
-fn watches(ctl: &Etcdctl<'_>) {
+fn check_watches(ctl: &Etcdctl<'_>) {
     let start = json_integer(&ctl.ok(&["get", "a", "-w", "json"]), "revision");
     let args = [
         "watch",
@@ -293,28 +320,25 @@ fn watches(ctl: &Etcdctl<'_>) {
         "--prev-kv",
         &format!("--rev={}", start + 1),
     ];
-    let mut child = ctl.command(&args).stdout(Stdio::piped()).spawn().unwrap();
+    let mut watch = ctl.spawn(&args);
     ctl.ok(&["put", "w1", "x"]);
     ctl.ok(&["put", "w1", "y"]);
     ctl.ok(&["put", "other", "z"]);
     ctl.ok(&["del", "w1"]);
-    let lines = BufReader::new(child.stdout.take().unwrap())
-        .lines()
-        .map_while(Result::ok);
     // Each event is its type, the previous key and value if any, then the new key and value.
     let created = ["PUT", "w1", "x"].as_slice();
     let replaced = ["PUT", "w1", "x", "w1", "y"].as_slice();
     let deleted = ["DELETE", "w1", "y", "w1"].as_slice();
     let expected = [created, replaced, deleted].concat();
     // etcdctl prints a blank line for an absent value. Only non-empty lines are compared.
-    let seen: Vec<String> = lines
+    let seen: Vec<String> = stdout_lines(&mut watch)
         .filter(|line| !line.is_empty())
         .take(expected.len())
         .collect();
-    child.kill().unwrap();
-    child.wait().unwrap();
+    kill_and_wait(watch);
     assert_eq!(seen, expected);
 
+    // `check_keys` has compacted revision 2.
     let compacted_watch = ctl
         .command(&["watch", "w", "--rev=2"])
         .stdout(Stdio::null())
@@ -327,9 +351,10 @@ fn watches(ctl: &Etcdctl<'_>) {
     );
 }
 
-fn leases(ctl: &Etcdctl<'_>) {
+fn check_leases(ctl: &Etcdctl<'_>) {
     let granted = ctl.ok(&["lease", "grant", "60"]);
     assert!(granted.ends_with("granted with TTL(60s)\n"), "{granted}");
+    // The output is `lease ID granted with ...`.
     let id = granted.split_whitespace().nth(1).unwrap();
     assert_eq!(ctl.ok(&["put", "leased", "v", &format!("--lease={id}")]), "OK\n");
     let keep_alive_output = ctl.ok(&["lease", "keep-alive", "--once", id]);
@@ -349,32 +374,24 @@ fn leases(ctl: &Etcdctl<'_>) {
         ctl.ok(&["lease", "timetolive", id]),
         format!("lease {id} already expired\n")
     );
-    assert!(
-        ctl.fails(&["lease", "revoke", id])
-            .contains("requested lease not found")
-    );
+    ctl.fails_with(&["lease", "revoke", id], "requested lease not found");
     // The server responds with TTL 0 and no error. The client turns that into an error.
-    assert!(
-        ctl.fails(&["lease", "keep-alive", "--once", id])
-            .contains("requested lease not found")
+    ctl.fails_with(
+        &["lease", "keep-alive", "--once", id],
+        "requested lease not found",
     );
 }
 
 /// `lock` is implemented in the client, so it exercises leases, transactions, sorted ranges and watches
 /// together.
-fn locks(ctl: &Etcdctl<'_>) {
+fn check_locks(ctl: &Etcdctl<'_>) {
     assert_eq!(
         ctl.ok(&["lock", "mutex", "--ttl=5", "--", "echo", "held"]),
         "held\n"
     );
-    let waiters: Vec<_> = (0..5)
-        .map(|n| {
-            let label = n.to_string();
-            ctl.command(&["lock", "mutex", "--", "echo", &label])
-                .stdout(Stdio::piped())
-                .spawn()
-                .unwrap()
-        })
+    // Five processes compete for the lock. Each must get it and print its number.
+    let waiters: Vec<Child> = (0..5)
+        .map(|n| ctl.spawn(&["lock", "mutex", "--", "echo", &format!("{n}")]))
         .collect();
     for (n, child) in waiters.into_iter().enumerate() {
         let out = child.wait_with_output().unwrap();
@@ -383,12 +400,13 @@ fn locks(ctl: &Etcdctl<'_>) {
 }
 
 /// `watch -i` and `txn -i` read their commands from standard input.
-fn interactive(ctl: &Etcdctl<'_>) {
+fn check_interactive_mode(ctl: &Etcdctl<'_>) {
     let txn_output = ctl.ok_with_stdin(
         &["txn", "-i"],
         "mod(\"a\") > \"0\"\n\nput interactive 1\n\nget a\n\n",
     );
     assert!(txn_output.contains("SUCCESS\n\nOK\n"), "{txn_output}");
+
     let mut child = ctl
         .command(&["watch", "-i"])
         .stdin(Stdio::piped())
@@ -399,9 +417,7 @@ fn interactive(ctl: &Etcdctl<'_>) {
     input
         .write_all(b"watch i1\nwatch i2 --prefix\nprogress\n")
         .unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap())
-        .lines()
-        .map_while(Result::ok);
+    let mut lines = stdout_lines(&mut child);
     // The response to `progress` proves that both watchers have been created.
     assert!(lines.next().unwrap().contains("progress notify"));
     ctl.ok(&["put", "i1", "x"]);
@@ -411,84 +427,53 @@ fn interactive(ctl: &Etcdctl<'_>) {
         .filter(|line| !line.contains("progress notify"))
         .take(6)
         .collect();
-    child.kill().unwrap();
-    child.wait().unwrap();
+    kill_and_wait(child);
+    // The events of different watchers may come in any order.
     seen.sort();
     assert_eq!(seen, ["PUT", "PUT", "i1", "i22", "x", "y"]);
 }
 
 /// Without `--once`, the keep-alive renews until it is killed.
-fn continuous_keep_alive(ctl: &Etcdctl<'_>) {
+fn check_continuous_keep_alive(ctl: &Etcdctl<'_>) {
     let granted = ctl.ok(&["lease", "grant", "2"]);
     let id = granted.split_whitespace().nth(1).unwrap();
-    let mut keep_alive = ctl
-        .command(&["lease", "keep-alive", id])
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let renewals: Vec<String> = BufReader::new(keep_alive.stdout.take().unwrap())
-        .lines()
-        .map_while(Result::ok)
-        .take(3)
-        .collect();
-    keep_alive.kill().unwrap();
-    keep_alive.wait().unwrap();
+    let mut keep_alive = ctl.spawn(&["lease", "keep-alive", id]);
+    let renewals: Vec<String> = stdout_lines(&mut keep_alive).take(3).collect();
+    kill_and_wait(keep_alive);
     assert_eq!(renewals, vec![format!("lease {id} keepalived with TTL(2)"); 3]);
 }
 
-fn elections(ctl: &Etcdctl<'_>) {
-    // Observes the election `post`. A leader is printed as two lines: its key and its proposal.
-    let listen = |lines: usize| {
-        let mut child = ctl
-            .command(&["elect", "--listen", "post"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let seen: Vec<String> = BufReader::new(child.stdout.take().unwrap())
-            .lines()
-            .map_while(Result::ok)
-            .take(lines)
-            .collect();
-        child.kill().unwrap();
-        child.wait().unwrap();
-        seen
-    };
-    let candidate = |proposal: &str| {
-        let mut child = ctl
-            .command(&["elect", "post", proposal])
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        (child, lines)
-    };
+/// Two candidates campaign in the election `post`. etcdctl prints a leader as two lines: its key and its
+/// proposal.
+fn check_elections(ctl: &Etcdctl<'_>) {
+    let mut first = ctl.spawn(&["elect", "post", "one"]);
+    let mut first_lines = stdout_lines(&mut first);
+    assert!(first_lines.next().unwrap().starts_with("post/"));
+    assert_eq!(first_lines.next().unwrap(), "one");
 
-    let (first, mut first_lines) = candidate("one");
-    assert!(first_lines.next().unwrap().unwrap().starts_with("post/"));
-    assert_eq!(first_lines.next().unwrap().unwrap(), "one");
-    assert_eq!(listen(2).last().unwrap(), "one");
-    let (mut second, mut second_lines) = candidate("two");
-    // SIGINT makes the first candidate resign.
-    nix::sys::signal::kill(
-        nix::unistd::Pid::from_raw(first.id().cast_signed()),
-        nix::sys::signal::Signal::SIGINT,
-    )
-    .unwrap();
+    let mut observer = ctl.spawn(&["elect", "--listen", "post"]);
+    let observed: Vec<String> = stdout_lines(&mut observer).take(2).collect();
+    kill_and_wait(observer);
+    assert_eq!(observed.last().unwrap(), "one");
+
+    // The second candidate wins once SIGINT has made the first one resign.
+    let mut second = ctl.spawn(&["elect", "post", "two"]);
+    let mut second_lines = stdout_lines(&mut second);
+    signal::kill(Pid::from_raw(first.id().cast_signed()), Signal::SIGINT).unwrap();
     first.wait_with_output().unwrap();
-    assert!(second_lines.next().unwrap().unwrap().starts_with("post/"));
-    assert_eq!(second_lines.next().unwrap().unwrap(), "two");
-    second.kill().unwrap();
-    second.wait().unwrap();
+    assert!(second_lines.next().unwrap().starts_with("post/"));
+    assert_eq!(second_lines.next().unwrap(), "two");
+    kill_and_wait(second);
 }
 
 /// `make-mirror` copies the existing keys under a prefix to another cluster, and then replicates later
 /// changes.
-async fn mirrors(ctl: &Etcdctl<'_>) {
+async fn check_mirroring(ctl: &Etcdctl<'_>) {
     let other = Cluster::start(1).await;
     let destination = Etcdctl::plain(&other);
     ctl.ok(&["put", "mirror/1", "x"]);
     let endpoint = &other.members[0].client;
-    let mut mirror = ctl
+    let mirror = ctl
         .command(&["make-mirror", "--prefix", "mirror/", endpoint])
         .stdout(Stdio::null())
         .spawn()
@@ -503,12 +488,11 @@ async fn mirrors(ctl: &Etcdctl<'_>) {
         destination.ok(&["get", "mirror/", "--prefix"]) == "mirror/2\ny\n"
     })
     .await;
-    mirror.kill().unwrap();
-    mirror.wait().unwrap();
+    kill_and_wait(mirror);
 }
 
 /// The file that `etcdctl snapshot save` writes is a complete Chainfire backup.
-fn snapshots(ctl: &Etcdctl<'_>) {
+fn check_snapshots(ctl: &Etcdctl<'_>) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("snapshot");
     let revision = json_integer(&ctl.ok(&["put", "snapshot", "x", "-w", "json"]), "revision");
@@ -523,14 +507,15 @@ fn snapshots(ctl: &Etcdctl<'_>) {
     assert_eq!(info.members.len(), 3);
 }
 
-fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
+fn check_status_and_maintenance(ctl: &Etcdctl<'_>) {
     let list = ctl.ok(&["member", "list"]);
     assert_eq!(
         list.lines().filter(|line| line.contains("started")).count(),
         3,
         "{list}"
     );
-    // The columns are endpoint, id, version, size, is leader, is learner, and more.
+    // The columns of `endpoint status` are endpoint, id, version, size, is leader, is learner, and more. No
+    // member is a learner, so `true` can only mean "is leader".
     let is_leader = |line: &str| line.contains(", true, ");
     let status = ctl.ok(&["endpoint", "status"]);
     assert_eq!(status.lines().count(), 3, "{status}");
@@ -539,18 +524,20 @@ fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
         1,
         "one leader: {status}"
     );
+    // The members report the etcd version that they are compatible with.
     assert!(status.contains(", 3.6."), "{status}");
     ctl.ok(&["endpoint", "health"]);
     ctl.ok(&["endpoint", "hashkv"]);
     ctl.ok(&["alarm", "list"]);
     ctl.ok(&["defrag"]);
+
     let follower = status.lines().find(|line| !is_leader(line)).unwrap();
     let id = follower.split(", ").nth(1).unwrap();
     assert!(ctl.ok(&["move-leader", id]).contains("Leadership transferred"));
-    members(ctl);
 }
 
-fn members(ctl: &Etcdctl<'_>) {
+/// Adds a learner that never starts, changes its peer URL, and removes it.
+fn check_membership_changes(ctl: &Etcdctl<'_>) {
     let add = [
         "member",
         "add",
@@ -558,13 +545,15 @@ fn members(ctl: &Etcdctl<'_>) {
         "--peer-urls=https://127.0.0.1:9",
         "--learner",
     ];
-    // Retry, because members publish their attributes only shortly after they start.
-    let out = wait::until("the learner is added", std::time::Duration::from_secs(20), || {
+    // Retry, because an addition is refused until the members have announced their names and client URLs,
+    // which they do shortly after they start.
+    let out = wait::until("the learner is added", MEMBERSHIP_TIMEOUT, || {
         let out = ctl.output(&add);
-        wait::require(out.status.success(), || {
-            String::from_utf8_lossy(&out.stderr).into_owned()
-        })
-        .map(|()| out)
+        if out.status.success() {
+            Ok(out)
+        } else {
+            Err(String::from_utf8_lossy(&out.stderr).into_owned())
+        }
     });
     let added = String::from_utf8_lossy(&out.stdout).into_owned();
     assert!(
@@ -572,33 +561,32 @@ fn members(ctl: &Etcdctl<'_>) {
         "{added}{}",
         String::from_utf8_lossy(&out.stderr)
     );
+    // The output starts with `Member ID added`.
     let id = added.split_whitespace().nth(1).unwrap();
-    // Poll, because each list comes from one member, which may not have applied the last change yet.
-    // The columns are id, status, name, peer URLs, client URLs and is learner. `None` waits for the line to
-    // disappear.
-    let wait_for_member_line = |expected: Option<&str>| {
-        wait::until(
-            &format!("the member is {expected:?}"),
-            std::time::Duration::from_secs(20),
-            || {
-                let list = ctl.ok(&["member", "list"]);
-                let line = list.lines().find(|line| line.starts_with(id));
-                wait::require(line == expected, || format!("{line:?}"))
-            },
-        );
-    };
-    wait_for_member_line(Some(&format!("{id}, unstarted, , https://127.0.0.1:9, , true")));
-    let promote_error = ctl.fails(&["member", "promote", id]);
-    assert!(promote_error.contains("in sync with leader"), "{promote_error}");
-    let duplicate_error = ctl.fails(&["member", "add", "m4", "--peer-urls=https://127.0.0.1:9"]);
-    assert!(
-        duplicate_error.contains("Peer URLs already exists"),
-        "{duplicate_error}"
+    // The columns are id, status, name, peer URLs, client URLs and is learner.
+    let learner_line = |peer_url: &str| format!("{id}, unstarted, , {peer_url}, , true");
+    wait_for_member_line(ctl, id, Some(&learner_line("https://127.0.0.1:9")));
+
+    ctl.fails_with(&["member", "promote", id], "in sync with leader");
+    ctl.fails_with(
+        &["member", "add", "m4", "--peer-urls=https://127.0.0.1:9"],
+        "Peer URLs already exists",
     );
+
     ctl.ok(&["member", "update", id, "--peer-urls=https://127.0.0.1:10"]);
-    wait_for_member_line(Some(&format!("{id}, unstarted, , https://127.0.0.1:10, , true")));
+    wait_for_member_line(ctl, id, Some(&learner_line("https://127.0.0.1:10")));
+
     assert!(ctl.ok(&["member", "remove", id]).contains("removed from cluster"));
-    wait_for_member_line(None);
-    let remove_error = ctl.fails(&["member", "remove", id]);
-    assert!(remove_error.contains("member not found"), "{remove_error}");
+    wait_for_member_line(ctl, id, None);
+    ctl.fails_with(&["member", "remove", id], "member not found");
+}
+
+/// Waits until `member list` has the `expected` line for member `id`, or no line if `expected` is `None`.
+/// This polls, because each list comes from one member, which may not have applied the last change yet.
+fn wait_for_member_line(ctl: &Etcdctl<'_>, id: &str, expected: Option<&str>) {
+    wait::until(&format!("the member is {expected:?}"), MEMBERSHIP_TIMEOUT, || {
+        let list = ctl.ok(&["member", "list"]);
+        let line = list.lines().find(|line| line.starts_with(id));
+        wait::require(line == expected, || format!("{line:?}"))
+    });
 }

@@ -42,21 +42,22 @@ async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
     let lagging_client = cluster.client_of(lagging, "operator/root");
     let actual = lagging_client.list("k/").await.unwrap();
     assert_eq!(actual.kvs, expected.kvs);
+
     // The snapshot includes the history: a watch on the lagging member from the first revision sees every
     // event.
     let mut watcher = lagging_client.watch("k/", first_revision);
     let mut seen = 0;
     while seen < total {
-        let WatchUpdate::Events { events, .. } = timeout(WAIT_TIMEOUT, watcher.next())
+        let update = timeout(WAIT_TIMEOUT, watcher.next())
             .await
             .expect("the watch missed events")
-            .unwrap()
-        else {
-            continue;
-        };
-        seen += events.len() as u64;
+            .unwrap();
+        if let WatchUpdate::Events { events, .. } = update {
+            seen += events.len() as u64;
+        }
     }
     assert_eq!(seen, total);
+
     // The member also counts towards the quorum: with another member killed, the remaining two are a
     // majority.
     cluster.members[survivor].kill();
@@ -67,10 +68,10 @@ async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
 }
 
 /// Makes `total` puts, spread over 300 keys under `k/`.
-async fn put_concurrently(survivor_client: &Client, total: u64) {
+async fn put_concurrently(client: &Client, total: u64) {
     let next = Arc::new(AtomicU64::new(0));
     let workers = (0..CONCURRENT_PUTS).map(|_| {
-        let root = survivor_client.clone();
+        let client = client.clone();
         let next = next.clone();
         async move {
             loop {
@@ -78,7 +79,8 @@ async fn put_concurrently(survivor_client: &Client, total: u64) {
                 if n >= total {
                     return;
                 }
-                root.put(format!("k/{:04}", n % 300), n.to_string())
+                client
+                    .put(format!("k/{:04}", n % 300), n.to_string())
                     .await
                     .unwrap();
             }
@@ -91,6 +93,8 @@ async fn put_concurrently(survivor_client: &Client, total: u64) {
 
 #[test]
 fn leader_faults_cause_no_stale_reads_or_lost_writes() {
+    // The test gets a network namespace in which it can drop packets, or `None` if the host cannot provide
+    // one.
     IsolatedNamespace::run(|namespace| {
         tokio::runtime::Runtime::new()
             .unwrap()
@@ -113,65 +117,94 @@ enum Fault {
 /// Pauses the leader until another member is elected, then resumes it with a read pending. The old leader
 /// must notice the new term before it responds.
 async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
-    let paused = cluster
+    let leader_client = cluster
         .client_of(leader, "operator/root")
         .with_deadline(WAIT_TIMEOUT);
-    let other = cluster.client_of((leader + 1) % 3, "operator/root");
-    let other = other.with_deadline(Duration::from_secs(2));
-    eventually("a write", async || paused.put("paused", "old").await.is_ok()).await;
+    let follower_client = cluster
+        .client_of((leader + 1) % 3, "operator/root")
+        .with_deadline(Duration::from_secs(2));
+    eventually("a write", async || {
+        leader_client.put("paused", "old").await.is_ok()
+    })
+    .await;
+
     cluster.members[leader].signal(Signal::SIGSTOP);
     // Longer than an election takes.
     sleep(Duration::from_secs(4)).await;
-    eventually("a new leader", async || other.put("paused", "new").await.is_ok()).await;
+    eventually("a new leader", async || {
+        follower_client.put("paused", "new").await.is_ok()
+    })
+    .await;
+
     let resume = async {
         // Give the read time to reach the paused member's socket.
         sleep(Duration::from_millis(100)).await;
         cluster.members[leader].signal(Signal::SIGCONT);
     };
-    let (read, ()) = tokio::join!(paused.get("paused"), resume);
+    let (read, ()) = tokio::join!(leader_client.get("paused"), resume);
     // The read may fail, but must not return the old value.
     if let Ok(entry) = read {
         assert_eq!(&entry.unwrap().value[..], b"new", "no read may be stale");
     }
 }
 
+async fn kill_and_restart(cluster: &mut Cluster, member: usize) {
+    cluster.members[member].kill();
+    sleep(Duration::from_secs(1)).await;
+    cluster.members[member].start();
+}
+
+/// Partitions the leader as `fault` says, checks that only the majority serves, and heals the partition.
+async fn partition_until_deposed(
+    cluster: &Cluster,
+    namespace: &IsolatedNamespace,
+    leader: usize,
+    fault: Fault,
+) {
+    // `cut(group, port)` drops the packets that a Unix group sends to a port. The fixture runs each member in
+    // a group whose id is the member's peer port.
+    let leader_port = cluster.members[leader].peer_port();
+    let leader_group = u32::from(leader_port);
+    for member in &cluster.members {
+        let member_port = member.peer_port();
+        let member_group = u32::from(member_port);
+        namespace.cut(member_group, leader_port).unwrap();
+        if fault == Fault::Isolated {
+            namespace.cut(leader_group, member_port).unwrap();
+        }
+    }
+
+    let client = |member: usize| {
+        cluster
+            .client_of(member, "operator/root")
+            .with_deadline(Duration::from_secs(2))
+    };
+    let isolated_client = client(leader);
+    let majority_client = client((leader + 1) % 3);
+    eventually("the majority accepts writes", async || {
+        majority_client.put("cut", "x").await.is_ok()
+    })
+    .await;
+    assert!(
+        isolated_client.get("cut").await.is_err(),
+        "the partitioned leader served a read"
+    );
+
+    let dropped_packets = namespace.heal().unwrap();
+    assert!(dropped_packets > 0, "no packet was dropped");
+    cluster.ready().await;
+}
+
 async fn inject_fault(cluster: &mut Cluster, namespace: Option<&IsolatedNamespace>, fault: Fault) {
     let leader = cluster.leader().await;
-    match (fault, namespace) {
-        (Fault::Paused, _) => pause_until_deposed(cluster, leader).await,
-        // Without a network namespace there are no partitions, so a kill takes their place.
-        (Fault::Killed, _) | (_, None) => {
-            cluster.members[leader].kill();
-            sleep(Duration::from_secs(1)).await;
-            cluster.members[leader].start();
-        }
-        (Fault::Isolated | Fault::InboundBlocked, Some(namespace)) => {
-            let leader_port = cluster.members[leader].peer_port();
-            for member_port in cluster.members.iter().map(common::Member::peer_port) {
-                // A cut names the sender by its group id, which the fixture sets to the member's peer port.
-                namespace.cut(member_port.into(), leader_port).unwrap();
-                if fault == Fault::Isolated {
-                    namespace.cut(leader_port.into(), member_port).unwrap();
-                }
-            }
-            let client = |member: usize| {
-                cluster
-                    .client_of(member % 3, "operator/root")
-                    .with_deadline(Duration::from_secs(2))
-            };
-            let isolated_client = client(leader);
-            let majority_client = client(leader + 1);
-            eventually("the majority accepts writes", async || {
-                majority_client.put("cut", "x").await.is_ok()
-            })
-            .await;
-            assert!(
-                isolated_client.get("cut").await.is_err(),
-                "the partitioned leader served a read"
-            );
-            assert!(namespace.heal().unwrap() > 0, "no packet was dropped");
-            cluster.ready().await;
-        }
+    match fault {
+        Fault::Paused => pause_until_deposed(cluster, leader).await,
+        Fault::Killed => kill_and_restart(cluster, leader).await,
+        Fault::Isolated | Fault::InboundBlocked => match namespace {
+            Some(namespace) => partition_until_deposed(cluster, namespace, leader, fault).await,
+            // Without a network namespace there are no partitions, so a kill takes their place.
+            None => kill_and_restart(cluster, leader).await,
+        },
     }
 }
 
@@ -180,6 +213,7 @@ async fn inject_fault(cluster: &mut Cluster, namespace: Option<&IsolatedNamespac
 async fn increment_counter_under_faults(namespace: Option<&IsolatedNamespace>) {
     let mut cluster = Cluster::start(3).await;
     let tasks = Tasks::new();
+    // The highest value of the counter that the writer has had acknowledged.
     let acknowledged = Arc::new(AtomicI64::new(0));
     let reads = Arc::new(AtomicU64::new(0));
     let writes = Arc::new(AtomicU64::new(0));
@@ -191,7 +225,6 @@ async fn increment_counter_under_faults(namespace: Option<&IsolatedNamespace>) {
     root.put("counter", "0").await.unwrap();
 
     spawn_writer(&tasks, root, &acknowledged, &writes);
-
     spawn_readers(&tasks, &cluster, &acknowledged, &reads, &saw_stale_read);
 
     for fault in [
@@ -242,6 +275,7 @@ fn spawn_writer(tasks: &Tasks, root: Client, acknowledged: &Arc<AtomicI64>, writ
     let write_count = writes.clone();
     tasks.spawn("writer", Kind::Background, async move {
         while !stop.is_stopping() {
+            // Slows the loop down, so that it does not use a whole core.
             common::pace().await;
             let Ok(Some(kv)) = root.get("counter").await else {
                 continue;
@@ -255,6 +289,8 @@ fn spawn_writer(tasks: &Tasks, root: Client, acknowledged: &Arc<AtomicI64>, writ
                     last_acknowledged.fetch_max(value + 1, Ordering::SeqCst);
                     write_count.fetch_add(1, Ordering::Relaxed);
                 }
+                // A lost swap and the errors of an outage are expected. The next round reads the counter
+                // again.
                 Ok(_) | Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => {}
                 Err(error) => return Err(error.into()),
             }

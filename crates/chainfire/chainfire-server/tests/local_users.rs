@@ -1,10 +1,10 @@
-//! Access control for plain-text connections on loopback. The cluster's owner has full access. Other local
-//! users can access only the keys outside Hearth's prefixes. The clients are real programs that run under
-//! another uid.
+//! Access control for plain-text connections on loopback. Root and the cluster's *owner*, the Unix user who
+//! owns the data directory, have full access. Other local users can access only the keys outside the prefixes
+//! of Hearth's services, such as `/aegis/`. The clients are real programs that run under another uid.
 
 use std::{
     collections::BTreeSet,
-    os::unix::process::CommandExt,
+    os::unix::{fs::FileExt, process::CommandExt},
     process::{Command, Output},
 };
 
@@ -17,8 +17,11 @@ use crate::common::{Cluster, run_with_stdin};
 
 const ROOT_UID: u32 = 0;
 const OTHER_UID: u32 = 54_321;
+/// In a table of expected errors: the request succeeds.
 const ALLOWED: Option<OpError> = None;
-const SECRET: &str = "/aegis/v1/secret/key";
+/// A key of a service. `start` stores [`SECRET_VALUE`] in it.
+const SECRET_KEY: &str = "/aegis/v1/secret/key";
+const SECRET_VALUE: &str = "sealed";
 
 /// A local user, and the member that its programs connect to.
 struct User {
@@ -53,6 +56,7 @@ impl User {
         command
     }
 
+    /// Runs an etcdctl command line that must succeed, and returns its output.
     fn ok(&self, line: &str) -> String {
         let output = self.etcdctl_command(line).output().unwrap();
         assert!(
@@ -70,33 +74,28 @@ impl User {
 
     /// Posts `body` with curl, and returns the response's headers, body and trailers.
     fn post(&self, path: &str, options: &[&str], body: &[u8]) -> String {
-        let file = tempfile::tempfile().unwrap();
-        std::os::unix::fs::FileExt::write_all_at(&file, body, 0).unwrap();
+        let body_file = tempfile::tempfile().unwrap();
+        // Unlike `write_all`, this leaves the file's offset at the start, where curl begins to read.
+        body_file.write_all_at(body, 0).unwrap();
         let mut curl = self.command("curl");
+        // `-D-` prints the headers and trailers, and `@-` reads the body from standard input.
         curl.args(["-sS", "--max-time", "60", "-D-", "--data-binary", "@-"])
-            .args(options);
-        combined_output(
-            &curl
-                .arg(format!("http://{}{path}", self.endpoint))
-                .stdin(file)
-                .output()
-                .unwrap(),
-        )
+            .args(options)
+            .arg(format!("http://{}{path}", self.endpoint))
+            .stdin(body_file);
+        combined_output(&curl.output().unwrap())
     }
 
     /// Calls a gRPC method, and returns the error message, which is empty on success.
-    fn grpc(&self, method: &MethodDescriptor, request: &Value) -> String {
+    fn grpc_error_message(&self, method: &MethodDescriptor, request: &Value) -> String {
         let message = DynamicMessage::deserialize(method.input(), request)
             .unwrap()
             .encode_to_vec();
 
         // A gRPC frame is a compression flag, the message's length and the message.
-        let frame = [
-            &[0],
-            &u32::try_from(message.len()).unwrap().to_be_bytes()[..],
-            &message,
-        ]
-        .concat();
+        let mut frame = vec![0_u8];
+        frame.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
+        frame.extend(message);
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         let options = [
             "--http2-prior-knowledge",
@@ -104,15 +103,17 @@ impl User {
             "-o/dev/null",
         ];
         let response = self.post(&path, &options, &frame);
-        let fields = response
-            .lines()
-            .filter_map(|line| line.trim_end().split_once(": "));
-        let headers = fields.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        let status = tonic::Status::from_header_map(&headers.collect());
-        status
-            .unwrap_or_else(|| panic!("{path}: {response}"))
-            .message()
-            .to_owned()
+
+        // The body was discarded, so the response has only the headers and trailers, which hold the status.
+        let mut headers = http::HeaderMap::new();
+        for line in response.lines() {
+            if let Some((name, value)) = line.trim_end().split_once(": ") {
+                let name: http::HeaderName = name.parse().unwrap();
+                headers.append(name, value.parse().unwrap());
+            }
+        }
+        let status = tonic::Status::from_header_map(&headers).unwrap_or_else(|| panic!("{path}: {response}"));
+        status.message().to_owned()
     }
 }
 
@@ -137,7 +138,7 @@ async fn start(config: &str) -> Option<(Cluster, i64)> {
     }
     let cluster = Cluster::start_with(1, config).await;
     let aegis = cluster.client("service/aegis");
-    aegis.put(SECRET, "sealed").await.unwrap();
+    aegis.put(SECRET_KEY, SECRET_VALUE).await.unwrap();
     let lease = aegis.lease_grant(3_600).await.unwrap().id();
     aegis
         .put_with_lease("/aegis/v1/leader", "a", lease)
@@ -155,6 +156,8 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     let other = User::new(OTHER_UID, &cluster);
 
     check_key_access(&other);
+
+    // A snapshot holds all keys, so it is refused even if the user can write the file.
     let files = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(files.path(), Some(OTHER_UID), None).unwrap();
     let save = format!("snapshot save {}/backup", files.path().display());
@@ -162,12 +165,13 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
 
     check_lease_access(&cluster, &root, &other, service_lease).await;
 
-    // Root and the owner of the data directory have full access.
+    // A third user is refused until it becomes the owner of the data directory. Then it has full access, like
+    // root.
     let owner = User::new(OTHER_UID + 1, &cluster);
-    owner.assert_refused(&format!("get {SECRET}"), KeyReserved);
+    owner.assert_refused(&format!("get {SECRET_KEY}"), KeyReserved);
     std::os::unix::fs::chown(cluster.members[0].dir.join("data"), Some(owner.uid), None).unwrap();
     for user in [&root, &owner] {
-        assert!(user.ok("get --prefix /").contains("sealed"));
+        assert!(user.ok("get --prefix /").contains(SECRET_VALUE));
     }
     root.ok(&save);
     assert_eq!(root.ok("member list").lines().count(), 1);
@@ -180,9 +184,10 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
         owner.ok(line);
     }
 
-    // etcd's roles can only restrict the access that the connection has. They never extend it.
+    // The owner has now enabled auth. etcd's roles can only restrict the access that the connection has, so
+    // signing in as etcd's root does not give the other user more.
     other.ok("--user root:secret put /app/a 2");
-    other.assert_refused(&format!("--user root:secret get {SECRET}"), KeyReserved);
+    other.assert_refused(&format!("--user root:secret get {SECRET_KEY}"), KeyReserved);
     other.assert_refused("--user root:secret auth disable", OwnerRequired);
 }
 
@@ -195,7 +200,7 @@ fn check_key_access(other: &User) {
     other.assert_refused("user add root:secret", OwnerRequired);
     other.assert_refused("compact 2", OwnerRequired);
     for line in [
-        &format!("get {SECRET}"),
+        &format!("get {SECRET_KEY}"),
         "get --prefix /",
         "get --from-key /a",
         "del --prefix /",
@@ -203,10 +208,11 @@ fn check_key_access(other: &User) {
     ] {
         other.assert_refused(line, KeyReserved);
     }
-    let compare = format!("value(\"{SECRET}\") > \"a\"\n\n\n\n");
-    assert!(
-        combined_output(&run_with_stdin(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text())
-    );
+
+    // A comparison would leak the value bit by bit. The blank lines end the transaction's three sections.
+    let compare = format!("value(\"{SECRET_KEY}\") > \"a\"\n\n\n\n");
+    let output = run_with_stdin(other.etcdctl_command("txn"), &compare);
+    assert!(combined_output(&output).contains(KeyReserved.text()));
 }
 
 /// The other user can list and use its own leases, but not a service's, even one that has no key yet.
@@ -217,7 +223,9 @@ async fn check_lease_access(cluster: &Cluster, root: &User, other: &User, servic
         .await
         .unwrap()
         .id();
-    let own_lease = other.ok("lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    // The output is `lease ID granted with ...`, with the id in hexadecimal.
+    let granted = other.ok("lease grant 3600");
+    let own_lease = granted.split(' ').nth(1).unwrap();
     assert_eq!(other.ok("lease list"), format!("found 1 leases\n{own_lease}\n"));
     other.ok(&format!("put --lease {own_lease} /app/b 1"));
     other.ok(&format!("lease keep-alive --once {own_lease}"));
@@ -235,12 +243,13 @@ async fn check_lease_access(cluster: &Cluster, root: &User, other: &User, servic
 /// A request for each method, with the error that another user should get. Watch is tested with etcdctl
 /// instead.
 fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
-    let secret = base64(SECRET);
+    let secret = base64(SECRET_KEY);
     let own_key = base64("/app/a");
-    let name = base64("/aegis/v1");
+    let reserved_name = base64("/aegis/v1");
     let all_keys = json!({"key": base64("\0"), "range_end": base64("\0")});
+    // Hides an operation in a transaction within a transaction.
     let nested = |op: Value| json!({"failure": [{"request_txn": {"success": [op]}}]});
-    let leader = json!({"leader": {"name": name, "key": secret, "rev": 2}});
+    let leader = json!({"leader": {"name": reserved_name, "key": secret, "rev": 2}});
     let url = json!({"peerURLs": ["https://127.0.0.1:1"]});
     let mut table = vec![
         ("Range", json!({"key": own_key}), ALLOWED),
@@ -281,16 +290,16 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
             json!({"ID": service_lease}),
             Some(LeaseReserved),
         ),
-        ("Lock", json!({"name": name}), Some(KeyReserved)),
+        ("Lock", json!({"name": reserved_name}), Some(KeyReserved)),
         (
             "Lock",
             json!({"name": own_key, "lease": service_lease}),
             Some(LeaseReserved),
         ),
         ("Unlock", json!({"key": secret}), Some(KeyReserved)),
-        ("Campaign", json!({"name": name}), Some(KeyReserved)),
-        ("Leader", json!({"name": name}), Some(KeyReserved)),
-        ("Observe", json!({"name": name}), Some(KeyReserved)),
+        ("Campaign", json!({"name": reserved_name}), Some(KeyReserved)),
+        ("Leader", json!({"name": reserved_name}), Some(KeyReserved)),
+        ("Observe", json!({"name": reserved_name}), Some(KeyReserved)),
         ("Proclaim", leader.clone(), Some(KeyReserved)),
         ("Resign", leader, Some(KeyReserved)),
         ("MemberList", json!({}), ALLOWED),
@@ -309,20 +318,21 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
     let administration = "Compact MemberRemove MemberPromote Defragment Hash HashKV Snapshot MoveLeader Downgrade \
         AuthEnable AuthDisable UserAdd UserGet UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole \
         RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission";
-    table.extend(
-        administration
-            .split(' ')
-            .map(|method| (method, json!({}), Some(OwnerRequired))),
-    );
+    for method in administration.split(' ') {
+        table.push((method, json!({}), Some(OwnerRequired)));
+    }
     table
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_user_is_restricted_in_every_method_and_the_gateway() {
-    let Some((cluster, service_lease)) = start("").await else {
+    let default_config = "";
+    let Some((cluster, service_lease)) = start(default_config).await else {
         return;
     };
     let other = User::new(OTHER_UID, &cluster);
+
+    // The table must have a request for every method of the API.
     let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS).unwrap();
     let methods: Vec<MethodDescriptor> = pool
         .services()
@@ -331,21 +341,24 @@ async fn another_user_is_restricted_in_every_method_and_the_gateway() {
     let mut tested = BTreeSet::from(["Watch"]);
     for (name, request, refusal) in requests(service_lease) {
         let method = methods.iter().find(|method| method.name() == name).unwrap();
+        let expected_message = refusal.map_or("", OpError::text);
         assert_eq!(
-            other.grpc(method, &request),
-            refusal.map_or("", OpError::text),
+            other.grpc_error_message(method, &request),
+            expected_message,
             "{name} {request}"
         );
         tested.insert(name);
     }
     assert_eq!(tested, methods.iter().map(MethodDescriptor::name).collect());
 
-    let read = json!({"key": base64(SECRET)}).to_string();
+    // The JSON gateway applies the same rules.
+    let read = json!({"key": base64(SECRET_KEY)}).to_string();
     for (path, body, expected) in [
         ("/v3/kv/range", read.as_str(), KeyReserved.text()),
         ("/v3beta/kv/range", &read, KeyReserved.text()),
         ("/v3/maintenance/snapshot", "{}", OwnerRequired.text()),
         ("/v3/auth/user/add", r#"{"name": "root"}"#, OwnerRequired.text()),
+        // The key is `a` in base64. A successful response has a revision.
         ("/v3beta/kv/put", r#"{"key": "YQ=="}"#, "\"revision\""),
         ("/v2/keys/a", "", "404 Not Found"),
     ] {
@@ -353,7 +366,7 @@ async fn another_user_is_restricted_in_every_method_and_the_gateway() {
         assert!(response.contains(expected), "{path}: {response}");
     }
     let response = User::new(ROOT_UID, &cluster).post("/v3/kv/range", &[], read.as_bytes());
-    assert!(response.contains(&base64("sealed")), "{response}");
+    assert!(response.contains(&base64(SECRET_VALUE)), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -365,12 +378,17 @@ async fn another_user_cannot_use_up_the_quota() {
     let other = User::new(OTHER_UID, &cluster);
     let output = run_with_stdin(other.etcdctl_command("put /app/big"), &"x".repeat(QUOTA / 2));
     assert!(output.status.success(), "{}", combined_output(&output));
-    // The owner could make a write of this size, although it would exceed the quota.
+    // This write would reach into the part of the quota that is reserved for the owner.
     let output = run_with_stdin(other.etcdctl_command("put /app/more"), &"x".repeat(QUOTA * 2 / 3));
     assert!(
         combined_output(&output).contains(SpaceReserved.text()),
         "{}",
         combined_output(&output)
     );
-    cluster.client("service/aegis").put(SECRET, "new").await.unwrap();
+    // The services can still write.
+    cluster
+        .client("service/aegis")
+        .put(SECRET_KEY, "new")
+        .await
+        .unwrap();
 }

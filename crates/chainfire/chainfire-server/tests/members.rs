@@ -1,11 +1,13 @@
 //! Membership changes with real processes under write load: adding learners, promoting, moving, replacing and
 //! removing members, and disk loss.
 //!
-//! A member *publishes* its name and client URLs through the log shortly after it starts. `via` is the member
-//! that a request is sent to.
+//! A member *publishes* its attributes, which are its name and client URLs, through the log shortly after it
+//! starts. Members are identified by their index in the fixture, and member N is named `mN`. `via` is the
+//! member that a request is sent to. A *spare* has a directory and ports, but is not in the cluster yet.
 
 use std::{
     collections::BTreeMap,
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -23,6 +25,11 @@ use hearth_service::tasks::{Kind, Tasks};
 use test_env::wait;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, transport::Channel};
+
+/// The error with which a member exits if it has lost the log that the cluster knows it by.
+const LOST_DISK_MESSAGE: &str = "is not the one that the cluster knows";
+/// The size of the pseudo-random part of each value that `write_large_values` writes.
+const LARGE_VALUE_BYTES: usize = 16 << 10;
 
 /// A client for one member's Cluster service, used in the same way as by etcdctl.
 struct Admin(ClusterClient<Channel>);
@@ -82,6 +89,11 @@ fn peer_url(cluster: &Cluster, member: usize) -> String {
     format!("https://{}", cluster.members[member].peer)
 }
 
+/// Deletes the data directory of a stopped member.
+fn wipe_disk(member: &common::Member) {
+    std::fs::remove_dir_all(member.dir.join("data")).unwrap();
+}
+
 #[track_caller]
 fn assert_start_fails(member: &common::Member, expected_message: &str) {
     let (code, log) = member.run_to_exit();
@@ -100,26 +112,22 @@ async fn wait_until_published(cluster: &Cluster, via: usize) -> BTreeMap<String,
     let mut ids = BTreeMap::new();
     eventually("all members are published", async || {
         let members = admin.list().await.unwrap_or_default();
-        ids = members.iter().map(|m| (m.name.clone(), m.id)).collect();
-        let has_data = |n: usize| cluster.members[n].dir.join("data/member").exists();
-        !members.is_empty()
-            && members.iter().all(|m| !m.name.is_empty())
-            && (0..cluster.members.len())
-                .filter(|n| cluster.members[*n].is_started())
-                .all(has_data)
-            && published_in_log(cluster)
+        ids = members
+            .iter()
+            .map(|member| (member.name.clone(), member.id))
+            .collect();
+        let are_all_named = !members.is_empty() && members.iter().all(|member| !member.name.is_empty());
+        let mut running = cluster.members.iter().filter(|member| member.is_started());
+        are_all_named && running.all(has_published)
     })
     .await;
     ids
 }
 
-/// Checks the logs, because a member from the initial configuration is listed with its name before it has
-/// published its attributes.
-fn published_in_log(cluster: &Cluster) -> bool {
-    let running = cluster.members.iter().filter(|member| member.is_started());
-    running
-        .into_iter()
-        .all(|member| member.log().contains("published this member's attributes"))
+/// Whether the member has stored its identity and logged that it has published. The member list alone does
+/// not tell, because an initial member is listed with its name before it has published.
+fn has_published(member: &common::Member) -> bool {
+    member.dir.join("data/member").exists() && member.log().contains("published this member's attributes")
 }
 
 /// Promotes a learner as soon as it is ready.
@@ -128,6 +136,7 @@ async fn promote(cluster: &Cluster, via: usize, id: u64) {
     wait::until_async("the learner is promoted", WAIT_TIMEOUT, async || {
         let promoted = admin.promote(id).await;
         if let Err(error) = &promoted {
+            // The only acceptable error is that the learner has not caught up yet.
             let is_early = error.message().contains("in sync with leader");
             assert!(is_early, "{error}\n{}", cluster.logs());
         }
@@ -139,7 +148,7 @@ async fn promote(cluster: &Cluster, via: usize, id: u64) {
 /// Adds a member as a learner, starts it, and promotes it to a voter.
 async fn join_and_promote(cluster: &mut Cluster, member: usize, via: usize) -> u64 {
     let mut admin = Admin::connect(cluster, via).await;
-    // The request is refused until the previously added member has been in contact.
+    // The request is refused until the member that was added before has contacted the leader.
     let (id, _) = wait::until_async("the member is added", WAIT_TIMEOUT, async || {
         let added = admin.add_learner(&peer_url(cluster, member)).await;
         added.map_err(|error| format!("{error}\n{}", cluster.logs()))
@@ -171,7 +180,9 @@ impl Appender {
                 let n = next_index.load(Ordering::SeqCst);
                 // After an error the outcome is unknown, so the same put is retried.
                 match client.put(format!("load/{n:06}"), n.to_string()).await {
-                    Ok(_) => drop(next_index.fetch_add(1, Ordering::SeqCst)),
+                    Ok(_) => {
+                        next_index.fetch_add(1, Ordering::SeqCst);
+                    }
                     Err(_) => sleep(Duration::from_millis(20)).await,
                 }
                 common::pace().await;
@@ -197,26 +208,21 @@ impl Appender {
         assert!(self.tasks.finished(WAIT_TIMEOUT).await);
         for member in members {
             let member_client = cluster.client_of(*member, "operator/root");
-            let listing = member_client.list("load/").await.unwrap();
-            let stored: Vec<_> = listing
-                .kvs
-                .iter()
-                .map(|kv| {
-                    (
-                        kv.key_text().into_owned(),
-                        String::from_utf8_lossy(&kv.value).into_owned(),
-                    )
-                })
-                .collect();
+            let stored = member_client.list("load/").await.unwrap().kvs;
+            // There may be one more, from a last put whose outcome was unknown.
             let acknowledged_count = self.count();
             assert!(
                 stored.len() as u64 >= acknowledged_count,
                 "{} of {acknowledged_count} on member {member}",
                 stored.len()
             );
-            for (n, (key, value)) in stored.iter().enumerate() {
-                assert_eq!(key, &format!("load/{n:06}"), "member {member}");
-                assert_eq!(value, &n.to_string(), "member {member}");
+            for (n, kv) in stored.iter().enumerate() {
+                assert_eq!(kv.key_text(), format!("load/{n:06}"), "member {member}");
+                assert_eq!(
+                    String::from_utf8_lossy(&kv.value),
+                    n.to_string(),
+                    "member {member}"
+                );
             }
         }
         println!("{} appends acknowledged", self.count());
@@ -234,6 +240,7 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     appender.wait_for_progress().await;
     let mut admin = Admin::connect(&cluster, 0).await;
 
+    // Member 1 joins step by step, with checks at each step.
     let id = add_unstarted_learner(&cluster, &mut admin).await;
 
     cluster.configure_joining(1, "");
@@ -253,11 +260,12 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
         join_and_promote(&mut cluster, member, member - 1).await;
         appender.wait_for_progress().await;
     }
-    let names = wait_until_published(&cluster, 4).await;
-    assert_eq!(names.keys().collect::<Vec<_>>(), ["m0", "m1", "m2", "m3", "m4"]);
+    let ids = wait_until_published(&cluster, 4).await;
+    assert_eq!(ids.keys().collect::<Vec<_>>(), ["m0", "m1", "m2", "m3", "m4"]);
     cluster.ready().await;
     appender.stop_and_verify(&cluster, &[0, 1, 2, 3, 4]).await;
     assert_eq!(root.member_list().await.unwrap().len(), 5);
+
     // A cluster of five tolerates the loss of two members.
     cluster.members[0].kill();
     cluster.members[1].kill();
@@ -289,7 +297,10 @@ async fn add_unstarted_learner(cluster: &Cluster, admin: &mut Admin) -> u64 {
 /// A running learner serves neither writes nor linearizable reads.
 async fn check_learner_refuses_requests(member_client: &Client) {
     eventually("the learner responds", async || {
-        let (_, status) = &member_client.status().await[0];
+        // The client has only the learner as its endpoint. Wait until the learner has applied some of the
+        // log.
+        let statuses = member_client.status().await;
+        let (_endpoint, status) = &statuses[0];
         status.as_ref().is_ok_and(|status| status.raft_applied_index > 1)
     })
     .await;
@@ -313,6 +324,7 @@ async fn every_member_is_replaced_in_turn_under_load() {
         let new = old + 3;
         let new_id = join_and_promote(&mut cluster, new, old).await;
         assert!(!ids.values().any(|id| *id == new_id));
+
         // Each member is asked to remove itself. If it is the leader, it transfers leadership first.
         let old_id = ids[&format!("m{old}")];
         let mut admin = Admin::connect(&cluster, old).await;
@@ -322,6 +334,8 @@ async fn every_member_is_replaced_in_turn_under_load() {
         })
         .await;
         assert!(members.iter().all(|member| member.id != old_id));
+
+        // The removed member exits, and refuses to start again.
         let log = cluster.members[old].wait_for_exit().await;
         assert!(log.contains("was removed from the cluster"), "{log}");
         assert_start_fails(&cluster.members[old], "was removed from the cluster");
@@ -340,9 +354,11 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
     root.put("k", "1").await.unwrap();
     let lost = (cluster.leader().await + 1) % 3;
     let via = (lost + 1) % 3;
+
+    // Without its log, the member could break its earlier votes and acknowledgements, so it must not start.
     cluster.members[lost].kill();
-    std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    assert_start_fails(&cluster.members[lost], "is not the one that the cluster knows");
+    wipe_disk(&cluster.members[lost]);
+    assert_start_fails(&cluster.members[lost], LOST_DISK_MESSAGE);
     eventually("the cluster accepts writes", async || {
         root.put("k", "2").await.is_ok()
     })
@@ -355,21 +371,24 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
         admin.remove(old_id).await.is_ok()
     })
     .await;
-    std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
+    // The failed start has created a new data directory.
+    wipe_disk(&cluster.members[lost]);
     let new_id = join_and_promote(&mut cluster, lost, via).await;
     assert_ne!(new_id, old_id);
     cluster.ready().await;
     let member_client = cluster.client_of(lost, "operator/root");
     assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "2");
+
     // Wipe the disk again. This time the member is one that joined, rather than an initial member.
     wait_until_published(&cluster, via).await;
     cluster.members[lost].kill();
-    std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    assert_start_fails(&cluster.members[lost], "is not the one that the cluster knows");
+    wipe_disk(&cluster.members[lost]);
+    assert_start_fails(&cluster.members[lost], LOST_DISK_MESSAGE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
+    // The cluster is configured with the digest of a token, which joining members must present.
     let token = "5f2d0a6c9b1e4478";
     let fallback_digest = "c5cf94cdfb24a4f36bb4c6d5ffe9a0dd9d2b2b5bd4bb4fb5ab2cfa0e3e8ac56f";
     let digest = sha256_of(token).unwrap_or_else(|| fallback_digest.to_owned());
@@ -419,19 +438,23 @@ async fn check_invalid_changes(cluster: &Cluster, admin: &mut Admin, ids: &BTree
     assert_eq!(error_message(admin.promote(ids["m2"]).await), not_learner);
 }
 
-/// Joining fails without the token, fails with it until the member has been added, and then succeeds.
+/// Joining fails without the token. With the token, it fails until the member has been added, and then
+/// succeeds. Afterwards the member is removed again. Leaves the token in `token_file`.
 async fn join_with_token_and_leave(
     cluster: &mut Cluster,
     admin: &mut Admin,
     spare: usize,
     token: &str,
-    token_file: &std::path::Path,
+    token_file: &Path,
 ) {
     cluster.configure_joining(spare, "");
     assert_start_fails(&cluster.members[spare], "join token");
+
     std::fs::write(token_file, format!("{token}\n")).unwrap();
     cluster.configure_joining(spare, &format!("join_token_file = \"{}\"", token_file.display()));
+    // The error tells the operator which command to run.
     assert_start_fails(&cluster.members[spare], "member add m3");
+
     let (id, _) = admin.add_learner(&peer_url(cluster, spare)).await.unwrap();
     cluster.members[spare].start();
     promote(cluster, 0, id).await;
@@ -440,6 +463,7 @@ async fn join_with_token_and_leave(
     cluster.members[spare].wait_for_exit().await;
 }
 
+/// Changes m1's peer URL, first in the cluster and then in m1's configuration, and restarts m1.
 async fn move_m1_to_another_port(cluster: &mut Cluster, admin: &mut Admin, ids: &BTreeMap<String, u64>) {
     let old_peer = cluster.members[1].peer.clone();
     cluster.members[1].peer = format!("127.0.0.1:{}", common::free_ports(1)[0]);
@@ -488,9 +512,9 @@ async fn add_m1_again(
     cluster: &mut Cluster,
     admin: &mut Admin,
     ids: &BTreeMap<String, u64>,
-    token_file: &std::path::Path,
+    token_file: &Path,
 ) {
-    std::fs::remove_dir_all(cluster.members[1].dir.join("data")).unwrap();
+    wipe_disk(&cluster.members[1]);
     cluster.configure_joining(1, &format!("join_token_file = \"{}\"", token_file.display()));
     let (id, _) = admin.add_voter(&peer_url(cluster, 1)).await.unwrap();
     cluster.members[1].start();
@@ -508,6 +532,8 @@ async fn restarted_member_follows_a_leader_added_while_it_was_down() {
     wait_until_published(&cluster, 0).await;
     let offline = (cluster.leader().await + 1) % 4;
     let via = (offline + 1) % 4;
+
+    // While one member is down, a new member joins and becomes the leader.
     cluster.members[offline].kill();
     let id = join_and_promote(&mut cluster, spare, via).await;
     eventually("the new member is the leader", async || {
@@ -516,15 +542,21 @@ async fn restarted_member_follows_a_leader_added_while_it_was_down() {
         let channel = Channel::from_shared(endpoint).unwrap().connect().await.unwrap();
         let mut maintenance = MaintenanceClient::new(channel);
         let transfer = pb::MoveLeaderRequest { target_id: id };
-        leader == spare || maintenance.move_leader(transfer).await.is_ok()
+        if leader == spare {
+            return true;
+        }
+        maintenance.move_leader(transfer).await.is_ok()
     })
     .await;
     let root = cluster.client("operator/root");
     root.put("k", "1").await.unwrap();
+
+    // The restarted member does not know the leader, but must get the write from it.
     cluster.members[offline].start();
     cluster.ready().await;
     let member_client = cluster.client_of(offline, "operator/root");
     assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "1");
+
     // With two other members killed, the restarted member is needed for a quorum of three out of five.
     for other in (0..4).filter(|n| ![offline, via].contains(n)) {
         cluster.members[other].kill();
@@ -547,6 +579,8 @@ async fn second_voter_joins_a_single_member_cluster() {
     root.put("k", "1").await.unwrap();
     let mut admin = Admin::connect(&cluster, 0).await;
     admin.add_voter(&peer_url(&cluster, spare)).await.unwrap();
+
+    // A third voter is refused while the second has not started.
     let third = admin.add_voter("https://127.0.0.1:1").await;
     // The error depends on whether the leader has already stepped down for lack of a quorum.
     let message = error_message(third);
@@ -555,6 +589,7 @@ async fn second_voter_joins_a_single_member_cluster() {
             || message == "etcdserver: no leader",
         "{message}"
     );
+
     cluster.configure_joining(spare, "");
     cluster.members[spare].start();
     cluster.ready().await;
@@ -562,7 +597,8 @@ async fn second_voter_joins_a_single_member_cluster() {
     assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "1");
 }
 
-/// Computes the token's digest with the command that the documentation gives.
+/// Computes the token's digest with the command that the documentation gives. Returns `None` if the command
+/// cannot run.
 fn sha256_of(text: &str) -> Option<String> {
     let shell = format!("printf %s {text} | sha256sum");
     let out = std::process::Command::new("sh")
@@ -576,11 +612,13 @@ fn sha256_of(text: &str) -> Option<String> {
 /// Returns the peak resident memory of a process, in MiB.
 fn peak_mib(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status
+    // The line is `VmHWM:   12345 kB`.
+    let value = status
         .lines()
         .find_map(|line| line.strip_prefix("VmHWM:"))
         .unwrap();
-    line.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1024
+    let kib: u64 = value.split_whitespace().next().unwrap().parse().unwrap();
+    kib / 1024
 }
 
 /// Waits until `member` has received `mib` MiB of a snapshot. The member first deletes the remains of an
@@ -603,7 +641,7 @@ async fn wait_for_snapshot_progress(cluster: &Cluster, member: usize, mib: u64) 
 }
 
 /// Returns the total size of the files under `dir`.
-fn dir_size_bytes(dir: &std::path::Path) -> u64 {
+fn dir_size_bytes(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
     };
@@ -619,12 +657,15 @@ fn dir_size_bytes(dir: &std::path::Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
+    // The size of the data. The second value applies to `./test --full`.
     let mib: u64 = test_env::size(96, 1024);
     let mut cluster = Cluster::start_with(1, "keep_log_entries = 20").await;
     let spare = cluster.add_spare();
     wait_until_published(&cluster, 0).await;
     let root = cluster.client_of(0, "operator/root").with_deadline(WAIT_TIMEOUT);
     write_large_values(&root, mib).await;
+
+    // The leader keeps only a short log, so the new learner needs a snapshot.
     let mut admin = Admin::connect(&cluster, 0).await;
     let (id, _) = admin.add_learner(&peer_url(&cluster, spare)).await.unwrap();
     cluster.configure_joining(spare, "");
@@ -647,6 +688,7 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     })
     .await;
 
+    // Check the last of the 64 values in the first, the middle and the last MiB.
     for n in [0, mib / 2, mib - 1] {
         let kv = member_client
             .get(format!("big/{n:05}/63"))
@@ -654,7 +696,7 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
             .unwrap()
             .unwrap();
         assert!(kv.value.starts_with(format!("{n} ").as_bytes()));
-        assert!(kv.value.len() > 16 << 10);
+        assert!(kv.value.len() > LARGE_VALUE_BYTES);
     }
     let peak = peak_mib(cluster.members[spare].pid());
     println!("{mib} MiB arrived in at most {peak} MiB of memory");
@@ -665,11 +707,12 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
 
 /// Writes `mib` MiB under `big/`. The data is pseudo-random, because the storage engine compresses values.
 async fn write_large_values(root: &Client, mib: u64) {
-    let mut random = 1_u64;
-    let value: String = (0..16 << 10)
+    let mut state = 1_u64;
+    let value: String = (0..LARGE_VALUE_BYTES)
         .map(|_| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            char::from(b'!' + u8::try_from(random >> 58).unwrap())
+            // A linear congruential generator. Its top six bits select one of 64 printable characters.
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            char::from(b'!' + u8::try_from(state >> 58).unwrap())
         })
         .collect();
     // Each transaction writes 64 values of 16 KiB, which is 1 MiB.
@@ -685,9 +728,11 @@ async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     wait_until_published(&cluster, 0).await;
     let appender = Appender::start(cluster.endpoints());
     appender.wait_for_progress().await;
+
+    // The fixture's file system reads its faults from a file. With this one, each sync takes 350 ms, and a
+    // disk counts as slow above 250 ms.
     let slow = cluster.leader().await;
     let fault = cluster.members[slow].dir.join(FAULT_FILE_NAME);
-    // Each sync now takes 350 ms. A disk counts as slow above 250 ms.
     std::fs::write(&fault, "slow 350").unwrap();
     wait::until_async(
         "the slow leader transfers leadership",
@@ -716,6 +761,8 @@ async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     assert!(exit_log.contains("raft"), "{exit_log}");
     appender.wait_for_progress().await;
     assert_ne!(cluster.leader().await, leader);
+
+    // With its disk repaired, the stopped member catches up.
     std::fs::remove_file(cluster.members[leader].dir.join(FAULT_FILE_NAME)).unwrap();
     cluster.members[leader].start();
     cluster.ready().await;

@@ -1,10 +1,11 @@
 //! Prepares a standalone member's data directory.
 //!
-//! As in etcd, the `--initial-*` flags matter only until the member has data. They are hashed into its
-//! incarnation, from which the cluster ID is derived. A joining member gets the incarnation from the cluster.
+//! Chainfire keeps its files in `DATA-DIR/chainfire`, beside etcd's `DATA-DIR/member`.
 //!
-//! The *incarnation* is a suffix of the cluster's name. Chainfire keeps its files in `DATA-DIR/chainfire`,
-//! beside etcd's `DATA-DIR/member`.
+//! The *incarnation* is a suffix of the cluster's name that tells apart clusters of the same name. The
+//! cluster ID is derived from it. A founding member computes the incarnation by hashing the `--initial-*`
+//! flags, and a joining member gets it from the cluster. As in etcd, those flags no longer matter once the
+//! member has data.
 
 use std::path::Path;
 
@@ -56,11 +57,12 @@ fn has_data(config: &Config) -> Result<bool, StandaloneError> {
 /// Whether an import, rejoin or recovery has left a `.before-` directory, which proves that the member once
 /// had data.
 fn has_set_data_aside(settings: &Settings) -> bool {
-    let mut entries = std::fs::read_dir(&settings.data_dir)
-        .into_iter()
-        .flatten()
-        .flatten();
-    entries.any(|entry| entry.file_name().to_string_lossy().contains(".before-"))
+    let Ok(entries) = std::fs::read_dir(&settings.data_dir) else {
+        return false;
+    };
+    entries
+        .filter_map(Result::ok)
+        .any(|entry| entry.file_name().to_string_lossy().contains(".before-"))
 }
 
 /// Returns the configuration to start with, adjusted to the contents of the data directory.
@@ -72,24 +74,28 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     let mut config = settings.config.clone();
     let has_data = has_data(&config)?;
     let etcd = etcd_data::inspect(settings, has_data)?;
-    let is_restored = etcd == EtcdData::Restored;
-    // A fresh restore replaces Chainfire's data, so it may proceed even if part of that is lost.
-    if !is_restored && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
+    let will_import_restore = etcd == EtcdData::Restored;
+    let will_migrate_from_etcd = etcd == EtcdData::Used;
+
+    // A fresh restore replaces Chainfire's data, so it may proceed even if part of that data is lost.
+    if !will_import_restore && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
         return Err(StandaloneError::Missing(path));
     }
     // Only etcd's data is left, although Chainfire has run here. Importing it would lose the later writes.
-    if etcd == EtcdData::Used && has_set_data_aside(settings) {
+    if will_migrate_from_etcd && has_set_data_aside(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));
     }
-    if has_data || is_restored || etcd == EtcdData::Used {
-        // A member that has data, or is about to import some, never joins, whatever the flags say.
+
+    let requested_state = config.chainfire.initial_cluster_state;
+    if has_data || will_import_restore || will_migrate_from_etcd {
+        // A member that has data, or is about to import some, never joins, whatever the flags say. `New` only
+        // means that it does not join; its data is kept.
         config.chainfire.initial_cluster_state = InitialState::New;
-    } else if config.chainfire.initial_cluster_state == InitialState::New && has_set_data_aside(settings) {
-        // The member would found an empty cluster. Joining is fine, because the cluster has the data.
+    } else if requested_state == InitialState::New && has_set_data_aside(settings) {
+        // The member once had data and would now found an empty cluster. With `Existing` it may start,
+        // because it then gets the data from the cluster.
         return Err(StandaloneError::Missing(config.service.data_dir));
-    } else if config.chainfire.initial_cluster_state == InitialState::Existing
-        && config.chainfire.members.len() == 1
-    {
+    } else if requested_state == InitialState::Existing && config.chainfire.members.len() == 1 {
         let message = "--initial-cluster-state=existing needs the running members in --initial-cluster";
         return Err(StandaloneError::Invalid(message.to_owned()));
     }
@@ -105,7 +111,9 @@ pub(super) async fn prepare(
     dialer: &Dialer,
 ) -> Result<(), StandaloneError> {
     let directory = &settings.config.service.data_dir;
+    // If the disk is full, free some of the member's reserved space, so that it can open its data.
     chainfire_member::reserve::release_for_start(directory);
+
     match etcd_data::inspect(settings, has_data(config)?)? {
         EtcdData::Restored => etcd_data::import(settings, config)?,
         EtcdData::Used => etcd_data::migrate(settings, config, dialer).await?,
@@ -113,8 +121,8 @@ pub(super) async fn prepare(
             let path = settings.data_dir.join(MEMBER);
             tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");
         }
-        // etcd's procedure for re-adding a member deletes the `member` directory, which Chainfire does not
-        // use and so cannot detect. Ask the cluster whether this member was re-added.
+        // To re-add a member, etcd's procedure has the operator delete the `member` directory. That leaves
+        // Chainfire's own directory in place, so only the cluster can tell whether its data is obsolete.
         EtcdData::Absent => {
             if !settings.force_new_cluster && adopt::is_added_again(&settings.config, dialer).await? {
                 let previous = offline::set_aside(directory, "rejoin").map_err(OfflineError::from)?;
@@ -126,6 +134,7 @@ pub(super) async fn prepare(
             }
         }
     }
+
     if !has_data(config)? {
         initialize(settings, config)?;
     } else if settings.force_new_cluster {

@@ -1,13 +1,16 @@
 //! Handles etcd's own directory, `DATA-DIR/member`, when a standalone member starts.
 //!
-//! - The data of a stopped etcd is imported at the first start and left unchanged.
-//! - Data left from before the migration is ignored.
-//! - A fresh restore is renamed to `member.restored`, imported, and then renamed to
-//!   `member.restored.before-import`.
+//! - The data of a stopped etcd is imported at the first start and left unchanged. This is the *migration*.
+//! - At later starts, that data is ignored.
+//! - A *fresh restore* is a directory that `etcdutl snapshot restore` has written and etcd has never run on.
+//!   It is renamed to `member.restored`, imported, and then renamed to `member.restored.before-import`.
 //! - In any other case the member refuses to start.
 //!
 //! The first rename durably records the decision to import. An interrupted import is therefore repeated, and
 //! a finished one never is.
+//!
+//! The *fingerprint* is a hash of etcd's database that changes whenever etcd writes. Every start records it,
+//! so that the next start can tell whether etcd has run in between.
 
 use std::{
     fs::{self, File},
@@ -73,50 +76,55 @@ fn restored_cluster(
 }
 
 /// Hashes the start of etcd's database. Returns an empty string if there is no database.
-fn fingerprint(member: &Path) -> Result<String, StandaloneError> {
-    let path = member.join(DATABASE);
+fn fingerprint(etcd_dir: &Path) -> Result<String, StandaloneError> {
+    let path = etcd_dir.join(DATABASE);
     let mut digest = Sha256::new();
-    match File::open(&path).and_then(|file| io::copy(&mut file.take(FINGERPRINT_BYTES), &mut digest)) {
+    let hashed = File::open(&path).and_then(|file| io::copy(&mut file.take(FINGERPRINT_BYTES), &mut digest));
+    match hashed {
         Ok(_) => Ok(hex::encode(digest.finalize())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         Err(error) => Err(io_error(format!("read `{}`", path.display()))(error)),
     }
 }
 
+/// Whether the file at `path` is readable and holds exactly `expected`.
+fn file_holds(path: &Path, expected: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|contents| contents == expected)
+}
+
 fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
-/// Classifies etcd's directory without changing anything. `has_data` says whether Chainfire has data of its
-/// own.
-pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, StandaloneError> {
-    let member = settings.data_dir.join(MEMBER);
+/// Classifies etcd's directory without changing anything.
+pub(super) fn inspect(settings: &Settings, has_chainfire_data: bool) -> Result<EtcdData, StandaloneError> {
+    let etcd_dir = settings.data_dir.join(MEMBER);
     let chainfire_dir = &settings.config.service.data_dir;
-    // The fingerprint changes whenever etcd writes. `recorded` is its value at Chainfire's last start.
-    let current = fingerprint(&member)?;
-    let is_restored = restored_cluster(settings, &member)?.is_some();
-    // Copying changes file times, so they are never used as the reason for an import.
+    let current_fingerprint = fingerprint(&etcd_dir)?;
+    let is_fresh_restore = restored_cluster(settings, &etcd_dir)?.is_some();
+    // The incarnation file is written when Chainfire's data is created, so its time is that of the migration.
+    // Copying changes file times, so this comparison is never used as the reason for an import.
     let predates_migration =
-        modified(&member.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
-    let was_migrated =
-        fs::read_to_string(settings.data_dir.join(MIGRATED_FILE)).is_ok_and(|recorded| recorded == current);
-    let recorded = fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok();
+        modified(&etcd_dir.join(DATABASE)) <= modified(&chainfire_dir.join(incarnation::FILE));
+    let was_migrated = file_holds(&settings.data_dir.join(MIGRATED_FILE), &current_fingerprint);
+    let fingerprint_at_last_start = fs::read_to_string(chainfire_dir.join(FINGERPRINT_FILE)).ok();
 
-    let has_etcd_database = !current.is_empty();
+    let has_etcd_database = !current_fingerprint.is_empty();
     if !has_etcd_database {
         // An import was interrupted after its first rename.
         if settings.data_dir.join(PENDING_IMPORT_DIR).exists() {
             return Ok(EtcdData::Restored);
         }
-        if has_data || !member.exists() {
+        if has_chainfire_data || !etcd_dir.exists() {
             return Ok(EtcdData::Absent);
         }
     }
-    // Startup always moves a restored directory away, so this one was created since the last start.
-    if is_restored && (recorded.is_some() || !has_data) {
-        return Ok(EtcdData::Restored);
-    }
-    if !has_data {
+
+    // Only etcd has data.
+    if !has_chainfire_data {
+        if is_fresh_restore {
+            return Ok(EtcdData::Restored);
+        }
         // This database was imported before, so Chainfire's newer data has been lost.
         if was_migrated {
             return Err(StandaloneError::Missing(chainfire_dir.clone()));
@@ -124,34 +132,48 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
         return Ok(EtcdData::Used);
     }
 
-    // Both have data. Only earlier releases leave Chainfire's data without a fingerprint.
-    match recorded {
-        Some(recorded) if recorded == current => Ok(EtcdData::Superseded),
-        // Without a fingerprint, only a restore made after the migration counts as newer.
-        None if !is_restored || predates_migration => Ok(EtcdData::Superseded),
-        _ => Err(StandaloneError::NewerEtcdData(settings.data_dir.clone())),
+    // Both have data, so find out whose is newer.
+    let Some(fingerprint_at_last_start) = fingerprint_at_last_start else {
+        // An earlier release ran here last and recorded no fingerprint. Then etcd's data counts as newer only
+        // if it is a restore made after the migration.
+        if is_fresh_restore && !predates_migration {
+            return Err(StandaloneError::NewerEtcdData(settings.data_dir.clone()));
+        }
+        return Ok(EtcdData::Superseded);
+    };
+    // A start that records a fingerprint also moves any fresh restore away, so this restore was made since.
+    if is_fresh_restore {
+        return Ok(EtcdData::Restored);
     }
+    if current_fingerprint != fingerprint_at_last_start {
+        return Err(StandaloneError::NewerEtcdData(settings.data_dir.clone()));
+    }
+    Ok(EtcdData::Superseded)
 }
 
 /// Records the fingerprint of etcd's database, so that the next start can detect a new or changed `member`
 /// directory.
 pub(super) fn record_fingerprint(settings: &Settings) -> Result<(), StandaloneError> {
-    let member = settings.data_dir.join(MEMBER);
-    if restored_cluster(settings, &member)?.is_some() {
-        let moved_to = offline::set_aside(&member, "migration").map_err(OfflineError::from)?;
+    let etcd_dir = settings.data_dir.join(MEMBER);
+    // A fresh restore that is still here was not imported, because it predates the migration. Move it away,
+    // or the next start would take it for a new restore.
+    if restored_cluster(settings, &etcd_dir)?.is_some() {
+        let moved_to = offline::set_aside(&etcd_dir, "migration").map_err(OfflineError::from)?;
         tracing::warn!(
             "kept" = ?moved_to,
             "moved aside a restore from before the migration; to import it, rename it to `member` and restart"
         );
     }
-    let current = fingerprint(&member)?;
+
+    let current = fingerprint(&etcd_dir)?;
+    let has_etcd_database = !current.is_empty();
     let mut paths = Vec::new();
-    if !current.is_empty() {
+    if has_etcd_database {
         paths.push(settings.data_dir.join(MIGRATED_FILE));
     }
     paths.push(settings.config.service.data_dir.join(FINGERPRINT_FILE));
     for path in paths {
-        if !fs::read_to_string(&path).is_ok_and(|recorded| recorded == current) {
+        if !file_holds(&path, &current) {
             durable::write(&path, current.as_bytes(), 0o600)
                 .map_err(io_error(format!("write `{}`", path.display())))?;
         }
@@ -165,24 +187,26 @@ pub(super) async fn migrate(
     config: &Config,
     dialer: &Dialer,
 ) -> Result<(), StandaloneError> {
-    let member = settings.data_dir.join(MEMBER);
-    let database = member.join(DATABASE);
-    let (cluster, _lock) = offline::stopped_cluster(&database, &wal_dir(settings, &member))
-        .map_err(|error| StandaloneError::EtcdData(member.clone(), error.to_string()))?;
+    let etcd_dir = settings.data_dir.join(MEMBER);
+    let database = etcd_dir.join(DATABASE);
+    // The lock keeps etcd from starting on this directory during the import.
+    let (cluster, _lock) = offline::stopped_cluster(&database, &wal_dir(settings, &etcd_dir))
+        .map_err(|error| StandaloneError::EtcdData(etcd_dir.clone(), error.to_string()))?;
     let config = with_members(config, &cluster)?;
-    // Refuse a rolling replacement at its first member, while etcd still has its quorum.
+    // Members cannot be replaced one by one, because Chainfire and etcd do not form a cluster. Refuse such an
+    // attempt at the first member, while etcd still has its quorum.
     for other in &config.chainfire.members {
         if other.name != config.chainfire.member && dialer.finds_other_server(&other.peer).await {
             let reason = format!(
                 "the member `{}` still runs etcd, and all must stop before the first is replaced",
                 other.name
             );
-            return Err(StandaloneError::EtcdData(member, reason));
+            return Err(StandaloneError::EtcdData(etcd_dir, reason));
         }
     }
     offline::replace_with_etcd_database(&database, &config, cluster.id)?;
     tracing::warn!(
-        path = %member.display(),
+        path = %etcd_dir.display(),
         members = cluster.members.len(),
         "imported etcd's data, which is no longer updated; only members that stopped with the same data form a cluster, so if none forms, restore one snapshot on all"
     );
@@ -192,19 +216,23 @@ pub(super) async fn migrate(
 /// Replaces Chainfire's data with the restored directory. The previous data and the restored directory are
 /// both kept.
 pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
-    let member = settings.data_dir.join(MEMBER);
+    let etcd_dir = settings.data_dir.join(MEMBER);
     let pending = settings.data_dir.join(PENDING_IMPORT_DIR);
     let set_pending_aside = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
-    if let Some(cluster) = restored_cluster(settings, &member)? {
+
+    // First rename. If an earlier start was interrupted after it, only the pending directory exists.
+    if let Some(cluster) = restored_cluster(settings, &etcd_dir)? {
         // Validate before the rename, so that a directory that cannot be imported stays where the user put
         // it.
         with_members(config, &cluster)?;
-        offline::check_with(&member.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
+        offline::check_with(&etcd_dir.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
         if pending.exists() {
             set_pending_aside()?;
         }
-        durable::rename(&member, &pending).map_err(io_error(format!("rename `{}`", member.display())))?;
+        durable::rename(&etcd_dir, &pending).map_err(io_error(format!("rename `{}`", etcd_dir.display())))?;
     }
+
+    // Import the pending directory, then rename it a second time to mark the import as finished.
     let cluster = restored_cluster(settings, &pending)?
         .ok_or_else(|| StandaloneError::EtcdData(pending.clone(), "it is not a fresh restore".to_owned()))?;
     let config = with_members(config, &cluster)?;
@@ -241,6 +269,7 @@ fn with_members(config: &Config, cluster: &RestoredCluster) -> Result<Config, St
         }
         chainfire.members.push(Member {
             name,
+            // etcd's restore does not record client URLs.
             client: String::new(),
             peer,
         });

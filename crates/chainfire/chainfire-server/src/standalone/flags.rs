@@ -149,8 +149,9 @@ pub(super) fn help() -> String {
         let mut line = String::from(" ");
         for flag in all().filter(|flag| flag.support == *support) {
             if line.len() + flag.name.len() > WIDTH {
-                text += &std::mem::replace(&mut line, String::from(" "));
+                text += &line;
                 text.push('\n');
+                line = String::from(" ");
             }
             line += &format!(" --{}", flag.name);
         }

@@ -13,7 +13,9 @@ const HAS_CHAINFIRE_DATA: bool = true;
 const NO_CHAINFIRE_DATA: bool = false;
 
 fn settings(dir: &Path) -> Settings {
-    Settings::new(&Options::read(&["--data-dir", dir.to_str().unwrap()], &[]).unwrap()).unwrap()
+    let args = ["--data-dir", dir.to_str().unwrap()];
+    let env = [];
+    Settings::new(&Options::read(&args, &env).unwrap()).unwrap()
 }
 
 fn write(path: &Path, contents: &str) {
@@ -31,6 +33,7 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
     data_dir::create(chainfire_dir).unwrap();
     scenario.acknowledge("create the directory");
 
+    // The first start finds a database that etcd has used, and records its fingerprint (a hash).
     let database = settings.data_dir.join("member/snap/db");
     write(&database, "etcd's data");
     scenario.assume_durable();
@@ -41,6 +44,7 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
     etcd_data::record_fingerprint(&settings).unwrap();
     scenario.acknowledge("remember the import");
 
+    // Later starts ignore that database. They refuse to import it again if Chainfire's data is lost.
     assert_eq!(
         etcd_data::inspect(&settings, HAS_CHAINFIRE_DATA).unwrap(),
         EtcdData::Superseded
@@ -49,6 +53,8 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
         etcd_data::inspect(&settings, NO_CHAINFIRE_DATA),
         Err(StandaloneError::Missing(_))
     ));
+
+    // If etcd has run since, the user must choose between the two.
     write(&database, "etcd has run again");
     assert!(matches!(
         etcd_data::inspect(&settings, HAS_CHAINFIRE_DATA),
@@ -58,6 +64,7 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
 
 #[test]
 fn traces_of_earlier_data_prevent_an_empty_start() {
+    // Each case lists the files in the data directory, and whether the member then refuses to start.
     for (files, is_refused) in [
         (&[][..], false),
         // Only etcd's data, which is yet to be imported.

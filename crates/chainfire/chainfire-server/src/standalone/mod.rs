@@ -58,7 +58,10 @@ pub fn main(
         options.refuse_restore_flags()?;
     }
     match operands[..] {
-        [] => serve::run(Settings::new(&options)?, format).map(|()| String::new()),
+        [] => {
+            serve::run(Settings::new(&options)?, format)?;
+            Ok(String::new())
+        }
         ["check"] => check(&Settings::new(&options)?, format),
         ["restore", file] => restore(Path::new(file), &options, format),
         ["export", backup, file] => {
@@ -87,12 +90,15 @@ fn check(settings: &Settings, format: Format) -> Result<String, StandaloneError>
     Ok(warnings.collect::<String>() + "the configuration is valid\n")
 }
 
+/// Creates this member's data from the snapshot or backup `file`, and returns the report to print.
 fn restore(file: &Path, options: &Options, format: Format) -> Result<String, StandaloneError> {
     let settings = Settings::new(options)?;
     let mut config = settings.config.clone();
     config.chainfire.initial_cluster_state = crate::InitialState::New;
     config.chainfire.check()?;
     data_dir::check_owner(&settings, format)?;
+
+    // The bump is the amount by which the restore raises the revision.
     let bump = options
         .number("bump-revision")?
         .unwrap_or_else(|| offline::default_bump(file));
@@ -106,12 +112,15 @@ fn restore(file: &Path, options: &Options, format: Format) -> Result<String, Sta
     } else {
         Checksum::Verify
     };
+    // The token distinguishes the new cluster from others that were restored from the same file.
     let token = Some(short_digest(&settings.cluster_token));
     data_dir::create(&settings.data_dir)?;
     let restored = offline::restore_with(file, &[config], &RestoreOptions { bump, token }, checksum)?;
+
     let backup = &restored.backup;
     let directory = settings.config.service.data_dir.display();
-    if restored.members.is_empty() {
+    let was_already_restored = restored.members.is_empty();
+    if was_already_restored {
         return Ok(format!(
             "nothing was changed: {directory} was already restored from this file; move it away to restore again\n"
         ));
@@ -121,21 +130,24 @@ fn restore(file: &Path, options: &Options, format: Format) -> Result<String, Sta
     let revision = restored.revision;
     let mut report =
         format!("restored {keys} keys and {leases} leases at revision {revision} into {directory}\n");
+    // `missing` lists the other members of the new cluster, which this command does not restore.
+    let other_members = &restored.missing;
     let old_member_count = backup.members.len();
-    let new_member_count = 1 + restored.missing.len();
+    let new_member_count = 1 + other_members.len();
     if new_member_count < old_member_count {
         report += &format!(
             "warning: the snapshot's cluster had {old_member_count} members, but --initial-cluster lists {new_member_count}\n"
         );
     }
-    if !restored.missing.is_empty() {
-        let others = restored.missing.join(", ");
+    if !other_members.is_empty() {
+        let others = other_members.join(", ");
         report += &format!("restore the same file with the same --initial-cluster on: {others}\n");
     }
     Ok(report)
 }
 
-/// Hashes arbitrary text into a short string that is valid in an incarnation name.
+/// Hashes arbitrary text into a short string that is valid in an incarnation, the suffix that tells apart
+/// clusters of the same name.
 fn short_digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }

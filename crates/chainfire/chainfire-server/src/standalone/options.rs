@@ -27,8 +27,13 @@ pub(super) struct Options {
     pub(super) warnings: Vec<String>,
 }
 
-fn invalid<T>(message: String) -> Result<T, StandaloneError> {
+fn reject<T>(message: String) -> Result<T, StandaloneError> {
     Err(StandaloneError::Invalid(message))
+}
+
+/// Looks up a flag that a variable or the file may set. The flags of `restore` are for the command line only.
+fn find_member_flag(name: &str) -> Option<Flag> {
+    flags::find(name).filter(|flag| flag.support != Support::Restore)
 }
 
 /// Parses a boolean in any of the spellings of Go or YAML 1.1.
@@ -72,7 +77,7 @@ impl Options {
                 None => (word, None),
             };
             let Some(flag) = flags::find(name) else {
-                return invalid(format!(
+                return reject(format!(
                     "unknown flag `--{name}`; `hearthd etcd --help` lists the flags"
                 ));
             };
@@ -82,7 +87,7 @@ impl Options {
                 None => arguments.next(),
             };
             let Some(text) = value else {
-                return invalid(format!("`--{name}` needs a value"));
+                return reject(format!("`--{name}` needs a value"));
             };
             self.set(flag, text, format!("`--{name}`"));
         }
@@ -95,24 +100,24 @@ impl Options {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else {
                 continue;
             };
-            let flag = flags::find(&name.to_ascii_lowercase().replace('_', "-"));
-            match (
-                flag.filter(|flag| flag.support != Support::Restore),
-                text.to_str(),
-            ) {
+            let Some(flag) = find_member_flag(&name.to_ascii_lowercase().replace('_', "-")) else {
                 // As in etcd, this is only a warning, because Kubernetes sets variables such as `ETCD_PORT`
                 // for a service named etcd.
-                (None, _) => self
-                    .warnings
-                    .push(format!("`{variable}` is not a setting of etcd and is ignored")),
-                (Some(flag), _) if self.values.contains_key(flag.name) => {
-                    let winner = self.source(flag.name);
-                    self.warnings
-                        .push(format!("`{variable}` is overridden by {winner}"));
-                }
-                (Some(flag), Some(text)) => self.set(flag, text, format!("`{variable}`")),
-                (Some(_), None) => return invalid(format!("`{variable}` is not valid UTF-8")),
+                self.warnings
+                    .push(format!("`{variable}` is not a setting of etcd and is ignored"));
+                continue;
+            };
+            // The command line was read first, and takes precedence.
+            if self.values.contains_key(flag.name) {
+                let winner = self.source(flag.name);
+                self.warnings
+                    .push(format!("`{variable}` is overridden by {winner}"));
+                continue;
             }
+            let Some(text) = text.to_str() else {
+                return reject(format!("`{variable}` is not valid UTF-8"));
+            };
+            self.set(flag, text, format!("`{variable}`"));
         }
         Ok(())
     }
@@ -132,9 +137,9 @@ impl Options {
         }
         for entry in yaml::read(path)? {
             let source = format!("`{}` in `{}`", entry.key, path.display());
-            match flags::find(&entry.flag).filter(|flag| flag.support != Support::Restore) {
+            match find_member_flag(&entry.flag) {
                 Some(flag) => self.set(flag, &entry.text, source),
-                None => return invalid(format!("unknown key {source}; correct or remove it")),
+                None => return reject(format!("unknown key {source}; correct or remove it")),
             }
         }
         Ok(())
@@ -144,9 +149,10 @@ impl Options {
     fn check_support(&mut self) -> Result<(), StandaloneError> {
         let mut refused = Vec::new();
         for Value { flag, text, source } in self.values.values().filter(|value| !value.text.is_empty()) {
+            let is_turned_off = parse_bool(text) == Some(false);
             match flag.support {
                 Support::NoEffect(reason) => self.warnings.push(format!("{source} has no effect: {reason}")),
-                Support::Refused(reason) if parse_bool(text) != Some(false) => {
+                Support::Refused(reason) if !is_turned_off => {
                     refused.push(format!("{source} is not supported: {reason}"));
                 }
                 Support::Supported | Support::Restore | Support::Refused(_) => {}
@@ -155,7 +161,7 @@ impl Options {
         if refused.is_empty() {
             Ok(())
         } else {
-            invalid(refused.join("\n"))
+            reject(refused.join("\n"))
         }
     }
 
@@ -165,7 +171,7 @@ impl Options {
             .values()
             .find(|value| value.flag.support == Support::Restore)
         {
-            Some(value) => invalid(format!("{} applies only to `restore SNAPSHOT`", value.source)),
+            Some(value) => reject(format!("{} applies only to `restore SNAPSHOT`", value.source)),
             None => Ok(()),
         }
     }
@@ -201,10 +207,11 @@ impl Options {
         expected: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Option<T>, StandaloneError> {
-        let parsed = self
-            .text(name)
-            .map(|text| parse(text).ok_or_else(|| self.invalid(name, expected)));
-        parsed.transpose()
+        let Some(text) = self.text(name) else {
+            return Ok(None);
+        };
+        let value = parse(text).ok_or_else(|| self.invalid(name, expected))?;
+        Ok(Some(value))
     }
 
     pub(super) fn boolean(&self, name: &str) -> Result<Option<bool>, StandaloneError> {

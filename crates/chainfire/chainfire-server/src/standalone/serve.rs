@@ -49,7 +49,7 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
     let runtime = runtime.map_err(io_error("start the runtime".to_owned()))?;
     let outcome = runtime.block_on(async {
         let tasks = Tasks::new();
-        start(&settings, config, &tasks).await?;
+        start_serving(&settings, config, &tasks).await?;
         Ok(tasks.run_until_signal(grace).await?)
     });
     // Leftover blocking work, such as a snapshot stream, must not delay the exit.
@@ -58,16 +58,23 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
 }
 
 fn bind(ports: &[Port]) -> Result<Vec<Listener>, StandaloneError> {
-    let bind = |port: &Port| Listener::bind(port).map_err(io_error(format!("listen on {}", port.address)));
-    ports.iter().map(bind).collect()
+    let bind_one =
+        |port: &Port| Listener::bind(port).map_err(io_error(format!("listen on {}", port.address)));
+    ports.iter().map(bind_one).collect()
 }
 
-async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result<(), StandaloneError> {
+/// Binds the ports, prepares the data directory, starts the member and spawns the tasks that serve the ports.
+async fn start_serving(
+    settings: &Settings,
+    mut config: Config,
+    tasks: &Tasks,
+) -> Result<(), StandaloneError> {
     let tls = settings.tls.load()?;
     // Bind the ports first, so that a second process for the same member fails before it touches any file.
     let peer_ports = bind(&settings.peer_ports)?;
     let client_ports = bind(&settings.client_ports)?;
     let metrics_ports = bind(&settings.metrics_ports)?;
+
     let dialer = Dialer::standalone(tls.to_peers, &config.chainfire);
     data_dir::prepare(settings, &mut config, &dialer).await?;
     let member = start::start_member(
@@ -80,52 +87,57 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     )
     .await?;
 
-    let options = |max_streams, dispatch| ConnectionOptions {
-        max_streams,
-        drain: member.drain,
-        dispatch,
-    };
+    // Serve the metrics and peer ports at once.
     let max_streams = member.node.config.max_concurrent_streams;
-    let service = |router, tls, connections, options, tasks| Service {
-        router,
-        tls,
+    let metrics_service = Service {
+        router: member.probe_router,
+        tls: tls.client_ports.clone(),
         common_name_users: settings.common_name_users,
-        connections: Arc::new(Semaphore::new(connections)),
-        options,
-        tasks,
+        connections: Arc::new(Semaphore::new(MAX_METRICS_CONNECTIONS)),
+        options: ConnectionOptions {
+            max_streams,
+            drain: member.drain,
+            dispatch: Dispatch::Spawned,
+        },
+        tasks: tasks.clone(),
     };
+    metrics_service.spawn("metrics port", metrics_ports);
+    let peer_service = Service {
+        router: member.peer_router,
+        tls: tls.peer_ports,
+        common_name_users: settings.common_name_users,
+        connections: Arc::new(Semaphore::new(MAX_PEERS)),
+        options: ConnectionOptions {
+            max_streams: u32::MAX,
+            drain: member.drain,
+            dispatch: Dispatch::Inline,
+        },
+        // This group stops last, so that client requests can still reach the peers during shutdown.
+        tasks: tasks.dependency_group(),
+    };
+    peer_service.spawn("peer port", peer_ports);
+
     // Each port holds one permit while it waits for a connection.
     let max_client_connections = member.max_clients + client_ports.len();
-    let clients = service(
-        member.client_router,
-        tls.client_ports.clone(),
-        max_client_connections,
-        options(max_streams, member.client_dispatch),
-        tasks.clone(),
-    );
-    service(
-        member.probe_router,
-        tls.client_ports,
-        MAX_METRICS_CONNECTIONS,
-        options(max_streams, Dispatch::Spawned),
-        tasks.clone(),
-    )
-    .spawn("metrics port", metrics_ports);
-    service(
-        member.peer_router,
-        tls.peer_ports,
-        MAX_PEERS,
-        options(u32::MAX, Dispatch::Inline),
-        tasks.dependency_group(),
-    )
-    .spawn("peer port", peer_ports);
+    let client_service = Service {
+        router: member.client_router,
+        tls: tls.client_ports,
+        common_name_users: settings.common_name_users,
+        connections: Arc::new(Semaphore::new(max_client_connections)),
+        options: ConnectionOptions {
+            max_streams,
+            drain: member.drain,
+            dispatch: member.client_dispatch,
+        },
+        tasks: tasks.clone(),
+    };
     let node = member.node;
     tasks.spawn("readiness", Kind::Background, async move {
         let serve_clients = async {
-            // As in etcd, connections wait in the listen backlog until the member has state, so clients with
-            // several endpoints use the other members.
+            // Serve clients only once the member has the cluster's state. As in etcd, connections wait in the
+            // listen backlog until then, so clients with several endpoints use the other members.
             node.wait_for_state().await;
-            clients.spawn("client port", client_ports);
+            client_service.spawn("client port", client_ports);
             announce_readiness(&node).await;
         };
         tokio::select! {
@@ -137,20 +149,17 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     Ok(())
 }
 
-/// Waits until the member has a leader and has published its record, then logs etcd's well-known readiness
-/// line and notifies systemd. etcd's unit files use `Type=notify`.
+/// Waits until the member has a leader and has published its record in the cluster's member list. Then logs
+/// etcd's well-known readiness line and notifies systemd, because etcd's unit files use `Type=notify`.
 async fn announce_readiness(node: &Node) {
-    if node
-        .leader
-        .clone()
-        .wait_for(|info| info.leader.is_some())
-        .await
-        .is_err()
-    {
+    let mut leader_info = node.leader.clone();
+    let has_leader = leader_info.wait_for(|info| info.leader.is_some()).await.is_ok();
+    if !has_leader {
+        // The channel is closed, so the member has stopped.
         return;
     }
-    // The wait is bounded, because no member can publish its record until every initial member has started
-    // once.
+    // No member can publish its record until every initial member has started once. That may take long, so
+    // announce readiness after the timeout in any case.
     let _ = tokio::time::timeout(node.config.leader_wait_timeout(), node.wait_until_published()).await;
     tracing::info!("ready to serve client requests");
     if let Err(error) = notify_systemd() {
@@ -162,6 +171,7 @@ fn notify_systemd() -> io::Result<()> {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
         return Ok(());
     };
+    // A leading `@` marks a socket in Linux's abstract namespace.
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&socket)?,

@@ -1,6 +1,6 @@
 //! Turns the values of etcd's flags into a member's configuration, with etcd's defaults.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use chainfire_member::{
     config::{Chainfire, CompactionMode, Config, InitialState, Member, STANDALONE_CLUSTER},
@@ -26,6 +26,10 @@ use super::{
 /// rollback, and lets a restore swap directories even if `--data-dir` is a mount point.
 const SUBDIRECTORY: &str = "chainfire";
 const SHUTDOWN_GRACE_S: u64 = 10;
+/// Log filter for debug level. It leaves out third-party crates, which would log every HTTP/2 frame.
+const DEBUG_FILTER: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
+/// The quota that stands for "no quota".
+const UNLIMITED_QUOTA_BYTES: u64 = i64::MAX.unsigned_abs();
 
 /// The complete settings of a standalone member.
 #[derive(Debug)]
@@ -59,11 +63,13 @@ impl Settings {
             .map_or_else(|| format!("{name}.etcd"), str::to_owned);
         let data_dir = PathBuf::from(data_dir);
 
-        // Adds the sockets of a listen flag to `ports`, and returns its URLs.
-        let add_ports = |ports: &mut Vec<Port>, flag, default: &[&str]| {
-            let urls = urls::from_flag(options, flag, default)?;
-            urls::add_ports(ports, options, flag, &urls).map(|()| urls)
-        };
+        // Adds the sockets of a listen flag to `ports`, and returns the flag's URLs.
+        let add_ports =
+            |ports: &mut Vec<Port>, flag, default_urls: &[&str]| -> Result<Vec<Url>, StandaloneError> {
+                let listen_urls = urls::from_flag(options, flag, default_urls)?;
+                urls::add_ports(ports, options, flag, &listen_urls)?;
+                Ok(listen_urls)
+            };
         let mut client_ports = Vec::new();
         let mut peer_ports = Vec::new();
         let mut metrics_ports = Vec::new();
@@ -91,6 +97,7 @@ impl Settings {
             renew_certificate_at: None,
             address: None,
         };
+        let chainfire = apply_member_flags(options, Chainfire::new(name, STANDALONE_CLUSTER, members))?;
         Ok(Settings {
             config: Config {
                 service,
@@ -99,7 +106,7 @@ impl Settings {
                     cert: PathBuf::new(),
                     key: PathBuf::new(),
                 },
-                chainfire: apply_member_flags(options, Chainfire::new(name, STANDALONE_CLUSTER, members))?,
+                chainfire,
             },
             data_dir,
             wal_dir: options.text("wal-dir").map(PathBuf::from),
@@ -147,20 +154,19 @@ fn log_level(options: &Options) -> Result<&str, StandaloneError> {
     }
 }
 
-/// Log filter for debug level. It leaves out third-party crates, which would log every HTTP/2 frame.
-const DEBUG_FILTER: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
+/// Reads a duration flag. Returns `None` if the flag is unset or 0, both of which select the default.
+fn nonzero_duration(options: &Options, flag: &str) -> Result<Option<Duration>, StandaloneError> {
+    let duration = options.duration(flag)?;
+    Ok(duration.filter(|duration| !duration.is_zero()))
+}
 
 fn tuning(options: &Options) -> Result<Tuning, StandaloneError> {
     let default = Tuning::default();
-    // A duration of 0 selects the default.
-    let threshold = |flag| {
-        options
-            .duration(flag)
-            .map(|duration| duration.filter(|duration| !duration.is_zero()))
-    };
+    let slow_apply = nonzero_duration(options, "warning-apply-duration")?;
+    let slow_request = nonzero_duration(options, "warning-unary-request-duration")?;
     Ok(Tuning {
-        slow_apply: threshold("warning-apply-duration")?.unwrap_or(default.slow_apply),
-        slow_request: threshold("warning-unary-request-duration")?.unwrap_or(default.slow_request),
+        slow_apply: slow_apply.unwrap_or(default.slow_apply),
+        slow_request: slow_request.unwrap_or(default.slow_request),
         max_learners: options.number("max-learners")?.unwrap_or(default.max_learners),
         strict_reconfig_check: options
             .boolean("strict-reconfig-check")?
@@ -193,12 +199,12 @@ fn advertised_urls(
 ) -> Result<Vec<Url>, StandaloneError> {
     let explicit = urls::from_flag(options, flag, &[])?;
     for url in &explicit {
-        let mut same_port = listening
+        let on_same_port: Vec<&Url> = listening
             .iter()
             .filter(|listen| listen.port == url.port)
-            .peekable();
-        let is_port_open = same_port.peek().is_some();
-        let has_wrong_scheme = is_port_open && same_port.all(|listen| listen.tls != url.tls);
+            .collect();
+        let has_wrong_scheme =
+            !on_same_port.is_empty() && on_same_port.iter().all(|listen| listen.tls != url.tls);
         if has_wrong_scheme {
             let source = options.source(flag);
             let url = &url.text;
@@ -210,6 +216,7 @@ fn advertised_urls(
     if !explicit.is_empty() {
         return Ok(explicit);
     }
+
     let replace_wildcard = |url: &Url| match url.port {
         Some(port) if url.is_wildcard() => {
             let scheme = if url.tls { "https" } else { "http" };
@@ -250,16 +257,17 @@ fn initial_members(
         let reason = "listening on all addresses needs --advertise-client-urls";
         return Err(options.invalid("listen-client-urls", reason));
     }
-    let own_client = urls::join(&advertised_urls(options, CLIENT_FLAG, client_urls, warnings)?);
-    let own_peer = advertised_urls(options, PEER_FLAG, peer_urls, warnings)?;
-    let mut peers = parse_initial_cluster(options)?;
-    if peers.is_empty() {
-        peers.insert(name.to_owned(), own_peer.clone());
+    let own_client_address = urls::join(&advertised_urls(options, CLIENT_FLAG, client_urls, warnings)?);
+    let own_peer_urls = advertised_urls(options, PEER_FLAG, peer_urls, warnings)?;
+
+    let mut peer_urls_by_member = parse_initial_cluster(options)?;
+    if peer_urls_by_member.is_empty() {
+        peer_urls_by_member.insert(name.to_owned(), own_peer_urls.clone());
     }
-    let differs = peers
+    let is_listed_with_other_urls = peer_urls_by_member
         .get(name)
-        .is_some_and(|listed| urls::join(listed) != urls::join(&own_peer));
-    if differs && options.text(PEER_FLAG).is_some() {
+        .is_some_and(|listed| urls::join(listed) != urls::join(&own_peer_urls));
+    if is_listed_with_other_urls && options.text(PEER_FLAG).is_some() {
         let source = options.source(PEER_FLAG);
         warnings.push(format!(
             "{source} differs from this member's URLs in --initial-cluster, which apply"
@@ -267,10 +275,10 @@ fn initial_members(
     }
 
     let mut members: Vec<Member> = Vec::new();
-    for (member, urls) in peers {
-        // Joining sorts the URLs and removes duplicates.
-        let texts: Vec<String> = urls::join(&urls).split(',').map(str::to_owned).collect();
-        let peer = members::urls::address(&texts).map_err(|_| {
+    for (member, member_urls) in peer_urls_by_member {
+        // `urls::join` sorts the URLs and removes duplicates. Splitting its result gives the cleaned list.
+        let url_texts: Vec<String> = urls::join(&member_urls).split(',').map(str::to_owned).collect();
+        let peer = members::urls::address(&url_texts).map_err(|_| {
             StandaloneError::Invalid(format!(
                 "the peer URLs of `{member}` must be http:// or https:// with a host and a port"
             ))
@@ -286,7 +294,7 @@ fn initial_members(
         }
         // The flags give only this member's client URLs. The others announce theirs when they start.
         let client = if member == name {
-            own_client.clone()
+            own_client_address.clone()
         } else {
             String::new()
         };
@@ -307,11 +315,13 @@ fn initial_members(
 
 /// Applies the flags that map to Chainfire's own configuration keys.
 fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainfire, StandaloneError> {
+    /// Overrides the default in `field` if the flag is set.
     fn set<T>(field: &mut T, value: Option<T>) {
         if let Some(value) = value {
             *field = value;
         }
     }
+
     set(
         &mut config.heartbeat_interval_ms,
         options.number("heartbeat-interval")?,
@@ -329,6 +339,7 @@ fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainf
         &mut config.max_request_bytes,
         options.number("max-request-bytes")?,
     );
+    // For the stream limit, the token lifetime and the progress interval, 0 selects the default.
     let streams = options.number("max-concurrent-streams")?;
     set(
         &mut config.max_concurrent_streams,
@@ -343,15 +354,14 @@ fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainf
         options.number("auth-token-ttl")?.filter(|ttl| *ttl > 0),
     );
     set(&mut config.bcrypt_cost, options.number("bcrypt-cost")?);
-    let progress = options
-        .duration("watch-progress-notify-interval")?
-        .filter(|interval| !interval.is_zero());
+    let progress = nonzero_duration(options, "watch-progress-notify-interval")?;
     let progress_ms = progress.map(|interval| u64::try_from(interval.as_millis()).unwrap_or(u64::MAX));
     set(&mut config.watch_progress_notify_interval_ms, progress_ms);
     match options.number::<i64>("quota-backend-bytes")? {
+        // Keep the default quota.
         None | Some(0) => {}
-        // A negative value disables the quota.
-        Some(bytes) => config.quota_bytes = u64::try_from(bytes).unwrap_or(i64::MAX.unsigned_abs()),
+        // The conversion fails for a negative value, which disables the quota.
+        Some(bytes) => config.quota_bytes = u64::try_from(bytes).unwrap_or(UNLIMITED_QUOTA_BYTES),
     }
     config.auto_compaction_mode = match options.text("auto-compaction-mode") {
         None | Some("periodic") => CompactionMode::Periodic,
@@ -368,6 +378,7 @@ fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainf
         Some("existing") => InitialState::Existing,
         Some(_) => return Err(options.invalid("initial-cluster-state", "expected new or existing")),
     };
+
     match config.invalid_setting() {
         Some((key, reason)) => {
             // Name etcd's flag in the error: `election_timeout_ms` is `--election-timeout`.

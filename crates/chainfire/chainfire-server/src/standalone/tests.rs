@@ -7,13 +7,16 @@ use crate::CompactionMode;
 
 /// Parses a command line. Words that start with `ETCD_` are treated as environment variables.
 fn read(line: &str) -> Result<Settings, String> {
-    let (variables, arguments): (Vec<_>, Vec<_>) = line
-        .split_whitespace()
-        .partition(|word| word.starts_with("ETCD_"));
-    let variables = variables.iter().map(|word| word.split_once('=').unwrap());
-    let variables: Vec<_> = variables
-        .map(|(name, value)| (name.into(), value.into()))
-        .collect();
+    let mut arguments = Vec::new();
+    let mut variables = Vec::new();
+    for word in line.split_whitespace() {
+        if word.starts_with("ETCD_") {
+            let (name, value) = word.split_once('=').unwrap();
+            variables.push((name.into(), value.into()));
+        } else {
+            arguments.push(word);
+        }
+    }
     let settings = Options::read(&arguments, &variables).and_then(|options| Settings::new(&options));
     settings.map_err(|error| error.to_string())
 }
@@ -44,6 +47,7 @@ fn the_defaults_match_etcd() {
     assert!(settings.warnings.is_empty());
 }
 
+/// The settings of `flags_variables_and_yaml_give_the_same_settings`, in several styles of YAML syntax.
 const YAML: &str = "\
 # a comment
 name: no
@@ -72,7 +76,7 @@ quota-backend-bytes: 8589934593
 #[test]
 fn flags_variables_and_yaml_give_the_same_settings() {
     // The member is named `no`, which YAML must not read as a boolean.
-    let flags = read(
+    let from_flags = read(
         "-name no --listen-client-urls=https://0.0.0.0:2379,http://:2379 --advertise-client-urls https://db:2379/ \
          --cert-file c --key-file k --trusted-ca-file ca --client-cert-auth --peer-auto-tls=1 \
          --listen-peer-urls https://[::1]:2380 --initial-cluster z=https://z:1,no=https://db:2380 \
@@ -80,18 +84,19 @@ fn flags_variables_and_yaml_give_the_same_settings() {
          --quota-backend-bytes 8589934593 --enable-v2=false",
     )
     .unwrap();
-    let config = &flags.config.chainfire;
+    let config = &from_flags.config.chainfire;
     // The two listen URLs become one port that accepts both plain text and TLS.
     let shared_port = Port {
         tls: true,
         ..plaintext_port("0.0.0.0:2379")
     };
-    assert_eq!(flags.client_ports, [shared_port]);
+    assert_eq!(from_flags.client_ports, [shared_port]);
     assert_eq!(config.watch_progress_notify_interval_ms, 5000);
     assert_eq!(config.quota_bytes, 8_589_934_593);
     assert_eq!(config.auto_compaction_mode, CompactionMode::Revision);
     assert_eq!(config.members[0].client, "https://db:2379");
-    let variables = read(
+
+    let from_variables = read(
         "ETCD_NAME=no ETCD_LISTEN_CLIENT_URLS=https://0.0.0.0:2379,http://:2379 ETCD_ADVERTISE_CLIENT_URLS=https://db:2379 \
          ETCD_CERT_FILE=c ETCD_KEY_FILE=k ETCD_TRUSTED_CA_FILE=ca ETCD_CLIENT_CERT_AUTH=True ETCD_PEER_AUTO_TLS=true \
          ETCD_LISTEN_PEER_URLS=https://[::1]:2380 ETCD_INITIAL_CLUSTER=no=https://db:2380,z=https://z:1 ETCD_DATA_DIR= \
@@ -101,12 +106,12 @@ fn flags_variables_and_yaml_give_the_same_settings() {
 
     // The YAML file with a byte order mark and CRLF line ends.
     let windows = format!("\u{feff}---\n{YAML}").replace('\n', "\r\n");
-    for other in [variables, read_yaml(YAML, ""), read_yaml(windows, "")] {
+    for other in [from_variables, read_yaml(YAML, ""), read_yaml(windows, "")] {
         let other = other.unwrap();
-        assert_eq!(&other.config, &flags.config);
-        assert_eq!(&other.tls, &flags.tls);
-        assert_eq!(&other.client_ports, &flags.client_ports);
-        assert_eq!(&other.peer_ports, &flags.peer_ports);
+        assert_eq!(&other.config, &from_flags.config);
+        assert_eq!(&other.tls, &from_flags.tls);
+        assert_eq!(&other.client_ports, &from_flags.client_ports);
+        assert_eq!(&other.peer_ports, &from_flags.peer_ports);
     }
 }
 

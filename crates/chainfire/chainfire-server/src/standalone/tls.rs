@@ -22,11 +22,14 @@ struct TlsFlagNames {
     cert: &'static str,
     key: &'static str,
     ca: &'static str,
+    /// The flag that enables a self-signed certificate.
     auto: &'static str,
+    /// The flag that requires client certificates.
     cert_auth: &'static str,
     crl: &'static str,
     allowed_hosts: &'static str,
-    allowed_names: Option<&'static str>,
+    /// `None` for the client ports, where etcd has no such flag.
+    allowed_common_names: Option<&'static str>,
 }
 
 const CLIENT_FLAGS: TlsFlagNames = TlsFlagNames {
@@ -37,7 +40,7 @@ const CLIENT_FLAGS: TlsFlagNames = TlsFlagNames {
     cert_auth: "client-cert-auth",
     crl: "client-crl-file",
     allowed_hosts: "client-cert-allowed-hostname",
-    allowed_names: None,
+    allowed_common_names: None,
 };
 
 const PEER_FLAGS: TlsFlagNames = TlsFlagNames {
@@ -48,7 +51,7 @@ const PEER_FLAGS: TlsFlagNames = TlsFlagNames {
     cert_auth: "peer-client-cert-auth",
     crl: "peer-crl-file",
     allowed_hosts: "peer-cert-allowed-hostname",
-    allowed_names: Some("peer-cert-allowed-cn"),
+    allowed_common_names: Some("peer-cert-allowed-cn"),
 };
 
 impl Tls<TlsSettings> {
@@ -69,16 +72,21 @@ impl Tls<TlsSettings> {
         } else {
             None
         };
+
+        // Outgoing connections present the peer client certificate if one is given, and otherwise the
+        // certificate of the peer ports.
         let peer_client_key_pair = key_pair(options, "peer-client-cert-file", "peer-client-key-file")?;
+        let peer_port_key_pair = key_pair(options, PEER_FLAGS.cert, PEER_FLAGS.key)?;
         let to_peers = TlsSettings {
-            key_pair: peer_client_key_pair.or(key_pair(options, PEER_FLAGS.cert, PEER_FLAGS.key)?),
+            key_pair: peer_client_key_pair.or(peer_port_key_pair),
             ca: path(options, PEER_FLAGS.ca),
             crl: path(options, PEER_FLAGS.crl),
             ..common
         };
-        // Skip peer verification only if the user asked for self-signed certificates.
-        let can_dial = to_peers.ca.is_some() || options.is_on(PEER_FLAGS.auto)?;
-        if peers_use_tls && !can_dial {
+        // Without a CA, the peers' certificates cannot be verified. That is allowed only if the user asked
+        // for self-signed certificates.
+        let can_dial_with_tls = to_peers.ca.is_some() || options.is_on(PEER_FLAGS.auto)?;
+        if peers_use_tls && !can_dial_with_tls {
             return Err(missing_flag_error(
                 "an https:// peer URL",
                 "--peer-trusted-ca-file or --peer-auto-tls",
@@ -87,7 +95,7 @@ impl Tls<TlsSettings> {
         Ok(Tls {
             client_ports,
             peer_ports,
-            to_peers: can_dial.then_some(to_peers),
+            to_peers: can_dial_with_tls.then_some(to_peers),
         })
     }
 
@@ -131,7 +139,7 @@ fn port_settings(
         crl: path(options, flags.crl),
         allowed_hosts: options.list(flags.allowed_hosts),
         allowed_common_names: flags
-            .allowed_names
+            .allowed_common_names
             .map(|flag| options.list(flag))
             .unwrap_or_default(),
         ..common.clone()
@@ -143,18 +151,7 @@ fn port_settings(
             &format!("--{cert} and --{key}, or --{auto}"),
         ));
     }
-    // Each of these checks a client's certificate, which is meaningless without a CA.
-    let restrictions = [Some(flags.crl), Some(flags.allowed_hosts), flags.allowed_names];
-    let restriction = restrictions
-        .into_iter()
-        .flatten()
-        .find(|flag| options.text(flag).is_some());
-    let flag_requiring_ca = if options.is_on(flags.cert_auth)? {
-        Some(flags.cert_auth)
-    } else {
-        restriction
-    };
-    if let Some(flag) = flag_requiring_ca
+    if let Some(flag) = flag_requiring_ca(options, flags)?
         && settings.ca.is_none()
     {
         return Err(missing_flag_error(
@@ -165,6 +162,21 @@ fn port_settings(
     Ok(settings)
 }
 
+/// Returns the first flag in use that checks client certificates. Such a check is meaningless without a CA.
+fn flag_requiring_ca(
+    options: &Options,
+    flags: &TlsFlagNames,
+) -> Result<Option<&'static str>, StandaloneError> {
+    if options.is_on(flags.cert_auth)? {
+        return Ok(Some(flags.cert_auth));
+    }
+    let mut restrictions = vec![flags.crl, flags.allowed_hosts];
+    if let Some(flag) = flags.allowed_common_names {
+        restrictions.push(flag);
+    }
+    Ok(restrictions.into_iter().find(|flag| options.text(flag).is_some()))
+}
+
 /// Returns the protocol versions and cipher suites, which apply to all connections.
 fn protocol_settings(options: &Options, warnings: &mut Vec<String>) -> Result<TlsSettings, StandaloneError> {
     let version = |flag| match options.text(flag) {
@@ -173,14 +185,17 @@ fn protocol_settings(options: &Options, warnings: &mut Vec<String>) -> Result<Tl
         Some("TLS1.3") => Ok(Some(TlsVersion::V1_3)),
         Some(_) => Err(options.invalid(flag, "expected TLS1.2 or TLS1.3")),
     };
-    // There are only two versions, so a bound either leaves exactly one or excludes nothing.
-    let only_version = match (version("tls-min-version")?, version("tls-max-version")?) {
-        (Some(TlsVersion::V1_3), Some(TlsVersion::V1_2)) => {
-            return Err(options.invalid("tls-max-version", "it is below --tls-min-version"));
-        }
-        (only @ Some(TlsVersion::V1_3), _) | (_, only @ Some(TlsVersion::V1_2)) => only,
-        _ => None,
+    let excludes_1_2 = version("tls-min-version")? == Some(TlsVersion::V1_3);
+    let excludes_1_3 = version("tls-max-version")? == Some(TlsVersion::V1_2);
+    // `None` allows both versions.
+    let only_version = match (excludes_1_2, excludes_1_3) {
+        (false, false) => None,
+        (true, false) => Some(TlsVersion::V1_3),
+        (false, true) => Some(TlsVersion::V1_2),
+        (true, true) => return Err(options.invalid("tls-max-version", "it is below --tls-min-version")),
     };
+
+    // Unsupported cipher suites are only a warning, as long as a supported one remains.
     let listed = options.list("cipher-suites");
     let (cipher_suites, unsupported): (Vec<_>, Vec<_>) =
         listed.into_iter().partition(|name| supports_cipher_suite(name));

@@ -22,30 +22,26 @@ impl Url {
         let malformed = || format!("`{text}` is not of the form http://HOST:PORT or https://HOST:PORT");
         let (scheme, rest) = text.split_once("://").ok_or_else(malformed)?;
         let scheme = scheme.to_ascii_lowercase();
-        let (rest, host, port) = match scheme.as_str() {
-            "unix" | "unixs" if !rest.is_empty() => (rest, rest, None),
+        let tls = matches!(scheme.as_str(), "https" | "unixs");
+        match scheme.as_str() {
+            "unix" | "unixs" if !rest.is_empty() => Ok(Url {
+                text: format!("{scheme}://{rest}"),
+                tls,
+                host: rest.to_owned(),
+                port: None,
+            }),
             "http" | "https" => {
-                let rest = rest.strip_suffix('/').unwrap_or(rest);
-                let (host, port) = rest.rsplit_once(':').ok_or_else(malformed)?;
-                let is_name = host
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
-                let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-                let host = match ipv6 {
-                    Some(address) => address,
-                    None if is_name => host,
-                    None => return Err(malformed()),
-                };
-                (rest, host, Some(port.parse().map_err(|_| malformed())?))
+                let authority = rest.strip_suffix('/').unwrap_or(rest);
+                let (host, port) = parse_authority(authority).ok_or_else(malformed)?;
+                Ok(Url {
+                    text: format!("{scheme}://{authority}"),
+                    tls,
+                    host: host.to_owned(),
+                    port: Some(port),
+                })
             }
-            _ => return Err(malformed()),
-        };
-        Ok(Url {
-            text: format!("{scheme}://{rest}"),
-            tls: scheme.ends_with('s'),
-            host: host.to_owned(),
-            port,
-        })
+            _ => Err(malformed()),
+        }
     }
 
     /// Whether the host is a wildcard address, which cannot be advertised to others.
@@ -73,6 +69,19 @@ impl Url {
     }
 }
 
+/// Splits `HOST:PORT` or `[IPV6]:PORT` into the host, without brackets, and the port. The host may be empty.
+fn parse_authority(authority: &str) -> Option<(&str, u16)> {
+    let (host, port) = authority.rsplit_once(':')?;
+    let port: u16 = port.parse().ok()?;
+    if let Some(ipv6) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        return Some((ipv6, port));
+    }
+    let is_name_or_ipv4 = host
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    is_name_or_ipv4.then_some((host, port))
+}
+
 /// Parses the URLs of a flag, or `default` if the flag is unset.
 pub(super) fn from_flag(
     options: &Options,
@@ -87,7 +96,8 @@ pub(super) fn from_flag(
     urls.map_err(|reason| options.invalid(flag, reason))
 }
 
-/// Adds the sockets of a flag's URLs to `ports`.
+/// Adds the sockets of a flag's URLs to `ports`. URLs with the same address share one port, which then
+/// accepts the schemes of all of them.
 pub(super) fn add_ports(
     ports: &mut Vec<Port>,
     options: &Options,

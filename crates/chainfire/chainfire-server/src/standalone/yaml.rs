@@ -24,7 +24,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
     let invalid = |reason: String| {
         StandaloneError::Invalid(format!("the configuration file `{display_path}` {reason}"))
     };
-    // A file with zero bytes may decode, but is not text.
+    // A file that contains NUL bytes may decode, but is not text.
     let text = hearth_text::decode_text(&bytes)
         .ok()
         .filter(|text| !text.contains('\0'));
@@ -36,6 +36,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
     let Value::Object(keys) = document else {
         return Err(invalid("has no `key: value` settings".to_owned()));
     };
+
     let mut entries = Vec::new();
     for (key, value) in keys {
         match value {
@@ -65,6 +66,8 @@ fn nested_flag(section: &str, key: &str) -> String {
     match (section, key) {
         ("client-transport-security", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
         ("client-transport-security", "crl-file") => "client-crl-file".to_owned(),
+        // etcd has only a peer flag for this key. That flag has no effect here, so it serves for both
+        // sections.
         ("client-transport-security", "skip-client-san-verification") => format!("peer-{key}"),
         ("client-transport-security" | "discovery-config", _) => key.to_owned(),
         ("peer-transport-security", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
@@ -75,25 +78,33 @@ fn nested_flag(section: &str, key: &str) -> String {
 }
 
 fn entry(key: String, flag: String, value: &Value) -> Result<Entry, String> {
-    let scalar = |value: &Value| match value {
+    let text = match value {
+        // A flag takes a list as comma-separated text.
+        Value::Array(items) => {
+            let mut texts = Vec::new();
+            for item in items {
+                texts.push(scalar_text(&key, &flag, item)?);
+            }
+            texts.join(",")
+        }
+        value => scalar_text(&key, &flag, value)?,
+    };
+    Ok(Entry { key, flag, text })
+}
+
+/// Converts a single YAML value to the syntax of `flag`. `key` is for the error message.
+fn scalar_text(key: &str, flag: &str, value: &Value) -> Result<String, String> {
+    let is_duration = flag.ends_with("watch-progress-notify-interval") || flag.ends_with("-duration");
+    match value {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
         // etcd's file gives durations in nanoseconds.
-        Value::Number(number)
-            if flag.ends_with("watch-progress-notify-interval") || flag.ends_with("-duration") =>
-        {
-            Ok(format!("{number}ns"))
-        }
+        Value::Number(number) if is_duration => Ok(format!("{number}ns")),
         // Prints `8e9` as `8000000000`, which parses as an integer.
         Value::Number(number) if number.is_f64() => Ok(number.as_f64().unwrap_or_default().to_string()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
         Value::Array(_) | Value::Object(_) => {
             Err(format!("has a nested value for `{key}`; give a string or a list"))
         }
-    };
-    let text = match value {
-        Value::Array(items) => items.iter().map(scalar).collect::<Result<Vec<_>, _>>()?.join(","),
-        value => scalar(value)?,
-    };
-    Ok(Entry { key, flag, text })
+    }
 }

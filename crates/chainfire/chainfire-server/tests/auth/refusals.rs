@@ -1,4 +1,7 @@
 //! Checks that every gRPC method authorizes its caller, both by certificate and by etcd user.
+//!
+//! A certificate carries an identity such as `service/flashdns`, and a fixed table says what each identity
+//! may do. A call counts as *allowed* unless it fails with `PermissionDenied`, so any other error is fine.
 
 use chainfire_client::wire::etcdserverpb::cluster_client::ClusterClient;
 use chainfire_client::wire::etcdserverpb::lease_client::LeaseClient;
@@ -14,7 +17,7 @@ use super::{DENIED, FAST_BCRYPT, INVALID_TOKEN, RawClient, next_response, refuse
 use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 
 /// Awaits each call, and returns the names of those that were not denied.
-macro_rules! admitted {
+macro_rules! allowed_calls {
     ($($name:literal => $call:expr,)*) => {{
         let mut names: Vec<&str> = Vec::new();
         $(if !is_denied(&$call.await) { names.push($name); })*
@@ -37,14 +40,19 @@ fn client_with_identity(cluster: &Cluster, identity: &str) -> RawClient {
 
 /// Number of calls that `allowed_admin_calls` makes.
 const ADMIN_CALL_COUNT: usize = 16;
+/// Number of calls that `allowed_key_calls` makes.
+const KEY_CALL_COUNT: usize = 11;
+/// The calls of `allowed_key_calls` that only read.
+const READ_CALLS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
+const NO_CALLS: [&str; 0] = [];
 
 /// Makes the cluster administration calls, and returns the names of those that were allowed. None of them
 /// changes the cluster.
-async fn allowed_admin_calls(tool: &RawClient) -> Vec<&'static str> {
-    let mut kv = KvClient::new(tool.channel.clone());
-    let mut cluster = ClusterClient::new(tool.channel.clone());
-    let mut maintenance = MaintenanceClient::new(tool.channel.clone());
-    let mut auth = tool.auth();
+async fn allowed_admin_calls(caller: &RawClient) -> Vec<&'static str> {
+    let mut kv = KvClient::new(caller.channel.clone());
+    let mut cluster = ClusterClient::new(caller.channel.clone());
+    let mut maintenance = MaintenanceClient::new(caller.channel.clone());
+    let mut auth = caller.auth();
     let alarm = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Deactivate.into(),
         alarm: pb::AlarmType::Nospace.into(),
@@ -54,29 +62,29 @@ async fn allowed_admin_calls(tool: &RawClient) -> Vec<&'static str> {
         id: 1,
         peer_ur_ls: vec!["https://127.0.0.1:1".into()],
     };
-    admitted! {
-        "compact" => kv.compact(tool.request(pb::CompactionRequest { revision: i64::MAX, physical: false })),
-        "member_remove" => cluster.member_remove(tool.request(pb::MemberRemoveRequest { id: 1 })),
-        "member_update" => cluster.member_update(tool.request(update)),
-        "member_promote" => cluster.member_promote(tool.request(pb::MemberPromoteRequest { id: 1 })),
-        "alarm" => maintenance.alarm(tool.request(alarm)),
-        "defragment" => maintenance.defragment(tool.request(pb::DefragmentRequest {})),
-        "hash" => maintenance.hash(tool.request(pb::HashRequest {})),
-        "hash_kv" => maintenance.hash_kv(tool.request(pb::HashKvRequest::default())),
-        "snapshot" => maintenance.snapshot(tool.request(pb::SnapshotRequest {})),
-        "move_leader" => maintenance.move_leader(tool.request(pb::MoveLeaderRequest::default())),
-        "downgrade" => maintenance.downgrade(tool.request(pb::DowngradeRequest::default())),
-        "user_list" => auth.user_list(tool.request(pb::AuthUserListRequest {})),
-        "user_get" => auth.user_get(tool.request(pb::AuthUserGetRequest { name: "root".into() })),
-        "role_list" => auth.role_list(tool.request(pb::AuthRoleListRequest {})),
-        "role_get" => auth.role_get(tool.request(pb::AuthRoleGetRequest { role: "root".into() })),
-        "role_delete" => auth.role_delete(tool.request(pb::AuthRoleDeleteRequest { role: "ghost".into() })),
+    allowed_calls! {
+        "compact" => kv.compact(caller.request(pb::CompactionRequest { revision: i64::MAX, physical: false })),
+        "member_remove" => cluster.member_remove(caller.request(pb::MemberRemoveRequest { id: 1 })),
+        "member_update" => cluster.member_update(caller.request(update)),
+        "member_promote" => cluster.member_promote(caller.request(pb::MemberPromoteRequest { id: 1 })),
+        "alarm" => maintenance.alarm(caller.request(alarm)),
+        "defragment" => maintenance.defragment(caller.request(pb::DefragmentRequest {})),
+        "hash" => maintenance.hash(caller.request(pb::HashRequest {})),
+        "hash_kv" => maintenance.hash_kv(caller.request(pb::HashKvRequest::default())),
+        "snapshot" => maintenance.snapshot(caller.request(pb::SnapshotRequest {})),
+        "move_leader" => maintenance.move_leader(caller.request(pb::MoveLeaderRequest::default())),
+        "downgrade" => maintenance.downgrade(caller.request(pb::DowngradeRequest::default())),
+        "user_list" => auth.user_list(caller.request(pb::AuthUserListRequest {})),
+        "user_get" => auth.user_get(caller.request(pb::AuthUserGetRequest { name: "root".into() })),
+        "role_list" => auth.role_list(caller.request(pb::AuthRoleListRequest {})),
+        "role_get" => auth.role_get(caller.request(pb::AuthRoleGetRequest { role: "root".into() })),
+        "role_delete" => auth.role_delete(caller.request(pb::AuthRoleDeleteRequest { role: "ghost".into() })),
     }
 }
 
 /// Reads and writes `key` with every kind of call, and returns the names of those that were allowed.
-async fn allowed_key_calls(tool: &RawClient, key: &'static str) -> Vec<&'static str> {
-    let mut kv = KvClient::new(tool.channel.clone());
+async fn allowed_key_calls(caller: &RawClient, key: &'static str) -> Vec<&'static str> {
+    let mut kv = KvClient::new(caller.channel.clone());
     let get = pb::RangeRequest {
         key: key.into(),
         ..Default::default()
@@ -106,31 +114,29 @@ async fn allowed_key_calls(tool: &RawClient, key: &'static str) -> Vec<&'static 
         ..Default::default()
     };
     let nested = on_success(Op::RequestTxn(on_success(Op::RequestPut(put.clone()))));
-    let mut names = admitted! {
-        "range" => kv.range(tool.request(get.clone())),
-        "range_stream" => kv.range_stream(tool.request(get.clone())),
-        "txn compare" => kv.txn(tool.request(compare)),
-        "txn range" => kv.txn(tool.request(on_success(Op::RequestRange(get.clone())))),
-        "put" => kv.put(tool.request(put.clone())),
-        "delete" => kv.delete_range(tool.request(delete.clone())),
-        "txn put" => kv.txn(tool.request(on_success(Op::RequestPut(put.clone())))),
-        "txn else put" => kv.txn(tool.request(on_failure(Op::RequestPut(put.clone())))),
-        "txn delete" => kv.txn(tool.request(on_success(Op::RequestDeleteRange(delete.clone())))),
-        "nested txn" => kv.txn(tool.request(nested)),
+    let mut names = allowed_calls! {
+        "range" => kv.range(caller.request(get.clone())),
+        "range_stream" => kv.range_stream(caller.request(get.clone())),
+        "txn compare" => kv.txn(caller.request(compare)),
+        "txn range" => kv.txn(caller.request(on_success(Op::RequestRange(get.clone())))),
+        "put" => kv.put(caller.request(put.clone())),
+        "delete" => kv.delete_range(caller.request(delete.clone())),
+        "txn put" => kv.txn(caller.request(on_success(Op::RequestPut(put.clone())))),
+        "txn else put" => kv.txn(caller.request(on_failure(Op::RequestPut(put.clone())))),
+        "txn delete" => kv.txn(caller.request(on_success(Op::RequestDeleteRange(delete.clone())))),
+        "nested txn" => kv.txn(caller.request(nested)),
     };
-    if next_response(&mut tool.watch(key, "").await).await.cancel_reason != DENIED {
+    // A watch is denied in its first response, not with a status.
+    let first_response = next_response(&mut caller.watch(key, "").await).await;
+    if first_response.cancel_reason != DENIED {
         names.push("watch");
     }
     names
 }
 
-const KEY_CALL_COUNT: usize = 11;
-const READ_CALLS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
-const NONE: [&str; 0] = [];
-
 /// Makes the lease calls on a lease that `owner` has attached to `key`, and returns the names of those that
 /// were allowed.
-async fn allowed_lease_calls(tool: &RawClient, owner: &RawClient, key: &'static str) -> Vec<&'static str> {
+async fn allowed_lease_calls(caller: &RawClient, owner: &RawClient, key: &'static str) -> Vec<&'static str> {
     let grant = owner.request(pb::LeaseGrantRequest { ttl: 600, id: 0 });
     let id = LeaseClient::new(owner.channel.clone())
         .lease_grant(grant)
@@ -144,22 +150,19 @@ async fn allowed_lease_calls(tool: &RawClient, owner: &RawClient, key: &'static 
         ..Default::default()
     });
     KvClient::new(owner.channel.clone()).put(put).await.unwrap();
-    let mut leases = LeaseClient::new(tool.channel.clone());
+
+    let mut leases = LeaseClient::new(caller.channel.clone());
     let keep_alive = async {
-        let requests = tool.request(tokio_stream::iter([pb::LeaseKeepAliveRequest { id }]));
-        let mut leases = LeaseClient::new(tool.channel.clone());
-        leases
-            .lease_keep_alive(requests)
-            .await?
-            .into_inner()
-            .message()
-            .await
+        let requests = caller.request(tokio_stream::iter([pb::LeaseKeepAliveRequest { id }]));
+        let mut leases = LeaseClient::new(caller.channel.clone());
+        let mut responses = leases.lease_keep_alive(requests).await?.into_inner();
+        responses.message().await
     };
-    admitted! {
-        "keys" => leases.lease_time_to_live(tool.request(pb::LeaseTimeToLiveRequest { id, keys: true })),
-        "list" => leases.lease_leases(tool.request(pb::LeaseLeasesRequest {})),
+    allowed_calls! {
+        "keys" => leases.lease_time_to_live(caller.request(pb::LeaseTimeToLiveRequest { id, keys: true })),
+        "list" => leases.lease_leases(caller.request(pb::LeaseLeasesRequest {})),
         "keep_alive" => keep_alive,
-        "revoke" => leases.lease_revoke(tool.request(pb::LeaseRevokeRequest { id })),
+        "revoke" => leases.lease_revoke(caller.request(pb::LeaseRevokeRequest { id })),
     }
 }
 
@@ -171,14 +174,17 @@ async fn every_call_checks_the_certificate_and_the_user() {
     let kindling = client_with_identity(&cluster, "service/kindling");
     let node = client_with_identity(&cluster, "node/n1");
 
-    // While auth is disabled, only the certificate counts.
+    // While auth is disabled, only the certificate counts. Operators administer the cluster. Kindling, the
+    // service that adds machines, may only change members.
     assert_eq!(allowed_admin_calls(&operator).await.len(), ADMIN_CALL_COUNT);
-    assert_eq!(allowed_admin_calls(&flashdns).await, NONE);
-    assert_eq!(allowed_admin_calls(&node).await, NONE);
+    assert_eq!(allowed_admin_calls(&flashdns).await, NO_CALLS);
+    assert_eq!(allowed_admin_calls(&node).await, NO_CALLS);
     assert_eq!(
         allowed_admin_calls(&kindling).await,
         ["member_remove", "member_update", "member_promote"]
     );
+
+    // A service has full access to its own keys, and may read another service's public keys.
     assert_eq!(
         allowed_key_calls(&flashdns, "/flashdns/v1/x").await.len(),
         KEY_CALL_COUNT
@@ -187,31 +193,38 @@ async fn every_call_checks_the_certificate_and_the_user() {
         allowed_key_calls(&flashdns, "/aegis/v1/public/x").await,
         READ_CALLS
     );
-    assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/secret/x").await, NONE);
+    assert_eq!(allowed_key_calls(&flashdns, "/aegis/v1/secret/x").await, NO_CALLS);
+
+    // A node has access to its own session only.
     assert_eq!(
         allowed_key_calls(&node, "/plasmavmc/v1/sessions/n1").await.len(),
         KEY_CALL_COUNT
     );
-    assert_eq!(allowed_key_calls(&node, "/plasmavmc/v1/sessions/n2").await, NONE);
+    assert_eq!(
+        allowed_key_calls(&node, "/plasmavmc/v1/sessions/n2").await,
+        NO_CALLS
+    );
 
     enable_auth_and_check_users(&cluster, &operator, &flashdns).await;
 }
 
 /// With auth enabled, `alice` may use the keys `a..c`, and `root` has the root role.
 async fn enable_auth_and_check_users(cluster: &Cluster, operator: &RawClient, flashdns: &RawClient) {
-    let tool = RawClient::connect(cluster, 0);
-    tool.set_up().await;
-    let alice = tool.with_token(&tool.authenticate("alice").await.unwrap());
-    let root = tool.with_token(&tool.authenticate("root").await.unwrap());
+    let anonymous = RawClient::connect(cluster, 0);
+    anonymous.enable_auth_for_root_and_alice().await;
+    let alice = anonymous.signed_in_as("alice").await;
+    let root = anonymous.signed_in_as("root").await;
     assert_eq!(allowed_admin_calls(&root).await.len(), ADMIN_CALL_COUNT);
-    assert_eq!(allowed_admin_calls(&alice).await, NONE);
+    assert_eq!(allowed_admin_calls(&alice).await, NO_CALLS);
     assert_eq!(allowed_key_calls(&alice, "a").await.len(), KEY_CALL_COUNT);
-    assert_eq!(allowed_key_calls(&alice, "z").await, NONE);
+    assert_eq!(allowed_key_calls(&alice, "z").await, NO_CALLS);
+
+    // Access to a lease follows from access to its keys.
     assert_eq!(
         allowed_lease_calls(&alice, &root, "a").await,
         ["keys", "list", "keep_alive", "revoke"]
     );
-    assert_eq!(allowed_lease_calls(&alice, &root, "z").await, NONE);
+    assert_eq!(allowed_lease_calls(&alice, &root, "z").await, NO_CALLS);
     let allowed_for_service = allowed_lease_calls(flashdns, operator, "/aegis/v1/secret/x").await;
     assert!(
         !allowed_for_service.contains(&"keys") && !allowed_for_service.contains(&"revoke"),
@@ -235,10 +248,11 @@ async fn enable_auth_and_check_users(cluster: &Cluster, operator: &RawClient, fl
 async fn the_peer_port_serves_only_members_of_this_cluster() {
     let cluster = Cluster::start(1).await;
     let connect = |identity| PeerClient::new(cluster.channel_as(identity, &cluster.members[0].peer));
-    let call_count = 8;
-    for (identity, allowed_count) in [("operator/root", 0), ("service/chainfire", call_count)] {
+    // Only `service/chainfire`, the identity of the members, may make the calls.
+    let peer_call_count = 8;
+    for (identity, allowed_count) in [("operator/root", 0), ("service/chainfire", peer_call_count)] {
         let mut client = connect(identity);
-        let names = admitted! {
+        let names = allowed_calls! {
             "deliver" => client.deliver(tokio_stream::empty()),
             "renew_leases" => client.renew_leases(peer::RenewLeasesRequest::default()),
             "renew_lease" => client.renew_lease(peer::RenewLeaseRequest::default()),
@@ -251,20 +265,17 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         assert_eq!(names.len(), allowed_count, "{identity}: {names:?}");
     }
 
+    // Impersonate the member to itself. Its `hello` response tells how it identifies itself in frames.
     let mut member = connect("service/chainfire");
-    let sender_info = member
-        .hello(peer::HelloRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .sender
-        .unwrap();
+    let hello = member.hello(peer::HelloRequest::default()).await.unwrap();
+    let sender_info = hello.into_inner().sender.unwrap();
     wait_until_another_disk_is_refused(&mut member, &sender_info).await;
 
     check_frames_need_a_matching_sender(&mut member, &sender_info).await;
 }
 
-/// Retries, because the cluster records a member's disk id only shortly after the member starts.
+/// The disk id is a random number that identifies a member's Raft log, so another id means that the member
+/// has lost its log. This retries, because the cluster records the id only shortly after the member starts.
 async fn wait_until_another_disk_is_refused(
     member: &mut PeerClient<tonic::transport::Channel>,
     sender_info: &peer::Sender,
@@ -291,7 +302,8 @@ async fn check_frames_need_a_matching_sender(
     member: &mut PeerClient<tonic::transport::Channel>,
     sender_info: &peer::Sender,
 ) {
-    let other = sender_info.member ^ 1;
+    let other_member = sender_info.member ^ 1;
+    // `sender` identifies the sender of the frame, and `from` the author of the Raft message inside it.
     for (case, sender, from, is_accepted) in [
         ("itself", sender_info.clone(), sender_info.member, true),
         (
@@ -303,14 +315,19 @@ async fn check_frames_need_a_matching_sender(
             sender_info.member,
             false,
         ),
-        ("another member's message", sender_info.clone(), other, false),
+        (
+            "another member's message",
+            sender_info.clone(),
+            other_member,
+            false,
+        ),
         (
             "an unknown member",
             peer::Sender {
-                member: other,
+                member: other_member,
                 ..Default::default()
             },
-            other,
+            other_member,
             false,
         ),
     ] {
@@ -327,8 +344,8 @@ async fn check_frames_need_a_matching_sender(
     }
 }
 
-/// Keeps the status only if the caller's identity was rejected. The refusal of an empty join request then
-/// does not count as a denial.
+/// An empty join request is denied even for a member. To tell that from a rejected identity, this turns every
+/// other error into one that does not count as a denial.
 fn keep_only_identity_error(status: Status) -> Status {
     if status.message().contains("only cluster members") {
         status
@@ -350,6 +367,8 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
     let added = test_env::wait::until_async("the learner is added", WAIT_TIMEOUT, add).await;
     let added = added.into_inner();
     let id = added.member.unwrap().id;
+
+    // The new member's frames are accepted until it is removed.
     let message = PeerMessage {
         from: id,
         ..Default::default()
@@ -394,16 +413,17 @@ async fn a_signed_token_of_a_future_revision_is_refused() {
         Cluster::start_with(1, &settings).await,
     ];
     let [original, restored] = clusters.each_ref().map(|cluster| RawClient::connect(cluster, 0));
-    original.set_up().await;
-    restored.set_up().await;
-    let current = original.authenticate("alice").await.unwrap();
-    assert_eq!(restored.with_token(&current).put("a").await, Ok(()));
+    original.enable_auth_for_root_and_alice().await;
+    restored.enable_auth_for_root_and_alice().await;
+    let current_token = original.authenticate("alice").await.unwrap();
+    assert_eq!(restored.with_token(&current_token).put("a").await, Ok(()));
 
-    let root = original.with_token(&original.authenticate("root").await.unwrap());
+    // An auth change raises the auth revision of `original` only, and new tokens carry that revision.
+    let root = original.signed_in_as("root").await;
     root.add_role("another").await;
-    let future = original.authenticate("alice").await.unwrap();
+    let future_token = original.authenticate("alice").await.unwrap();
     assert_eq!(
-        restored.with_token(&future).put("a").await,
+        restored.with_token(&future_token).put("a").await,
         refused(Code::Unauthenticated, INVALID_TOKEN)
     );
 }

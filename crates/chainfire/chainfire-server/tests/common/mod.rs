@@ -1,5 +1,7 @@
 //! Test fixture: a cluster of `test_cluster` members, with support for adding members, injecting disk faults
 //! and bugs, and running etcdctl.
+//!
+//! Each member is a process that runs this test binary again, with [`child`] as its entry point.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -27,6 +29,10 @@ use test_env::wait;
 
 /// Default timeout for waits in these tests.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Environment variable that names the bug to inject into a member.
+const MEMBER_BUG_ENV_VAR: &str = "CHAINFIRE_TEST_MEMBER_BUG";
+/// The configuration line that lets clients on loopback connect without TLS.
+const ALLOW_PLAINTEXT: &str = "plaintext_loopback = true";
 
 pub struct Cluster {
     pub members: Vec<Member>,
@@ -73,7 +79,7 @@ impl Cluster {
             member.configure(
                 &cluster.pki,
                 &cluster.members,
-                &format!("{PLAINTEXT}\n{extra_config}"),
+                &format!("{ALLOW_PLAINTEXT}\n{extra_config}"),
             );
         }
         for member in &mut cluster.members {
@@ -92,7 +98,8 @@ impl Cluster {
         let n = self.members.len();
         let mut member = Member::new(&self.pki, &format!("m{n}"));
         if nix::unistd::geteuid().is_root() {
-            // Network partitions select a member's packets by this group id.
+            // The member runs with a Unix group id of its own, for which its unique peer port serves. Tests
+            // that partition the network select its packets by that id.
             member.group = member.peer_port().into();
         }
         self.members.push(member);
@@ -102,7 +109,7 @@ impl Cluster {
     /// Writes the configuration with which a member joins the running members.
     pub fn configure_joining(&self, joining: usize, extra_config: &str) {
         let joining = &self.members[joining];
-        let settings = format!("{PLAINTEXT}\ninitial_cluster_state = \"existing\"\n{extra_config}");
+        let settings = format!("{ALLOW_PLAINTEXT}\ninitial_cluster_state = \"existing\"\n{extra_config}");
         let listed = self
             .members
             .iter()
@@ -120,13 +127,13 @@ impl Cluster {
     }
 
     /// A client with an identity (`operator/root`, `service/aegis`, ...).
-    pub fn client(&self, path: &str) -> Client {
-        self.pki.client(self.endpoints(), path)
+    pub fn client(&self, identity: &str) -> Client {
+        self.pki.client(self.endpoints(), identity)
     }
 
     /// A client with an identity that talks to one member only.
-    pub fn client_of(&self, member: usize, path: &str) -> Client {
-        self.pki.client([self.members[member].client.clone()], path)
+    pub fn client_of(&self, member: usize, identity: &str) -> Client {
+        self.pki.client([self.members[member].client.clone()], identity)
     }
 
     /// A client without a certificate, like etcdctl.
@@ -177,7 +184,7 @@ impl Cluster {
         self.etcdctl_command().args(args).output().unwrap()
     }
 
-    /// Runs etcdctl against all members; `None` when it is not installed.
+    /// Runs etcdctl against all members in plain text. Returns `None` if etcdctl is not installed.
     pub fn etcdctl(&self, args: &[&str]) -> Option<std::process::Output> {
         Command::new("etcdctl")
             .env("ETCDCTL_API", "3")
@@ -188,21 +195,18 @@ impl Cluster {
     }
 }
 
-/// Environment variable that names the bug to inject into a member.
-const MEMBER_BUG_ENV_VAR: &str = "CHAINFIRE_TEST_MEMBER_BUG";
-const PLAINTEXT: &str = "plaintext_loopback = true";
-
+/// Runs one member, on a disk that can inject faults.
 #[test]
 #[ignore = "entry point of a child process"]
 fn child() {
-    test_cluster::child::run(WAIT_TIMEOUT, async |_, path, tasks| {
+    test_cluster::child::run(WAIT_TIMEOUT, async |_, config_path, tasks| {
         if let Ok(bug) = std::env::var(MEMBER_BUG_ENV_VAR) {
             assert!(chainfire_core::planted::plant(&bug), "no such bug: {bug}");
         }
-        let config: chainfire_server::Config = hearth_service::config::load(path)?;
+        let config: chainfire_server::Config = hearth_service::config::load(config_path)?;
         hearth_service::telemetry::init(&config.service);
-        let fault = path.with_file_name(disk::FAULT_FILE_NAME);
-        let disk = std::sync::Arc::new(disk::FaultyDisk { fault_file: fault });
+        let fault_file = config_path.with_file_name(disk::FAULT_FILE_NAME);
+        let disk = std::sync::Arc::new(disk::FaultyDisk { fault_file });
         Ok(chainfire_server::run_on(config, tasks, disk).await?)
     });
 }

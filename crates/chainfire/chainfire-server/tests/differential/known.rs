@@ -1,4 +1,7 @@
 //! The known differences between Chainfire and the various versions of etcd, each with its reason.
+//!
+//! The differential fuzzer sends each request, a [`Step`], to both servers. If their responses differ, it
+//! fails unless this module explains the difference.
 
 use std::fmt;
 
@@ -73,7 +76,10 @@ pub fn reference_step(step: &Step) -> Step {
         range.min_create_revision,
         range.max_create_revision,
     ];
-    if range.sort_order == 0 && range.sort_target() != SortTarget::Key && filters == [0; 4] {
+    let has_filter = filters.iter().any(|revision| *revision != 0);
+    let has_sort_order = range.sort_order != 0;
+    let has_sort_target = range.sort_target() != SortTarget::Key;
+    if has_sort_target && !has_sort_order && !has_filter {
         Step::Range(range.clone())
     } else {
         step.clone()
@@ -88,14 +94,7 @@ pub fn explain_difference(
     etcd: &StepResponse,
 ) -> Option<&'static str> {
     let step = &reference_step(step);
-    let equal_without_leases = || {
-        let mut chainfire = chainfire.clone();
-        let mut etcd = etcd.clone();
-        clear_leases(&mut chainfire);
-        clear_leases(&mut etcd);
-        chainfire == etcd || equal_ignoring_ties(step, &chainfire, &etcd)
-    };
-    if version >= Version::new(3, 7) && equal_without_leases() {
+    if version >= Version::new(3, 7) && equal_ignoring_leases(step, chainfire, etcd) {
         return Some("etcd 3.7 serves keys_only from its index, which does not store the keys' leases");
     }
     if equal_ignoring_ties(step, chainfire, etcd) {
@@ -112,15 +111,19 @@ pub fn explain_difference(
              Chainfire requires permission for the attached keys",
         );
     }
-    if version >= Version::new(3, 6) && refused_for_two_reasons(chainfire, etcd) {
+    let put_errors = [OpError::LeaseNotFound, OpError::KeyNotFound];
+    let range_errors = [OpError::Compacted, OpError::FutureRevision];
+    if version >= Version::new(3, 6)
+        && failed_with(chainfire, &put_errors)
+        && failed_with(etcd, &range_errors)
+    {
         return Some(
             "a transaction has two errors: etcd 3.6 checks its ranges first, 3.4 and Chainfire its puts",
         );
     }
-    let has_error = |response: &StepResponse, error: OpError| matches!(response, StepResponse::Refused(_, text) if text == error.text());
     if version >= Version::new(3, 7)
-        && has_error(chainfire, OpError::KeyNotFound)
-        && has_error(etcd, OpError::LeaseNotFound)
+        && failed_with(chainfire, &[OpError::KeyNotFound])
+        && failed_with(etcd, &[OpError::LeaseNotFound])
         && matches!(step, Step::Txn(txn) if needs_key_and_lease(txn))
     {
         return Some(
@@ -136,6 +139,7 @@ fn needs_key_and_lease(txn: &pb::TxnRequest) -> bool {
         .iter()
         .chain(&txn.failure)
         .any(|op| match &op.request {
+            // With `ignore_value`, a put keeps the key's current value, so the key must exist.
             Some(Request::RequestPut(put)) => put.ignore_value && put.lease != 0,
             Some(Request::RequestTxn(txn)) => needs_key_and_lease(txn),
             _ => false,
@@ -160,15 +164,21 @@ pub fn explain_auth_difference(chainfire: &Outcome, etcd: &Outcome) -> Option<&'
     None
 }
 
-/// Whether Chainfire reported an error of a put where etcd reported an error of a range.
-fn refused_for_two_reasons(chainfire: &StepResponse, etcd: &StepResponse) -> bool {
-    let put_errors = [OpError::LeaseNotFound, OpError::KeyNotFound];
-    let range_errors = [OpError::Compacted, OpError::FutureRevision];
-    let is_one_of = |response: &StepResponse, errors: &[OpError]| match response {
+/// Whether `response` is one of `errors`.
+fn failed_with(response: &StepResponse, errors: &[OpError]) -> bool {
+    match response {
         StepResponse::Refused(_, text) => errors.iter().any(|error| error.text() == text),
         _ => false,
-    };
-    is_one_of(chainfire, &put_errors) && is_one_of(etcd, &range_errors)
+    }
+}
+
+/// Whether the responses differ only in the leases of pairs without a value, and in the order of ties.
+fn equal_ignoring_leases(step: &Step, chainfire: &StepResponse, etcd: &StepResponse) -> bool {
+    let mut chainfire = chainfire.clone();
+    let mut etcd = etcd.clone();
+    clear_leases(&mut chainfire);
+    clear_leases(&mut etcd);
+    chainfire == etcd || equal_ignoring_ties(step, &chainfire, &etcd)
 }
 
 /// Clears the lease of every pair without a value in the range results of a response.
@@ -218,14 +228,16 @@ fn same_txn(request: &pb::TxnRequest, chainfire: &pb::TxnResponse, etcd: &pb::Tx
     } else {
         &request.failure
     };
-    let replies = chainfire.responses.iter().zip(&etcd.responses);
-    chainfire.succeeded == etcd.succeeded
+    let has_same_summary = chainfire.succeeded == etcd.succeeded
         && chainfire.header == etcd.header
-        && chainfire.responses.len() == etcd.responses.len()
-        && ops
-            .iter()
-            .zip(replies)
-            .all(|(op, (chainfire, etcd))| same_op(op, chainfire, etcd))
+        && chainfire.responses.len() == etcd.responses.len();
+    if !has_same_summary {
+        return false;
+    }
+    let replies = chainfire.responses.iter().zip(&etcd.responses);
+    ops.iter()
+        .zip(replies)
+        .all(|(op, (chainfire, etcd))| same_op(op, chainfire, etcd))
 }
 
 fn same_op(op: &pb::RequestOp, chainfire: &pb::ResponseOp, etcd: &pb::ResponseOp) -> bool {
@@ -250,21 +262,29 @@ fn same_range(request: &pb::RangeRequest, chainfire: &pb::RangeResponse, etcd: &
     if chainfire == etcd {
         return true;
     }
-    fn sort_keys(target: SortTarget, reply: &pb::RangeResponse) -> Vec<(i64, &[u8])> {
-        reply.kvs.iter().map(|kv| sort_key(target, kv)).collect()
+    // Keys are unique, so sorting by key has no ties.
+    let target = request.sort_target();
+    let may_reorder_ties = chainfire.count >= MIN_UNSTABLE_SORT_LEN && target != SortTarget::Key;
+    let has_same_summary =
+        chainfire.header == etcd.header && chainfire.more == etcd.more && chainfire.count == etcd.count;
+    if !may_reorder_ties || !has_same_summary {
+        return false;
     }
-    let sorted = |reply: &pb::RangeResponse| {
-        let mut kvs = reply.kvs.clone();
-        kvs.sort_by(|a, b| a.key.cmp(&b.key));
-        kvs
-    };
-    chainfire.count >= MIN_UNSTABLE_SORT_LEN
-        && request.sort_target() != SortTarget::Key
-        && chainfire.header == etcd.header
-        && chainfire.more == etcd.more
-        && chainfire.count == etcd.count
-        && sort_keys(request.sort_target(), chainfire) == sort_keys(request.sort_target(), etcd)
-        && (chainfire.more || sorted(chainfire) == sorted(etcd))
+    if sort_keys(target, chainfire) != sort_keys(target, etcd) {
+        return false;
+    }
+    let was_limit_reached = chainfire.more;
+    was_limit_reached || pairs_in_key_order(chainfire) == pairs_in_key_order(etcd)
+}
+
+fn pairs_in_key_order(reply: &pb::RangeResponse) -> Vec<KeyValue> {
+    let mut kvs = reply.kvs.clone();
+    kvs.sort_by(|a, b| a.key.cmp(&b.key));
+    kvs
+}
+
+fn sort_keys(target: SortTarget, reply: &pb::RangeResponse) -> Vec<(i64, &[u8])> {
+    reply.kvs.iter().map(|kv| sort_key(target, kv)).collect()
 }
 
 /// Returns the field that a pair is sorted by. It is either a number or bytes; the other half is constant.

@@ -12,7 +12,8 @@
 //! - An open-ended delete (range end `\0`) and a put in one transaction. etcd 3.4 does not notice that both
 //!   write the same key, but Chainfire does.
 //! - A delete with an inverted range in a transaction. The result is an artefact of etcd's interval tree.
-//! - A delete whose range spans `/`. Chainfire refuses it for a caller without a certificate.
+//! - A delete whose range spans `/`. That range includes the keys of Hearth's services, so Chainfire refuses
+//!   it for a caller without a certificate.
 //! - Cancelling a watcher that compaction has already cancelled. etcd responds to each such request, and
 //!   keeps the watcher's id in use.
 //! - Lease expiry, whose timing depends on clocks. `tests/cluster.rs` and the simulation cover it.
@@ -89,7 +90,8 @@ struct ServerPair {
 }
 
 impl ServerPair {
-    /// Starts both servers. Returns `None` if etcd is not installed.
+    /// Starts both servers, and injects the named `bug`, if any, into Chainfire. Returns `None` if etcd is
+    /// not installed.
     async fn start(bug: Option<&str>) -> Option<ServerPair> {
         // Start one pair at a time, because a port counts as free until its server has bound it.
         static STARTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -134,21 +136,25 @@ impl ServerPair {
         let mut random = Random::new(seed);
         let mut watchers = WatchStreams::open(&self.chainfire, &self.etcd, self.watch_timeout).await;
         let mut refused = 0;
+        // The newest revision that a response has reported.
         let mut revision = 1;
-        let mut next_watcher = 1;
-        let mut compacted = 0;
+        // Watcher ids are consecutive, so the id `MAX_WATCHERS` below this one is the oldest.
+        let mut next_watch_id = 1;
+        // 0 until the first compaction.
+        let mut compacted_revision = 0;
         for n in 0..steps {
             let step = Step::random(
                 &mut random,
                 revision,
-                next_watcher,
+                next_watch_id,
                 self.version.has_range_stream(),
             );
             let with_context = |detail: String| format!("seed {seed}, step {n}: {step:#?}\n{detail}");
             // The events that a watcher gets before it is cancelled depend on how far it has caught up.
             // Comparing first makes sure that all watchers are up to date.
             let affects_watchers = matches!(step, Step::Compact(_) | Step::Watch(_) | Step::Unwatch(_));
-            if affects_watchers || n % WATCH_COMPARE_INTERVAL == WATCH_COMPARE_INTERVAL - 1 {
+            let is_comparison_due = (n + 1).is_multiple_of(WATCH_COMPARE_INTERVAL);
+            if affects_watchers || is_comparison_due {
                 watchers.compare(revision).await.map_err(with_context)?;
             }
 
@@ -158,23 +164,26 @@ impl ServerPair {
                     let mut create = create.clone();
                     // etcd keeps the id of a compacted watcher in use, so do not reuse it.
                     if watchers.is_canceled(create.watch_id) {
-                        create.watch_id = next_watcher;
+                        create.watch_id = next_watch_id;
                     }
-                    if compacted > 0
-                        && create.start_revision == compacted
-                        && self.version.drops_deletion_at_compact_revision()
-                    {
+                    // Old etcd releases lose a deletion at the compaction revision, so start after it.
+                    let starts_at_compaction =
+                        compacted_revision > 0 && create.start_revision == compacted_revision;
+                    if starts_at_compaction && self.version.drops_deletion_at_compact_revision() {
                         create.start_revision += 1;
                     }
+
                     watchers.create(&create).await;
-                    if (1..=revision).contains(&create.start_revision) {
+                    let starts_in_the_past = (1..=revision).contains(&create.start_revision);
+                    if starts_in_the_past {
                         tokio::time::sleep(WATCH_CATCH_UP_DELAY).await;
                     }
                     watchers.compare(revision).await.map_err(with_context)?;
-                    next_watcher += 1;
-                    if next_watcher > MAX_WATCHERS {
+
+                    next_watch_id += 1;
+                    if next_watch_id > MAX_WATCHERS {
                         // Cancel the oldest watcher.
-                        watchers.cancel(next_watcher - MAX_WATCHERS).await;
+                        watchers.cancel(next_watch_id - MAX_WATCHERS).await;
                         // Compare before the next write, whose event would otherwise race with the
                         // cancellation.
                         watchers.compare(revision).await.map_err(with_context)?;
@@ -189,16 +198,18 @@ impl ServerPair {
                 _ => {}
             }
 
-            let etcd = self.compare_responses(&step).await.map_err(with_context)?;
+            let etcd_response = self.compare_responses(&step).await.map_err(with_context)?;
             if let Step::Compact(compaction) = &step
-                && !etcd.is_refusal()
+                && !etcd_response.is_refusal()
             {
-                compacted = compaction.revision;
+                compacted_revision = compaction.revision;
             }
-            if etcd.is_refusal() {
+            if etcd_response.is_refusal() {
                 refused += 1;
             }
-            revision = etcd.revision().unwrap_or(revision).max(revision);
+            if let Some(reported_revision) = etcd_response.revision() {
+                revision = revision.max(reported_revision);
+            }
         }
         watchers.compare(revision).await?;
         Ok(RunStats {
@@ -266,21 +277,25 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
     run_seed(chosen_seed().unwrap_or(1), steps).await;
 }
 
-/// Runs successive seeds on several server pairs concurrently, until `ops` requests have been sent.
-async fn long_run(ops: u64, steps: usize) {
-    let pairs = 2;
+/// Runs successive seeds on several server pairs concurrently, until `total_requests` have been sent.
+async fn long_run(total_requests: u64, steps: usize) {
+    let concurrent_pairs = 2;
     let first_seed = 1000;
-    let seeds = ops.div_ceil(steps as u64);
-    let next = AtomicU64::new(0);
+    let seeds = total_requests.div_ceil(steps as u64);
+    let next_index = AtomicU64::new(0);
     let worker = || async {
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds || !run_seed(first_seed + seed, steps).await {
+            let index = next_index.fetch_add(1, Ordering::Relaxed);
+            if index >= seeds {
+                return;
+            }
+            let is_etcd_installed = run_seed(first_seed + index, steps).await;
+            if !is_etcd_installed {
                 return;
             }
         }
     };
-    futures::future::join_all((0..pairs).map(|_| worker())).await;
+    futures::future::join_all((0..concurrent_pairs).map(|_| worker())).await;
     println!(
         "{} requests over {seeds} seeds: no unexplained difference",
         seeds * steps as u64

@@ -1,6 +1,8 @@
 //! Deterministic generator of random requests.
 //!
-//! Throughout, `newest` is the store's current revision.
+//! Throughout, `newest` is the store's current revision. As in etcd's API, an empty range end selects a
+//! single key, the range end `\0` means "to the last key", and 0 means "not set" for revisions, limits and
+//! leases.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request as Op};
@@ -24,6 +26,7 @@ pub struct Random {
 impl Random {
     pub fn new(seed: u64) -> Random {
         Random {
+            // Spread small seeds over all bits, and avoid the state 0, which xorshift never leaves.
             state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             avoid_inverted_ranges: false,
             last_key: Bytes::new(),
@@ -39,7 +42,7 @@ impl Random {
     }
 
     /// Like [`Self::below`], but signed.
-    pub fn number(&mut self, end: u64) -> i64 {
+    pub fn signed_below(&mut self, end: u64) -> i64 {
         self.below(end).cast_signed()
     }
 
@@ -73,7 +76,8 @@ impl Random {
         let end = self.pick(&[
             b"", b"", b"", b"", b"b", b"c", b"z", b"\0", b"a", b"k20", b"l", b"\xff", b"\0\0",
         ]);
-        if self.avoid_inverted_ranges && end != "\0" && end <= self.last_key {
+        let is_inverted = end != "\0" && end <= self.last_key;
+        if self.avoid_inverted_ranges && is_inverted {
             return Bytes::new();
         }
         end
@@ -84,44 +88,52 @@ impl Random {
         if self.one_in(2) {
             0
         } else {
-            (newest + 2 - self.number(30)).max(0)
+            (newest + 2 - self.signed_below(30)).max(0)
         }
     }
 
     pub fn lease_id(&mut self) -> i64 {
-        1 + self.number(6)
+        1 + self.signed_below(6)
     }
 
     /// Generates a lease ID, or more often 0 for no lease.
-    fn lease(&mut self) -> i64 {
+    fn lease_id_or_none(&mut self) -> i64 {
         if self.one_in(3) { self.lease_id() } else { 0 }
     }
 
-    pub fn range(&mut self, newest: i64) -> pb::RangeRequest {
-        let filter = |random: &mut Random| {
-            if random.one_in(6) {
-                (newest - random.number(20)).max(0)
-            } else {
-                0
-            }
-        };
-        pb::RangeRequest {
-            key: self.key(),
-            range_end: self.range_end(),
-            limit: if self.one_in(2) { self.number(5) } else { 0 },
-            revision: self.revision(newest),
-            sort_order: i32::try_from(self.below(3)).unwrap(),
-            sort_target: i32::try_from(self.below(5)).unwrap(),
-            serializable: self.one_in(4),
-            keys_only: self.one_in(4),
-            count_only: self.one_in(6),
-            min_mod_revision: filter(self),
-            max_mod_revision: filter(self),
-            min_create_revision: filter(self),
-            max_create_revision: filter(self),
+    /// Generates a bound on the revisions of a range's pairs, or more often 0 for no bound.
+    fn revision_filter(&mut self, newest: i64) -> i64 {
+        if self.one_in(6) {
+            (newest - self.signed_below(20)).max(0)
+        } else {
+            0
         }
     }
 
+    /// Generates a value of a protobuf enum that has `variant_count` variants.
+    fn enum_value(&mut self, variant_count: u64) -> i32 {
+        i32::try_from(self.below(variant_count)).unwrap()
+    }
+
+    pub fn range(&mut self, newest: i64) -> pb::RangeRequest {
+        pb::RangeRequest {
+            key: self.key(),
+            range_end: self.range_end(),
+            limit: if self.one_in(2) { self.signed_below(5) } else { 0 },
+            revision: self.revision(newest),
+            sort_order: self.enum_value(3),
+            sort_target: self.enum_value(5),
+            serializable: self.one_in(4),
+            keys_only: self.one_in(4),
+            count_only: self.one_in(6),
+            min_mod_revision: self.revision_filter(newest),
+            max_mod_revision: self.revision_filter(newest),
+            min_create_revision: self.revision_filter(newest),
+            max_create_revision: self.revision_filter(newest),
+        }
+    }
+
+    /// Generates a value that is mostly tiny, rarely large, and very rarely too large.
     fn value(&mut self) -> Bytes {
         match self.below(400) {
             0 => {
@@ -147,7 +159,7 @@ impl Random {
             lease: if ignore_lease && !self.one_in(8) {
                 0
             } else {
-                self.lease()
+                self.lease_id_or_none()
             },
             prev_kv: self.one_in(2),
             ignore_value,
@@ -155,22 +167,32 @@ impl Random {
         }
     }
 
-    pub fn delete(&mut self, in_txn: bool) -> pb::DeleteRangeRequest {
+    /// Generates a delete request to be sent on its own.
+    pub fn delete(&mut self) -> pb::DeleteRangeRequest {
         let mut key = self.key();
-        let mut range_end = self.range_end();
-        // A client without a certificate may not delete a range that spans the prefixes of Hearth's services.
+        let range_end = self.range_end();
+        // A client without a certificate may not delete the keys of Hearth's services, which start with `/`.
+        // Of the generated keys, those that start with `\0` sort before them, so move such a range's start.
         if key.starts_with(b"\0") && !range_end.is_empty() {
             key = Bytes::from_static(b"a");
-        }
-        // Avoid the accidental behaviours of etcd 3.4 that are listed in `mod.rs`.
-        if in_txn && !range_end.is_empty() && (range_end == "\0" || range_end <= key) {
-            range_end = Bytes::new();
         }
         pb::DeleteRangeRequest {
             key,
             range_end,
             prev_kv: self.one_in(2),
         }
+    }
+
+    /// Generates a delete request for a transaction. An open-ended or inverted range becomes a single key,
+    /// because etcd 3.4 handles those in accidental ways in a transaction.
+    fn delete_in_txn(&mut self) -> pb::DeleteRangeRequest {
+        let mut delete = self.delete();
+        let is_open_ended = delete.range_end == "\0";
+        let is_inverted = delete.range_end <= delete.key;
+        if is_open_ended || is_inverted {
+            delete.range_end = Bytes::new();
+        }
+        delete
     }
 
     /// Returns either `revision` or 0, which is the revision of a missing key.
@@ -180,9 +202,9 @@ impl Random {
 
     fn compare(&mut self, newest: i64) -> pb::Compare {
         use pb::compare::CompareTarget as Target;
-        let recent_revision = (newest - self.number(10)).max(0);
+        let recent_revision = (newest - self.signed_below(10)).max(0);
         let (target, value) = match self.below(5) {
-            0 => (Target::Version, TargetUnion::Version(self.number(4))),
+            0 => (Target::Version, TargetUnion::Version(self.signed_below(4))),
             1 => (
                 Target::Create,
                 TargetUnion::CreateRevision(self.revision_or_missing(recent_revision)),
@@ -192,10 +214,10 @@ impl Random {
                 TargetUnion::ModRevision(self.revision_or_missing(recent_revision)),
             ),
             3 => (Target::Value, TargetUnion::Value(self.pick(&[b"", b"x", b"y"]))),
-            _ => (Target::Lease, TargetUnion::Lease(self.lease())),
+            _ => (Target::Lease, TargetUnion::Lease(self.lease_id_or_none())),
         };
         pb::Compare {
-            result: i32::try_from(self.below(4)).unwrap(),
+            result: self.enum_value(4),
             target: target.into(),
             key: self.key(),
             target_union: if self.one_in(10) { None } else { Some(value) },
@@ -206,21 +228,22 @@ impl Random {
     fn ops(&mut self, newest: i64, depth: u64) -> Vec<pb::RequestOp> {
         // Occasionally exceed the limit of 128 operations.
         let count = if self.one_in(150) { 130 } else { self.below(4) };
-        (0..count)
-            .map(|_| {
-                // The last two choices nest a transaction.
-                let choices = if depth < MAX_TXN_DEPTH { 8 } else { 6 };
-                let request = match self.below(choices) {
-                    0 | 1 => Op::RequestRange(self.range(newest)),
-                    2..=4 => Op::RequestPut(self.put()),
-                    5 => Op::RequestDeleteRange(self.delete(true)),
-                    _ => Op::RequestTxn(self.txn(newest, depth + 1)),
-                };
-                pb::RequestOp {
-                    request: if self.one_in(100) { None } else { Some(request) },
-                }
-            })
-            .collect()
+        (0..count).map(|_| self.op(newest, depth)).collect()
+    }
+
+    fn op(&mut self, newest: i64, depth: u64) -> pb::RequestOp {
+        // Choices 6 and 7 nest a transaction, so they are left out at the maximum depth.
+        let choices = if depth < MAX_TXN_DEPTH { 8 } else { 6 };
+        let request = match self.below(choices) {
+            0 | 1 => Op::RequestRange(self.range(newest)),
+            2..=4 => Op::RequestPut(self.put()),
+            5 => Op::RequestDeleteRange(self.delete_in_txn()),
+            _ => Op::RequestTxn(self.txn(newest, depth + 1)),
+        };
+        // Rarely leave the operation empty, which is invalid.
+        pb::RequestOp {
+            request: if self.one_in(100) { None } else { Some(request) },
+        }
     }
 
     pub fn txn(&mut self, newest: i64, depth: u64) -> pb::TxnRequest {
@@ -236,6 +259,7 @@ impl Random {
     /// the previous one to provoke an error.
     pub fn watcher(&mut self, newest: i64, id: i64) -> pb::WatchCreateRequest {
         let mut filters = Vec::new();
+        // The values of etcd's `FilterType`.
         let no_put = 0;
         let no_delete = 1;
         for filter in [no_put, no_delete] {
@@ -248,8 +272,8 @@ impl Random {
             range_end: self.range_end(),
             // In the past, in the future, at the beginning, or now.
             start_revision: match self.below(6) {
-                0 => (newest - self.number(40)).max(1),
-                1 => newest + 1 + self.number(10),
+                0 => (newest - self.signed_below(40)).max(1),
+                1 => newest + 1 + self.signed_below(10),
                 2 => 1,
                 _ => 0,
             },

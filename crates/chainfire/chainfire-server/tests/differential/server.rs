@@ -1,4 +1,5 @@
-//! A client for either server, and the key-value and lease requests that are sent through it.
+//! The differential fuzzer's side of both servers, etcd and Chainfire: starting etcd, a client that works
+//! with either, and the random key-value and lease requests ([`Step`]) that are sent through it.
 
 use std::{
     path::Path,
@@ -22,6 +23,7 @@ use super::{
     random::{MAX_TXN_DEPTH, Random},
 };
 
+/// An etcd process, which is killed on drop.
 pub struct Etcd(Child);
 
 impl Drop for Etcd {
@@ -38,6 +40,7 @@ fn default_etcd() -> String {
         return "etcd".to_owned();
     }
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/etcd");
+    // With `-n`, `go tool` builds the program and prints its path instead of running it.
     let build_output = Command::new("go")
         .args(["tool", "-n", "server"])
         .current_dir(module)
@@ -109,6 +112,7 @@ impl Interceptor for Token {
 
 type Stub = InterceptedService<Channel, Token>;
 
+/// The gRPC clients for one server.
 pub struct Server {
     pub channel: Channel,
     pub token: Token,
@@ -149,6 +153,7 @@ impl Server {
 #[derive(Debug, Clone)]
 pub enum Step {
     Range(pb::RangeRequest),
+    /// A range that is read through `RangeStream`.
     Stream(pb::RangeRequest),
     Put(pb::PutRequest),
     Delete(pb::DeleteRangeRequest),
@@ -160,6 +165,7 @@ pub enum Step {
     TimeToLive(pb::LeaseTimeToLiveRequest),
     Leases,
     Watch(pb::WatchCreateRequest),
+    /// Cancels the watcher with this id.
     Unwatch(i64),
 }
 
@@ -192,8 +198,8 @@ impl StepResponse {
             StepResponse::Grant(_)
             | StepResponse::KeepAlive(_)
             | StepResponse::TimeToLive(_)
-            | StepResponse::Leases(_) => &None,
-            StepResponse::Refused(..) => &None,
+            | StepResponse::Leases(_)
+            | StepResponse::Refused(..) => return None,
         };
         header.as_ref().map(|header| header.revision)
     }
@@ -225,17 +231,18 @@ fn normalize_txn_headers(reply: &mut pb::TxnResponse) {
 }
 
 impl Step {
-    /// Generates a random step. `has_range_stream` says whether the etcd under comparison supports `RangeStream`.
-    pub fn random(random: &mut Random, newest: i64, next_watcher: i64, has_range_stream: bool) -> Step {
-        let lease = |random: &mut Random| random.lease_id();
+    /// Generates a random step. `newest` is the store's current revision, and `next_watch_id` is the lowest
+    /// unused watcher id. `has_range_stream` says whether the etcd under comparison supports `RangeStream`.
+    pub fn random(random: &mut Random, newest: i64, next_watch_id: i64, has_range_stream: bool) -> Step {
+        // The width of each arm's range is the weight of that kind of step.
         match random.below(400) {
             0..=99 if has_range_stream && random.one_in(4) => Step::Stream(random.range(newest)),
             0..=99 => Step::Range(random.range(newest)),
             100..=199 => Step::Put(random.put()),
-            200..=239 => Step::Delete(random.delete(false)),
+            200..=239 => Step::Delete(random.delete()),
             240..=339 => Step::Txn(random.txn(newest, 0)),
             340..=347 => Step::Compact(pb::CompactionRequest {
-                revision: (newest - random.number(12)).max(0),
+                revision: (newest - random.signed_below(12)).max(0),
                 physical: true,
             }),
             348..=363 => {
@@ -244,22 +251,27 @@ impl Step {
                     9_000_000_001
                 } else {
                     // Too long to expire during the test.
-                    50_000 + random.number(100)
+                    50_000 + random.signed_below(100)
                 };
                 Step::Grant(pb::LeaseGrantRequest {
                     ttl,
-                    id: lease(random),
+                    id: random.lease_id(),
                 })
             }
-            364..=373 => Step::Revoke(pb::LeaseRevokeRequest { id: lease(random) }),
-            374..=379 => Step::KeepAlive(pb::LeaseKeepAliveRequest { id: lease(random) }),
+            364..=373 => Step::Revoke(pb::LeaseRevokeRequest {
+                id: random.lease_id(),
+            }),
+            374..=379 => Step::KeepAlive(pb::LeaseKeepAliveRequest {
+                id: random.lease_id(),
+            }),
             380..=388 => Step::TimeToLive(pb::LeaseTimeToLiveRequest {
-                id: lease(random),
+                id: random.lease_id(),
                 keys: random.one_in(2),
             }),
             389..=395 => Step::Leases,
-            396 | 397 => Step::Watch(random.watcher(newest, next_watcher)),
-            398 => Step::Unwatch(1 + random.number(next_watcher.max(1).cast_unsigned())),
+            396 | 397 => Step::Watch(random.watcher(newest, next_watch_id)),
+            398 => Step::Unwatch(1 + random.signed_below(next_watch_id.max(1).cast_unsigned())),
+            // A range with a negative limit.
             _ => Step::Range(pb::RangeRequest {
                 limit: -1,
                 ..random.range(newest)
@@ -274,11 +286,11 @@ impl Step {
     /// - Transactions are not nested, attach no keys to leases, and do not request `prev_kv` in puts, because
     ///   etcd 3.4 does not check the caller's permissions for these.
     pub fn random_for_auth(random: &mut Random, newest: i64, is_user: bool) -> Step {
-        let next_watcher = 1;
+        let next_watch_id = 1;
         let has_range_stream = false;
         // Draw until the step is of a usable kind.
         loop {
-            match Step::random(random, newest, next_watcher, has_range_stream) {
+            match Step::random(random, newest, next_watch_id, has_range_stream) {
                 Step::Watch(_) | Step::Unwatch(_) => {}
                 Step::Txn(_) => {
                     // Starting at the maximum depth rules out nesting.
@@ -292,6 +304,7 @@ impl Step {
                     return Step::Txn(txn);
                 }
                 step @ (Step::Range(_) | Step::Put(_) | Step::Delete(_)) => return step,
+                // What remains are compactions and lease requests, which only a user may send.
                 step if is_user => return step,
                 _ => {}
             }
@@ -302,6 +315,7 @@ impl Step {
     pub async fn run(self, server: &mut Server) -> StepResponse {
         let refused =
             |status: tonic::Status| StepResponse::Refused(status.code(), status.message().to_owned());
+        // Calls `$method` of the client `$stub`, and wraps the normalized reply in the variant `$kind`.
         macro_rules! call {
             ($kind:ident, $stub:ident, $method:ident, $message:expr) => {
                 server.$stub.$method($message).await.map(|reply| {

@@ -21,6 +21,8 @@ const STEPS: usize = 1500;
 const MAX_TOKENS: usize = 8;
 /// The user and the role with full access.
 const ROOT: &str = "root";
+/// The password that `restore_root` gives to root.
+const ROOT_PASSWORD: &str = "p";
 
 /// One request of etcd's Auth service.
 #[derive(Debug, Clone)]
@@ -46,6 +48,7 @@ pub enum AuthRequest {
 /// The result of an auth request: the response without the server's ids, or the error.
 #[derive(Debug, PartialEq, Clone)]
 pub enum Outcome {
+    /// The response in its `Debug` format.
     Done(String),
     /// The revision and the token. The token differs between servers, so it is not compared.
     Token(i64, String),
@@ -60,6 +63,8 @@ impl Outcome {
         }
     }
 }
+
+// In these lists, repeating an entry makes it more likely. An empty name is invalid.
 
 fn user(random: &mut Random) -> String {
     random.one_of(&[ROOT, "ann", "bob", "cid", "cid", "bob", "ann", "dan", ""])
@@ -79,9 +84,10 @@ fn password(random: &mut Random) -> String {
 fn permission(random: &mut Random) -> authpb::Permission {
     let key = random.key();
     let range_end = random.range_end();
-    let sum: i32 = key.iter().chain(&range_end).map(|byte| i32::from(*byte)).sum();
+    let byte_sum: i32 = key.iter().chain(&range_end).map(|byte| i32::from(*byte)).sum();
     authpb::Permission {
-        perm_type: sum % 3,
+        // The three types are read, write, and both.
+        perm_type: byte_sum % 3,
         key,
         range_end,
     }
@@ -107,8 +113,8 @@ impl AuthRequest {
             26..=29 => AuthRequest::UserGet(pb::AuthUserGetRequest { name: user(random) }),
             30 | 31 => AuthRequest::UserList,
             32..=34 => AuthRequest::UserDelete(pb::AuthUserDeleteRequest { name: user(random) }),
-            // Avoid the empty password: etcd 3.4 treats it as a password, but later releases and Chainfire as
-            // none.
+            // Avoid the empty password. etcd 3.4 accepts it as a password, whereas later releases and
+            // Chainfire take it to mean that the user has no password.
             35..=38 => AuthRequest::UserChangePassword(pb::AuthUserChangePasswordRequest {
                 name: user(random),
                 password: random.one_of(&["p", "p", "q"]),
@@ -139,15 +145,15 @@ impl AuthRequest {
         }
     }
 
-    /// Rewrites requests that etcd 3.4 handles differently from later releases and Chainfire. These refuse a
-    /// permission with an empty key, and hide the permissions that were granted to the `root` role on top of
-    /// its full access.
+    /// Rewrites the two requests that etcd 3.4 handles differently from later releases and Chainfire.
     fn adapt_to_old_etcd(&mut self) {
         match self {
+            // Only etcd 3.4 accepts a permission with an empty key.
             AuthRequest::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
                 perm: Some(grant),
                 ..
             }) if grant.key.is_empty() => grant.key = "\0".into(),
+            // Only etcd 3.4 lists the permissions granted to the `root` role on top of its full access.
             AuthRequest::RoleGet(request) if request.role == ROOT => request.role = "r1".to_owned(),
             _ => {}
         }
@@ -211,12 +217,14 @@ impl Login {
         Login::default()
     }
 
+    /// Whether this is a signed-in user, and not the anonymous caller, whose name is empty.
     fn is_user(&self) -> bool {
         !self.name.is_empty()
     }
 }
 
-/// Counts of allowed and denied data requests, and of successful auth requests.
+/// Counts of the data requests that users other than root had allowed and denied, and of the successful auth
+/// requests.
 #[derive(Debug, Default)]
 struct RequestCounts {
     allowed: usize,
@@ -259,6 +267,7 @@ impl ServerPair {
         })
     }
 
+    /// Makes the following requests to both servers carry the tokens of `login`.
     fn act_as(&mut self, login: &Login) {
         self.chainfire.token.copy_from(&login.chainfire);
         self.etcd.token.copy_from(&login.etcd);
@@ -271,12 +280,12 @@ impl ServerPair {
         let setup_requests = [
             AuthRequest::UserAdd(pb::AuthUserAddRequest {
                 name: ROOT.into(),
-                password: "p".into(),
+                password: ROOT_PASSWORD.into(),
                 ..Default::default()
             }),
             AuthRequest::UserChangePassword(pb::AuthUserChangePasswordRequest {
                 name: ROOT.into(),
-                password: "p".into(),
+                password: ROOT_PASSWORD.into(),
                 ..Default::default()
             }),
             AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name: ROOT.into() }),
@@ -290,7 +299,7 @@ impl ServerPair {
             let (chainfire, etcd) = self.send_to_both(&auth_request).await;
             assert_eq!(chainfire, etcd, "{auth_request:?}");
         }
-        self.sign_in(ROOT, "p").await.expect("root signs in")
+        self.sign_in(ROOT, ROOT_PASSWORD).await.expect("root signs in")
     }
 
     /// Sends a key or lease request to both servers. Returns etcd's response, or the unexplained difference.
@@ -319,7 +328,13 @@ impl ServerPair {
         Ok((chainfire, etcd))
     }
 
-    async fn compare_auth_requests(&mut self, seed: u64, steps: usize) -> Result<RequestCounts, String> {
+    /// Sends at least `steps` requests generated from `seed`, each as a random caller. Half are data requests
+    /// (keys and leases), and half go to the Auth service. The error describes the first difference.
+    async fn compare_random_requests_by_users(
+        &mut self,
+        seed: u64,
+        steps: usize,
+    ) -> Result<RequestCounts, String> {
         let mut random = Random::new(seed);
         // An inverted range is empty, so Chainfire allows it for every user. Whether etcd allows it is an
         // artefact of its interval tree.
@@ -335,8 +350,8 @@ impl ServerPair {
             }
             // Root sends most of the administration requests, and other users send most of the data requests.
             let is_admin_request = random.one_in(2);
-            let root_share_in_ten = if is_admin_request { 8 } else { 1 };
-            let by_root = random.below(10) < root_share_in_ten;
+            let root_chance_in_ten = if is_admin_request { 8 } else { 1 };
+            let by_root = random.below(10) < root_chance_in_ten;
             let login = if by_root {
                 root.clone()
             } else {
@@ -359,7 +374,9 @@ impl ServerPair {
                         counts.allowed += 1;
                     }
                 }
-                revision = etcd.revision().unwrap_or(revision).max(revision);
+                if let Some(reported_revision) = etcd.revision() {
+                    revision = revision.max(reported_revision);
+                }
                 continue;
             }
 
@@ -374,25 +391,27 @@ impl ServerPair {
                 counts.administered += 1;
             }
 
-            // Keep new tokens for later steps, and make sure that root stays signed in.
-            match (&auth_request, chainfire, etcd) {
-                (
-                    AuthRequest::Authenticate(request),
-                    Outcome::Token(_, chainfire),
-                    Outcome::Token(_, etcd),
-                ) => {
-                    if logins.len() > MAX_TOKENS {
-                        // Keep the first login, which is the anonymous caller.
-                        logins.remove(1);
-                    }
-                    logins.push(Login {
-                        name: request.name.clone(),
-                        chainfire: Token::new(&chainfire),
-                        etcd: Token::new(&etcd),
-                    });
+            // Keep new tokens for later steps.
+            if let AuthRequest::Authenticate(request) = &auth_request
+                && let Outcome::Token(_, chainfire_token) = &chainfire
+                && let Outcome::Token(_, etcd_token) = &etcd
+            {
+                if logins.len() > MAX_TOKENS {
+                    // Drop the oldest user. Index 0 is the anonymous caller, which stays.
+                    logins.remove(1);
                 }
-                (AuthRequest::Disable, Outcome::Done(_), _) => root = self.restore_root().await,
-                (AuthRequest::UserChangePassword(request), Outcome::Done(_), _) if request.name == ROOT => {
+                logins.push(Login {
+                    name: request.name.clone(),
+                    chainfire: Token::new(chainfire_token),
+                    etcd: Token::new(etcd_token),
+                });
+            }
+
+            // Disabling auth or changing root's password invalidates root's token, so sign in again.
+            let succeeded = matches!(chainfire, Outcome::Done(_));
+            match &auth_request {
+                AuthRequest::Disable if succeeded => root = self.restore_root().await,
+                AuthRequest::UserChangePassword(request) if succeeded && request.name == ROOT => {
                     let signed_in = self.sign_in(ROOT, &request.password).await;
                     root = signed_in.ok_or_else(|| {
                         with_context(format!("{auth_request:#?}"), "root cannot sign in".to_owned())
@@ -410,6 +429,7 @@ async fn authorization_decisions_match_etcd() {
     let steps = STEPS;
     let seeds = match chosen_seed() {
         Some(seed) => seed..=seed,
+        // The second count applies to a long run.
         None => 1..=test_env::size(2, 13),
     };
     for seed in seeds {
@@ -418,7 +438,7 @@ async fn authorization_decisions_match_etcd() {
             println!("SKIPPED: etcd is not installed (apt install etcd-server)");
             return;
         };
-        let counts = pair.compare_auth_requests(seed, steps).await;
+        let counts = pair.compare_random_requests_by_users(seed, steps).await;
         let counts = counts.unwrap_or_else(|difference| panic!("{difference}"));
         println!(
             "seed {seed}, etcd {}: at least {steps} requests about and by users, {counts:?}, {} s: no difference",

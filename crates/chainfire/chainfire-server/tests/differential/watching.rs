@@ -1,4 +1,4 @@
-//! Compares watch events. Each server has one stream, with the same watchers on it.
+//! Compares the watch events of Chainfire and etcd. Each server has one stream, with the same watchers on it.
 //!
 //! Events arrive asynchronously, so they are compared only at sync points. Once Chainfire reports with a
 //! progress notification that it has delivered everything, etcd must deliver the same to each watcher within
@@ -34,17 +34,25 @@ pub struct WatcherLog {
     pub events: Vec<Event>,
 }
 
+/// Where a watcher's latest response with events ended.
+#[derive(Debug)]
+struct LastDelivery {
+    revision: i64,
+    /// Whether the response was a fragment, so that more events of `revision` may follow.
+    is_fragment: bool,
+}
+
 /// What one stream has received.
 #[derive(Debug, Default)]
 struct StreamLog {
     watchers: BTreeMap<i64, WatcherLog>,
     /// The revision of the latest progress notification.
-    progress: i64,
+    progress_revision: i64,
     /// Descriptions of revisions that were split across responses without the `fragment` flag, or delivered
     /// out of order.
     split_revisions: Vec<String>,
-    /// For each watcher, the last revision received, and whether another fragment of it follows.
-    last_revision: BTreeMap<i64, (i64, bool)>,
+    /// By watcher id.
+    last_deliveries: BTreeMap<i64, LastDelivery>,
 }
 
 impl StreamLog {
@@ -53,7 +61,7 @@ impl StreamLog {
         let is_control = reply.created || reply.canceled;
         let is_progress = !is_control && reply.events.is_empty();
         if is_progress {
-            self.progress = reply.header.unwrap_or_default().revision;
+            self.progress_revision = reply.header.unwrap_or_default().revision;
             return;
         }
         let watcher_log = self.watchers.entry(id).or_default();
@@ -66,26 +74,34 @@ impl StreamLog {
                 known::comparable_cancel_reason(&reply.cancel_reason, reply.compact_revision)
             ));
         }
-        let revision = |event: Option<&Event>| {
-            event
-                .and_then(|event| event.kv.as_ref())
-                .map(|kv| kv.mod_revision)
-        };
-        if let (Some(first), Some(newest)) = (revision(reply.events.first()), revision(reply.events.last())) {
-            // A response may continue the previous one's revision only if that was a fragment.
-            if let Some((last, was_fragment)) = self.last_revision.get(&id)
-                && first <= *last
-                && !was_fragment
+        if let Some(first_revision) = reply.events.first().and_then(revision_of)
+            && let Some(last_revision) = reply.events.last().and_then(revision_of)
+        {
+            // A response may continue the revision of the previous response only if that was a fragment.
+            if let Some(previous) = self.last_deliveries.get(&id)
+                && first_revision <= previous.revision
+                && !previous.is_fragment
             {
-                self.split_revisions
-                    .push(format!("watcher {id}: revision {first} after {last}"));
+                self.split_revisions.push(format!(
+                    "watcher {id}: revision {first_revision} after {}",
+                    previous.revision
+                ));
             }
-            self.last_revision.insert(id, (newest, reply.fragment));
+            let delivery = LastDelivery {
+                revision: last_revision,
+                is_fragment: reply.fragment,
+            };
+            self.last_deliveries.insert(id, delivery);
         }
         watcher_log.events.extend(reply.events);
     }
 }
 
+fn revision_of(event: &Event) -> Option<i64> {
+    event.kv.as_ref().map(|kv| kv.mod_revision)
+}
+
+/// An open watch stream to one server, and the task that records its responses.
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
     log: Arc<Mutex<StreamLog>>,
@@ -185,16 +201,30 @@ impl WatchStreams {
     /// Waits until both servers have delivered everything up to `revision`, and compares what they delivered.
     pub async fn compare(&mut self, revision: i64) -> Result<(), String> {
         let deadline = Instant::now() + self.timeout;
-        if revision < self.max_start_revision {
+        let has_future_watcher = revision < self.max_start_revision;
+        if has_future_watcher {
             return self.wait_until_stable(deadline).await;
         }
-        // Chainfire responds in order, so the progress notification follows the responses to all earlier
-        // requests.
-        self.chainfire.log.lock().unwrap().progress = 0;
-        let progress = || RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-        self.chainfire.send(progress()).await;
+        self.wait_for_chainfire_progress(revision, deadline).await?;
+        // Chainfire has delivered everything. Give etcd until the deadline to deliver the same.
+        while !self.try_sync()? {
+            if Instant::now() > deadline {
+                return Err(self.describe_difference());
+            }
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(())
+    }
+
+    /// Waits for a new progress notification from Chainfire that reaches `revision`. Chainfire responds in
+    /// order, so the notification follows the responses to all earlier requests.
+    async fn wait_for_chainfire_progress(&self, revision: i64, deadline: Instant) -> Result<(), String> {
+        // Forget earlier notifications.
+        self.chainfire.log.lock().unwrap().progress_revision = 0;
+        let progress_request = || RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+        self.chainfire.send(progress_request()).await;
         let mut requested_at = Instant::now();
-        while self.chainfire.log.lock().unwrap().progress < revision {
+        while self.chainfire.log.lock().unwrap().progress_revision < revision {
             if Instant::now() > deadline {
                 return Err(format!(
                     "Chainfire never reported progress up to revision {revision}"
@@ -204,16 +234,8 @@ impl WatchStreams {
             // Repeat the request, because Chainfire sends no progress notification while a watcher lags.
             if requested_at.elapsed() > Duration::from_millis(100) {
                 requested_at = Instant::now();
-                self.chainfire.send(progress()).await;
+                self.chainfire.send(progress_request()).await;
             }
-        }
-        while !self.try_sync()? {
-            if Instant::now() > deadline {
-                let chainfire = self.chainfire.log.lock().unwrap();
-                let etcd = self.etcd.log.lock().unwrap();
-                return Err(describe_difference(&chainfire.watchers, &etcd.watchers));
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Ok(())
     }
@@ -225,9 +247,7 @@ impl WatchStreams {
         while equal_polls < REQUIRED_EQUAL_POLLS {
             equal_polls = if self.try_sync()? { equal_polls + 1 } else { 0 };
             if Instant::now() > deadline {
-                let chainfire = self.chainfire.log.lock().unwrap();
-                let etcd = self.etcd.log.lock().unwrap();
-                return Err(describe_difference(&chainfire.watchers, &etcd.watchers));
+                return Err(self.describe_difference());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -250,11 +270,12 @@ impl WatchStreams {
         }
         for (id, watcher_log) in &chainfire.watchers {
             self.events += watcher_log.events.len();
-            if watcher_log
+            // This matches the text that `StreamLog::record` writes.
+            let was_canceled = watcher_log
                 .control
                 .iter()
-                .any(|line| line.contains("canceled true"))
-            {
+                .any(|line| line.contains("canceled true"));
+            if was_canceled {
                 self.canceled.insert(*id);
             }
         }
@@ -262,16 +283,23 @@ impl WatchStreams {
         etcd.watchers.clear();
         Ok(true)
     }
-}
 
-fn describe_difference(chainfire: &BTreeMap<i64, WatcherLog>, etcd: &BTreeMap<i64, WatcherLog>) -> String {
-    let ids: BTreeSet<_> = chainfire.keys().chain(etcd.keys()).collect();
-    for id in ids {
-        let chainfire = chainfire.get(id);
-        let etcd = etcd.get(id);
-        if chainfire != etcd {
-            return format!("watcher {id}:\n  Chainfire {chainfire:?}\n  etcd      {etcd:?}");
+    /// Describes the first watcher for which the two streams differ.
+    fn describe_difference(&self) -> String {
+        let chainfire_log = self.chainfire.log.lock().unwrap();
+        let etcd_log = self.etcd.log.lock().unwrap();
+        let ids: BTreeSet<_> = chainfire_log
+            .watchers
+            .keys()
+            .chain(etcd_log.watchers.keys())
+            .collect();
+        for id in ids {
+            let chainfire = chainfire_log.watchers.get(id);
+            let etcd = etcd_log.watchers.get(id);
+            if chainfire != etcd {
+                return format!("watcher {id}:\n  Chainfire {chainfire:?}\n  etcd      {etcd:?}");
+            }
         }
+        String::new()
     }
-    String::new()
 }
