@@ -21,9 +21,12 @@ fn clusters_of_three_and_five_pass_all_checks() {
 
 #[test]
 fn lost_watch_events_and_stale_reads_are_found() {
+    let first_seed = 0;
+    let members = 3;
     for bug in [Bug::LostWatchEvent, Bug::StaleRead, Bug::ReusedReadContext] {
+        // The budget is the number of seeds within which the simulator must find the injected bug.
         let (_, budget) = Bug::ALL.into_iter().find(|(other, _)| *other == bug).unwrap();
-        let report = chainfire_sim::find_bug(bug, 0, budget, 3).unwrap();
+        let report = chainfire_sim::find_bug(bug, first_seed, budget, members).unwrap();
         assert!(report.is_some(), "{} was not found in {budget} seeds", bug.name());
     }
 }
@@ -34,6 +37,7 @@ fn assert_seed_passes(seed: u64, members: u64) {
     chainfire_sim::run_many(seed, seeds, members, jobs, |_| {}).unwrap_or_else(|e| panic!("{e}"));
 }
 
+/// Each of these seeds once failed, for the reason given above it. The second argument is the cluster's size.
 #[test]
 fn regression_seeds_pass() {
     // The result of a proposal from an earlier term reached the lease timers of a later term (a bug in the

@@ -25,16 +25,18 @@ use crate::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 const MAX_IN_FLIGHT: usize = 256;
 /// Larger requests are not batched: they gain nothing from it and would delay the others.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// An idle stream is closed after this long. Otherwise a store that shuts down would cut the stream, possibly
-/// just as a new request is sent on it.
+/// An idle stream is closed after this long. A store that shuts down cuts the streams that are still open,
+/// and a request that is sent at that moment would fail.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 type ReplySender = oneshot::Sender<Result<BatchedResponse, Status>>;
+/// A request that has not been sent yet, with the channel for its response.
+type QueuedCall = (BatchedRequest, ReplySender);
 
 /// Handle to the shared stream to one store. The background task is aborted when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Batcher {
-    calls: mpsc::Sender<(BatchedRequest, ReplySender)>,
+    calls: mpsc::Sender<QueuedCall>,
     _task: Arc<JoinSet<()>>,
 }
 
@@ -72,12 +74,13 @@ impl Batcher {
 
 /// Opens a stream whenever requests are queued, and serves it until it ends. Dropping a request's reply
 /// sender tells the caller that the request was not sent.
-async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<(BatchedRequest, ReplySender)>) {
+async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<QueuedCall>) {
     let mut calls = Vec::new();
     while queue.recv_many(&mut calls, MAX_IN_FLIGHT).await > 0 {
         if let Some(mut stream) = Stream::open(connection.clone()).await {
             stream.serve(&mut calls, &mut queue).await;
         }
+        // Calls that are left over were not sent. Their callers fall back to unary calls.
         calls.clear();
     }
 }
@@ -86,21 +89,22 @@ async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<(BatchedRequ
 struct Stream {
     requests: mpsc::Sender<BatchCommandsRequest>,
     responses: Streaming<BatchCommandsResponse>,
+    /// The requests that await a response, by request ID.
     in_flight: HashMap<u64, ReplySender>,
     last_id: u64,
 }
 
 impl Stream {
+    /// Opens a stream. Returns `None` if the store refuses it or does not respond in time.
     async fn open(connection: Channel) -> Option<Stream> {
         let (requests, mut request_rx) = mpsc::channel(MAX_IN_FLIGHT);
         let body = futures::stream::poll_fn(move |context| request_rx.poll_recv(context));
         // No limit is needed here: the store limits the size of each response and the number of responses per
         // message.
         let mut stub = stub(connection).max_decoding_message_size(usize::MAX);
-        let responses = timeout(ATTEMPT_TIMEOUT, stub.batch_commands(body))
-            .await
-            .ok()?
-            .ok()?;
+        let Ok(Ok(responses)) = timeout(ATTEMPT_TIMEOUT, stub.batch_commands(body)).await else {
+            return None;
+        };
         Some(Stream {
             requests,
             responses: responses.into_inner(),
@@ -110,12 +114,8 @@ impl Stream {
     }
 
     /// Sends requests and delivers responses until the stream breaks, the store stops responding, or the
-    /// stream is idle.
-    async fn serve(
-        &mut self,
-        calls: &mut Vec<(BatchedRequest, ReplySender)>,
-        queue: &mut mpsc::Receiver<(BatchedRequest, ReplySender)>,
-    ) {
+    /// stream is idle. `calls` holds the calls that have been taken from `queue` but not yet sent.
+    async fn serve(&mut self, calls: &mut Vec<QueuedCall>, queue: &mut mpsc::Receiver<QueuedCall>) {
         let mut last_response_at = Instant::now();
         loop {
             let is_open = self.send(calls);
@@ -135,22 +135,30 @@ impl Stream {
                     self.deliver(message);
                     last_response_at = Instant::now();
                 }
-                // `recv_many` returns 0 at once if there is no free slot, which disables this branch.
+                // Takes at least one new call, which the next iteration sends. If there is no free slot,
+                // `recv_many` returns 0 at once. That does not match `1..`, so `select!` waits for the other
+                // branches.
                 1.. = queue.recv_many(calls, free_slots) => {}
                 () = sleep_until(last_response_at + max_silence) => return,
             }
         }
     }
 
-    /// Sends the queued calls as one message. Returns `false` if the stream has ended.
-    fn send(&mut self, calls: &mut Vec<(BatchedRequest, ReplySender)>) -> bool {
-        // The channel cannot be full, because each message in it holds at least one in-flight request.
+    /// Sends the queued calls as one message. Returns `false` if there are calls to send but the stream has
+    /// ended.
+    fn send(&mut self, calls: &mut Vec<QueuedCall>) -> bool {
+        // The channel cannot be full, because each message in it holds at least one in-flight request. An
+        // error therefore means that the sending half of the stream is closed.
         let Ok(permit) = self.requests.try_reserve() else {
             // With nothing to send, go on: responses may still arrive.
             return calls.is_empty();
         };
         let mut message = BatchCommandsRequest::default();
-        for (request, reply) in calls.drain(..).filter(|(_, reply)| !reply.is_closed()) {
+        for (request, reply) in calls.drain(..) {
+            let has_caller_left = reply.is_closed();
+            if has_caller_left {
+                continue;
+            }
             self.last_id += 1;
             self.in_flight.insert(self.last_id, reply);
             message.request_ids.push(self.last_id);
@@ -165,12 +173,11 @@ impl Stream {
     fn deliver(&mut self, message: BatchCommandsResponse) {
         for (id, response) in message.request_ids.into_iter().zip(message.responses) {
             if let Some(reply) = self.in_flight.remove(&id) {
+                let result = response
+                    .cmd
+                    .ok_or_else(|| Status::internal("the store's response is empty"));
                 // The caller may have stopped waiting.
-                let _ = reply.send(
-                    response
-                        .cmd
-                        .ok_or_else(|| Status::internal("the store's response is empty")),
-                );
+                let _ = reply.send(result);
             }
         }
     }

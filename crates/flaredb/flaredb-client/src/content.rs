@@ -2,6 +2,10 @@
 //!
 //! Transactional keys are read as of one timestamp. Raw keys have no versions, so each reflects the moment at
 //! which its page was read.
+//!
+//! A page ends early at the lock of an unfinished transaction, which the store reports as an `Obstacle`. The
+//! cursor then looks up that transaction's status. If the transaction cannot be visible at the cursor's
+//! timestamp, it is *bypassed*: later requests tell the store to ignore its locks.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -15,7 +19,7 @@ use tonic::{Code, Status};
 
 use crate::pd::next_start;
 use crate::router::{CallKind, Router, StoreReply};
-use crate::txn_status::BlockingLock;
+use crate::txn_status::{BlockingLock, LockStatus};
 use crate::wire::errorpb;
 use crate::wire::own::content_client::ContentClient;
 use crate::wire::own::{Obstacle, ReadReply, ReadRequest};
@@ -42,6 +46,14 @@ pub struct Item {
     pub ends_at_s: u64,
 }
 
+/// The result of reading one page.
+enum PageOutcome {
+    /// The next page can be read at once.
+    Ready,
+    /// The next page starts at this lock of a running transaction, which has to be waited for.
+    Blocked(BlockingLock),
+}
+
 /// A cursor that reads a keyspace from its first key to its last, raw keys first.
 pub struct KeyspaceCursor {
     router: Router,
@@ -53,7 +65,7 @@ pub struct KeyspaceCursor {
     /// Items that were fetched but not yet returned.
     page: VecDeque<Item>,
     /// Start of the next page. `None` after the last page.
-    next: Option<(Mode, Bytes)>,
+    next_page: Option<(Mode, Bytes)>,
     /// Prefixed end key of a range scan. `None` when reading the whole keyspace.
     end: Option<Bytes>,
 }
@@ -79,7 +91,7 @@ impl KeyspaceCursor {
             ts,
             bypassed_txns: BTreeSet::new(),
             page: VecDeque::new(),
-            next: Some((Mode::Raw, start)),
+            next_page: Some((Mode::Raw, start)),
             end: None,
         }
     }
@@ -95,6 +107,7 @@ impl KeyspaceCursor {
     ) -> KeyspaceCursor {
         let start = prefixed(mode, keyspace, start);
         let end = prefixed_end(mode, keyspace, end);
+        let next_page = if start < end { Some((mode, start)) } else { None };
         KeyspaceCursor {
             resolver: LockResolver::with_router(router.clone()),
             router,
@@ -102,7 +115,7 @@ impl KeyspaceCursor {
             ts,
             bypassed_txns: BTreeSet::new(),
             page: VecDeque::new(),
-            next: (start < end).then_some((mode, start)),
+            next_page,
             end: Some(end),
         }
     }
@@ -116,15 +129,15 @@ impl KeyspaceCursor {
             if let Some(item) = self.page.pop_front() {
                 return Ok(Some(item));
             }
-            let Some((mode, from)) = self.next.clone() else {
+            let Some((mode, from)) = self.next_page.clone() else {
                 return Ok(None);
             };
-            let reason = match self.read_page(mode, &from).await {
-                Ok(None) => {
+            let retry_reason = match self.read_page(mode, &from).await {
+                Ok(PageOutcome::Ready) => {
                     last_progress_at = Instant::now();
                     continue;
                 }
-                Ok(Some(lock)) => format!(
+                Ok(PageOutcome::Blocked(lock)) => format!(
                     "a transaction started at timestamp {} holds the key `{}`",
                     lock.start_ts,
                     lock.key.escape_ascii()
@@ -133,15 +146,15 @@ impl KeyspaceCursor {
                 Err(error) => return Err(error),
             };
             if last_progress_at.elapsed() >= RETRY_TIMEOUT {
-                return Err(Error::Unavailable(reason));
+                return Err(Error::Unavailable(retry_reason));
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Buffers the page that starts at `from`, and advances the cursor. Returns the lock of a running
-    /// transaction that has to be waited for, if there is one.
-    async fn read_page(&mut self, mode: Mode, from: &Bytes) -> Result<Option<BlockingLock>> {
+    /// Buffers the page that starts at `from`, advances the cursor, and resolves the locks that the store
+    /// reported.
+    async fn read_page(&mut self, mode: Mode, from: &Bytes) -> Result<PageOutcome> {
         let bypassed_txns: Vec<u64> = self.bypassed_txns.iter().copied().collect();
         let (reply, route) = self
             .router
@@ -162,11 +175,13 @@ impl KeyspaceCursor {
                         .await
                         .map_err(explain_unimplemented)?
                         .into_inner();
-                    Ok(StoreReply::new(region_error(&reply)?, reply))
+                    let region_error = decode_region_error(&reply)?;
+                    Ok(StoreReply::new(region_error, reply))
                 }
             })
             .await?;
 
+        // Buffer the entries, without their prefix, up to the end of the range or of this mode's keys.
         let end = self.end.clone().unwrap_or_else(|| {
             let (_, keyspace_end) = bounds(mode, self.keyspace);
             keyspace_end
@@ -189,14 +204,15 @@ impl KeyspaceCursor {
             });
         }
 
+        // Continue in the same region, in the next region, or in the next mode.
         let is_region_exhausted = reply.next.is_empty();
         let resume_key = if is_region_exhausted {
             next_start(&route)
         } else {
             Some(reply.next)
         };
-        self.next = match resume_key.filter(|next| *next < end) {
-            Some(next) => Some((mode, next)),
+        self.next_page = match resume_key.filter(|key| *key < end) {
+            Some(key) => Some((mode, key)),
             None => self.start_of_next_mode(mode),
         };
         self.resolve_locks(reply.obstacles).await
@@ -212,25 +228,25 @@ impl KeyspaceCursor {
         Some((Mode::Txn, txn_start))
     }
 
-    /// Resolves the locks that block the read. Returns the lock of a transaction that is still running, if
-    /// there is one.
+    /// Resolves the locks that block the read.
     ///
     /// A transaction that committed at or before `ts` has its locks resolved, which makes its values
     /// readable. One that was rolled back, or that commits after `ts`, is bypassed. The status query also
     /// pushes a running transaction's commit timestamp past `ts` where possible, and rolls back one whose TTL
     /// has expired.
-    async fn resolve_locks(&mut self, obstacles: Vec<Obstacle>) -> Result<Option<BlockingLock>> {
+    async fn resolve_locks(&mut self, obstacles: Vec<Obstacle>) -> Result<PageOutcome> {
         if obstacles.is_empty() {
-            return Ok(None);
+            return Ok(PageOutcome::Ready);
         }
         if self.bypassed_txns.len() > MAX_BYPASSED_TXNS {
             self.bypassed_txns.clear();
         }
         let now = self.router.pd().timestamp().await?;
         let mut checked_txns = BTreeSet::new();
-        let mut running = None;
+        let mut outcome = PageOutcome::Ready;
         for obstacle in obstacles {
-            if !checked_txns.insert(obstacle.start_ts) {
+            let is_first_lock_of_txn = checked_txns.insert(obstacle.start_ts);
+            if !is_first_lock_of_txn {
                 continue;
             }
             let lock = BlockingLock {
@@ -240,19 +256,20 @@ impl KeyspaceCursor {
                 ttl_ms: obstacle.ttl_ms,
             };
             match self.resolver.status_of_lock(&lock, self.ts, now).await? {
-                Some(TxnStatus::Running) => running = Some(lock),
-                Some(TxnStatus::Committed(commit_ts)) if commit_ts <= self.ts => {
+                LockStatus::Txn(TxnStatus::Running) => outcome = PageOutcome::Blocked(lock),
+                LockStatus::Txn(TxnStatus::Committed(commit_ts)) if commit_ts <= self.ts => {
                     self.resolver
                         .resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
                         .await?;
                 }
-                // `None` stands for a running transaction that will commit after `ts`.
-                Some(TxnStatus::Committed(_) | TxnStatus::RolledBack) | None => {
+                // None of these transactions is visible at `ts`.
+                LockStatus::Txn(TxnStatus::Committed(_) | TxnStatus::RolledBack)
+                | LockStatus::PushedPastReader => {
                     self.bypassed_txns.insert(lock.start_ts);
                 }
             }
         }
-        Ok(running)
+        Ok(outcome)
     }
 }
 
@@ -264,12 +281,12 @@ fn explain_unimplemented(status: Status) -> Status {
     status
 }
 
-fn region_error(reply: &ReadReply) -> std::result::Result<Option<errorpb::Error>, Status> {
+/// Decodes the reply's region error. Empty bytes mean that there is none.
+fn decode_region_error(reply: &ReadReply) -> std::result::Result<Option<errorpb::Error>, Status> {
     if reply.region_error.is_empty() {
         return Ok(None);
     }
-    let error = errorpb::Error::decode(reply.region_error.clone());
-    error
-        .map(Some)
-        .map_err(|_| Status::internal("cannot decode a store's response"))
+    let error = errorpb::Error::decode(reply.region_error.clone())
+        .map_err(|_| Status::internal("cannot decode a store's response"))?;
+    Ok(Some(error))
 }

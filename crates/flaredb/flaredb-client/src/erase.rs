@@ -12,7 +12,9 @@ use crate::{Error, Pd, Result};
 
 /// Empties keyspaces, region by region.
 #[derive(Clone)]
-pub struct Eraser(Router);
+pub struct Eraser {
+    router: Router,
+}
 
 impl std::fmt::Debug for Eraser {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -23,7 +25,9 @@ impl std::fmt::Debug for Eraser {
 impl Eraser {
     /// Creates an eraser that authenticates with `identity`.
     pub fn new(pd: Pd, identity: Option<Identity>) -> Eraser {
-        Eraser(Router::new(pd, identity))
+        Eraser {
+            router: Router::new(pd, identity),
+        }
     }
 
     /// Deletes every raw and transactional key. Keys that are written concurrently may survive.
@@ -34,18 +38,19 @@ impl Eraser {
             while from < end {
                 // Deleting a range is idempotent, so the request may be retried.
                 let ((), route) = self
-                    .0
+                    .router
                     .call_routed(&from, CallKind::Idempotent, |stub, context| {
                         delete_range(stub, context, mode, from.clone(), end.clone())
                     })
                     .await?;
-                let next: Bytes = route.region.end;
-                if next <= from {
+                // The store has deleted only the part of the range that lies in its region.
+                let region_end: Bytes = route.region.end;
+                if region_end <= from {
                     return Err(Error::Unavailable(
                         "the region map has a hole at the moment".to_owned(),
                     ));
                 }
-                from = next;
+                from = region_end;
             }
         }
         Ok(())

@@ -42,8 +42,8 @@ pub enum NamingError {
 }
 
 impl NamingError {
-    /// Moves a name conflict into the inner result, leaving the outer one for the failures that the client's
-    /// retry loop handles.
+    /// Separates a name conflict from other failures of a call. The client's retry loop sees only the outer
+    /// result, so a conflict is put into the inner result, where it is not retried.
     pub(crate) fn from_reply<T>(
         reply: Result<tonic::Response<T>, Status>,
     ) -> Result<Result<T, Self>, Status> {
@@ -51,7 +51,8 @@ impl NamingError {
             Err(status) if status.code() == Code::AlreadyExists => {
                 Ok(Err(Self::Taken(status.message().to_owned())))
             }
-            reply => Ok(Ok(reply?.into_inner())),
+            Err(status) => Err(status),
+            Ok(response) => Ok(Ok(response.into_inner())),
         }
     }
 }
@@ -111,8 +112,10 @@ impl Error {
         }
     }
 
-    /// Classifies a gRPC status. For a write, the caller must still check whether `Unavailable` really means
-    /// that it was not applied.
+    /// Classifies a gRPC status.
+    ///
+    /// This returns `Unavailable` also for a timeout or a broken connection, after which a write may have
+    /// been applied. A caller that sent a write must report such a failure as `Unknown`.
     pub(crate) fn from_status(status: &Status) -> Error {
         let message = status.message().to_owned();
         match status.code() {

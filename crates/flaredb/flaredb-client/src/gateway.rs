@@ -1,5 +1,5 @@
 //! Client of the gateway's REST API (`openapi/flaredb.json`), through which tenants access their databases
-//! with an Aegis token.
+//! with a token from Aegis, the identity service.
 
 mod keys;
 
@@ -28,8 +28,11 @@ const GATEWAY: Server = Server {
 /// Returns the identity in the certificates that Aegis issues to a database's clients. `project` is a project
 /// ID, or `None` for the whole cluster.
 ///
-/// Aegis verifies only the project and need not know the database, because a certificate grants access only
-/// if project, name and generation all match the database's.
+/// A database's generation ties certificates to it: when the generation changes, all earlier certificates
+/// lose access.
+///
+/// Aegis verifies only the project, and need not know the database. FlareDB grants access only if the
+/// project, name and generation in the identity all match the database's.
 pub fn client_identity(project: Option<&str>, name: &str, generation: u64) -> String {
     format!("database/{}/{name}/{generation:x}", project.unwrap_or("root"))
 }
@@ -59,9 +62,13 @@ pub struct DatabaseView {
     pub identities: Vec<String>,
 }
 
+/// Converts a number of the wire format, where 0 means "not set", to an `Option`.
+fn none_if_zero(number: u64) -> Option<u64> {
+    (number > 0).then_some(number)
+}
+
 impl From<Database> for DatabaseView {
     fn from(database: Database) -> DatabaseView {
-        let limit = |number: u64| (number > 0).then_some(number);
         let state = match database.state() {
             DatabaseState::Making => "making",
             DatabaseState::Ready => "ready",
@@ -74,8 +81,8 @@ impl From<Database> for DatabaseView {
             state: state.to_owned(),
             keyspace: database.keyspace,
             used_bytes: database.used_bytes,
-            quota_bytes: limit(database.quota_bytes),
-            quota_rps: limit(database.quota_rps),
+            quota_bytes: none_if_zero(database.quota_bytes),
+            quota_rps: none_if_zero(database.quota_rps),
             regions: database.regions,
             generation: database.generation,
             identities: database.identities,
@@ -90,6 +97,8 @@ pub struct DatabaseList {
     pub items: Vec<DatabaseView>,
 }
 
+// The response without the later fields of `DatabaseDescription`. Both types decode the same response. This
+// one cannot gain fields, because external code may construct it with a struct literal.
 /// A database, with the endpoints for TiKV clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DatabaseDetail {
@@ -135,7 +144,7 @@ impl DatabaseDescription {
             hosts.map(|(host, _)| format!("{host}:{port}")).collect()
         };
         DatabaseDescription {
-            gc_life_time_s: Some(database.gc_life_time_s).filter(|seconds| *seconds > 0),
+            gc_life_time_s: none_if_zero(database.gc_life_time_s),
             database: database.into(),
             pd_v1_txn: endpoints_on_port(v1_txn_port),
             pd_v1_raw: endpoints_on_port(v1_raw_port),
@@ -164,14 +173,9 @@ impl GatewayClient {
     /// # Errors
     /// Fails if the CA file cannot be used.
     pub fn new(url: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
-        RestClient::new(
-            GATEWAY,
-            url,
-            anonymous_client_config(ca)?,
-            Some(token),
-            CALL_TIMEOUT,
-        )
-        .map(Self)
+        let tls = anonymous_client_config(ca)?;
+        let rest = RestClient::new(GATEWAY, url, tls, Some(token), CALL_TIMEOUT)?;
+        Ok(Self(rest))
     }
 
     /// Returns a client whose mutations carry this idempotency key.

@@ -13,14 +13,15 @@ use crate::txn_status::{NO_READ_TS, Resolution};
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, KeyspaceCursor, LockResolver, Raw, Result};
 
-/// TTL of the lock that remains if the store fails between the two steps of a one-phase commit.
+/// TTL of a write's lock. FlareDB's stores take a lock even for a one-phase commit, and it remains if the
+/// store fails before it commits.
 const LOCK_TTL_MS: u64 = 5_000;
 /// Delay between attempts while another transaction holds the key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The condition under which a write is applied.
 enum Precondition<'a> {
-    None,
+    Unconditional,
     /// The key has this value. `None` means that it is absent.
     ValueIs(Option<&'a [u8]>),
 }
@@ -50,7 +51,10 @@ impl Kv {
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         match self.mode {
             Mode::Raw => self.raw.get(key).await,
-            Mode::Txn => self.read(key, self.raw.pd().timestamp().await?).await,
+            Mode::Txn => {
+                let now = self.raw.pd().timestamp().await?;
+                self.txn_read(key, now).await
+            }
         }
     }
 
@@ -60,7 +64,11 @@ impl Kv {
         match (self.mode, value) {
             (Mode::Raw, Some(value)) => self.raw.put(key, value, ttl_s).await,
             (Mode::Raw, None) => self.raw.delete(key).await,
-            (Mode::Txn, _) => self.write(key, Precondition::None, value, ttl_s).await.map(drop),
+            (Mode::Txn, _) => {
+                self.txn_write(key, Precondition::Unconditional, value, ttl_s)
+                    .await?;
+                Ok(())
+            }
         }
     }
 
@@ -75,13 +83,12 @@ impl Kv {
         ttl_s: u64,
     ) -> Result<bool> {
         match self.mode {
-            Mode::Raw => Ok(self
-                .raw
-                .compare_and_swap(key, expected, value, ttl_s)
-                .await?
-                .swapped),
+            Mode::Raw => {
+                let outcome = self.raw.compare_and_swap(key, expected, value, ttl_s).await?;
+                Ok(outcome.swapped)
+            }
             Mode::Txn => {
-                self.write(key, Precondition::ValueIs(expected), value, ttl_s)
+                self.txn_write(key, Precondition::ValueIs(expected), value, ttl_s)
                     .await
             }
         }
@@ -106,19 +113,21 @@ impl Kv {
         ))
     }
 
-    async fn read(&self, key: &[u8], ts: u64) -> Result<Option<Bytes>> {
+    /// Reads a transactional key as of `ts`, resolving or waiting for the locks that are in the way.
+    async fn txn_read(&self, key: &[u8], ts: u64) -> Result<Option<Bytes>> {
         let key = &prefixed(Mode::Txn, self.keyspace(), key);
         let deadline = Instant::now() + CALL_TIMEOUT;
+        // Start timestamps of the transactions that commit after `ts`. The store ignores their locks.
         let mut bypassed_txns = Vec::new();
         loop {
-            let resolved = &bypassed_txns;
-            let reply = self
+            let locks_to_ignore = &bypassed_txns;
+            let call = self
                 .raw
                 .router
                 .call(key, CallKind::Idempotent, |mut stub, context| async move {
                     let request = kv::GetRequest {
                         context: context.map(|context| kv::Context {
-                            resolved_locks: resolved.clone(),
+                            resolved_locks: locks_to_ignore.clone(),
                             ..context
                         }),
                         key: key.clone(),
@@ -128,11 +137,16 @@ impl Kv {
                     let mut reply = stub.kv_get(request).await?.into_inner();
                     Ok(StoreReply::new(reply.region_error.take(), reply))
                 });
-            let reply = Box::pin(reply).await?;
+            let reply = Box::pin(call).await?;
             let Some(error) = reply.error else {
-                return Ok((!reply.not_found).then_some(reply.value));
+                let value = if reply.not_found { None } else { Some(reply.value) };
+                return Ok(value);
             };
-            if let Some(start_ts) = self.back_off(&error, ts, deadline).await? {
+            let resolution = self.prepare_retry(&error, ts, deadline).await?;
+            if resolution == Resolution::Bypass
+                && let Some(lock) = &error.locked
+            {
+                let start_ts = lock.lock_version;
                 bypassed_txns.push(start_ts);
             }
         }
@@ -140,7 +154,7 @@ impl Kv {
 
     /// Writes a key in a one-phase-commit transaction, restarting it after a conflict. Returns `false` if
     /// the precondition does not hold.
-    async fn write(
+    async fn txn_write(
         &self,
         key: &[u8],
         precondition: Precondition<'_>,
@@ -162,11 +176,11 @@ impl Kv {
             let start_ts = self.raw.pd().timestamp().await?;
             // If another transaction writes the key after this read, the prewrite at `start_ts` conflicts.
             if let Precondition::ValueIs(expected) = precondition
-                && self.read(key, start_ts).await?.as_deref() != expected
+                && self.txn_read(key, start_ts).await?.as_deref() != expected
             {
                 return Ok(false);
             }
-            let reply = self.raw.router.call(
+            let call = self.raw.router.call(
                 &mutation.key,
                 CallKind::AtMostOnce,
                 |mut stub, context| async move {
@@ -184,20 +198,29 @@ impl Kv {
                     Ok(StoreReply::new(reply.region_error, reply.errors))
                 },
             );
-            let errors = Box::pin(reply).await?;
+            let errors = Box::pin(call).await?;
             let Some(error) = errors.first() else {
+                // Without errors, the one-phase commit has succeeded.
                 return Ok(true);
             };
-            self.back_off(error, NO_READ_TS, deadline).await?;
+            // A writer cannot bypass a lock, so it has no read timestamp and no use for the resolution.
+            self.prepare_retry(error, NO_READ_TS, deadline).await?;
         }
     }
 
-    /// Handles a key error before the next attempt, by resolving the lock or waiting. Fails if the error is
-    /// not retryable or the deadline has passed.
+    /// Handles a key error before the next attempt. Fails if the error is not retryable or the deadline has
+    /// passed.
     ///
-    /// Returns the start timestamp of a transaction whose locks the reader at `ts` may bypass.
-    async fn back_off(&self, error: &kv::KeyError, ts: u64, deadline: Instant) -> Result<Option<u64>> {
-        if error.locked.is_none() && error.conflict.is_none() && error.retryable.is_empty() {
+    /// Returns `Removed` if the lock was removed, and `Bypass` if a reader at `read_ts` may ignore the lock.
+    /// Otherwise it sleeps for `RETRY_INTERVAL` and returns `Wait`.
+    async fn prepare_retry(
+        &self,
+        error: &kv::KeyError,
+        read_ts: u64,
+        deadline: Instant,
+    ) -> Result<Resolution> {
+        let is_retryable = error.locked.is_some() || error.conflict.is_some() || !error.retryable.is_empty();
+        if !is_retryable {
             return Err(Error::Invalid(describe_key_error(error)));
         }
         if Instant::now() >= deadline {
@@ -206,13 +229,12 @@ impl Kv {
         if let Some(lock) = &error.locked {
             let resolver = LockResolver::with_router(self.raw.router.clone());
             let now = self.raw.pd().timestamp().await?;
-            match Box::pin(resolver.resolve(lock, ts, now)).await? {
-                Resolution::Removed => return Ok(None),
-                Resolution::Bypass => return Ok(Some(lock.lock_version)),
-                Resolution::Wait => {}
+            let resolution = Box::pin(resolver.resolve(lock, read_ts, now)).await?;
+            if resolution != Resolution::Wait {
+                return Ok(resolution);
             }
         }
         sleep(RETRY_INTERVAL).await;
-        Ok(None)
+        Ok(Resolution::Wait)
     }
 }

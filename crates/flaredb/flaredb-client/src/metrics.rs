@@ -2,8 +2,9 @@
 //! keyspace `metrics`. All keys are raw and expire by TTL.
 //!
 //! ```text
-//!   METRIC 0 BEGIN NODE   a block: a few minutes of one metric on one node (BEGIN: Unix ms, 8 bytes)
-//!   0 METRIC              the metric's type and help text
+//!   key                     value
+//!   METRIC \0 BEGIN NODE    a block: a few minutes of one metric on one node (BEGIN: Unix ms, 8 bytes)
+//!   \0 METRIC               the metric's type and help text
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,6 +27,8 @@ const MAX_BLOCKS: usize = 30_000;
 
 /// The byte after a metric's name in a block's key, and before the name in the key of its metadata.
 const SEPARATOR: u8 = 0;
+/// The byte that follows `SEPARATOR`. In its place, it gives the exclusive end of a scan.
+const AFTER_SEPARATOR: u8 = SEPARATOR + 1;
 
 const FORMAT: Format = Format::new("a stored metric", 1);
 
@@ -82,6 +85,7 @@ impl Block {
             self.series.len() - 1
         });
         if let Some(series) = self.series.get_mut(series_index) {
+            // Mark the earlier times at which this series had no sample.
             series.values.resize(time_index, f64::NAN);
             series.values.push(value);
         }
@@ -89,10 +93,9 @@ impl Block {
 
     /// Encodes the block as the key-value pair that is stored.
     pub fn pair(&self, metric: &str, begin_ms: u64, node: &str) -> Pair {
+        let key = [block_key(metric, begin_ms).as_slice(), node.as_bytes()].concat();
         Pair {
-            key: [block_key(metric, begin_ms).as_slice(), node.as_bytes()]
-                .concat()
-                .into(),
+            key: key.into(),
             value: self.encode_to_vec().into(),
         }
     }
@@ -112,8 +115,11 @@ fn block_key(metric: &str, begin_ms: u64) -> Vec<u8> {
     [metric.as_bytes(), &[SEPARATOR], &begin_ms.to_be_bytes()].concat()
 }
 
+/// Decodes a stored value, and fails if a later release wrote it in a newer format.
 fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
+    // A value that cannot be decoded at all passes the version check, and is rejected in the last step.
     let version = Versioned::decode(value.clone()).map_or(1, |stored| stored.version);
+    // The error of a version check can name where the value is stored, which is not known here.
     let no_location = "";
     FORMAT
         .check(no_location, version)
@@ -124,7 +130,7 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
 /// Returns the metadata of all recorded metrics, by name.
 #[hearth_service::boxed]
 pub async fn read_metadata(raw: &Raw) -> Result<BTreeMap<String, MetricMetadata>> {
-    let pairs = raw.scan(&[SEPARATOR], &[SEPARATOR + 1], MAX_BLOCKS).await?;
+    let pairs = raw.scan(&[SEPARATOR], &[AFTER_SEPARATOR], MAX_BLOCKS).await?;
     let decode_entry = |pair: Pair| -> Result<_> {
         let after_separator = pair.key.get(1..).unwrap_or_default();
         let name = String::from_utf8_lossy(after_separator).into_owned();
@@ -143,7 +149,7 @@ pub async fn read_samples(
 ) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
     // A block that began before `since_ms` can still hold later samples.
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
-    let end = [metric.as_bytes(), &[SEPARATOR + 1]].concat();
+    let end = [metric.as_bytes(), &[AFTER_SEPARATOR]].concat();
     let mut samples_by_labels: BTreeMap<String, Vec<(u64, f64)>> = BTreeMap::new();
     for pair in raw.scan(&begin, &end, MAX_BLOCKS).await? {
         let block: Block = decode(pair.value)?;
@@ -178,7 +184,8 @@ mod tests {
         assert_eq!(decoded.series[1].values[1..], [5.0, 6.0]);
         // The blocks of a metric are adjacent in key order, and sorted by time.
         let key = |metric, begin_ms| block.pair(metric, begin_ms, "").key;
-        assert!(key("m", 1) < key("m", 256) && key("m", u64::MAX) < key("m_total", 0));
+        assert!(key("m", 1) < key("m", 256));
+        assert!(key("m", u64::MAX) < key("m_total", 0));
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! Client of the placement driver (PD). Finds the leader and retries calls across leader changes.
+//!
+//! The placement driver keeps the map of regions, issues timestamps and IDs, and manages databases. Only its
+//! leader serves calls; the other members respond with `Unavailable`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -44,17 +47,24 @@ struct Inner {
     /// The configured addresses and their connections.
     endpoints: Vec<(String, Channel)>,
     /// The leader that a configured placement driver reported, if it is not among `endpoints`.
-    leader: Mutex<Option<(String, Channel)>>,
+    reported_leader: Mutex<Option<(String, Channel)>>,
     identity: Option<Identity>,
     /// Index into `channels()` of the placement driver to try first.
-    current: AtomicUsize,
+    next_to_try: AtomicUsize,
     /// Timeout of a call, including all retries.
-    deadline: Duration,
+    call_timeout: Duration,
 }
 
+/// The error for a client that has no address of a placement driver.
+fn no_address_error() -> Error {
+    Error::Address(String::new())
+}
+
+/// Creates a connection to one placement driver. Without `identity`, the connection does not use TLS.
 fn connection(address: &str, identity: Option<&Identity>) -> Result<Channel> {
+    let uses_tls = identity.is_some();
     let options = ChannelOptions {
-        expected_identity: identity.is_some().then_some(PD_IDENTITY),
+        expected_identity: uses_tls.then_some(PD_IDENTITY),
         ..ChannelOptions::default()
     };
     channel(address, identity, &options).map_err(|_| Error::Address(address.to_owned()))
@@ -76,31 +86,36 @@ impl Pd {
 
     /// Like [`Pd::connect`], with a custom timeout for each call.
     pub fn with_deadline(endpoints: &[String], identity: Option<Identity>, deadline: Duration) -> Result<Pd> {
-        let endpoints = endpoints
-            .iter()
-            .map(|address| Ok((address.clone(), connection(address, identity.as_ref())?)))
-            .collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
-            return Err(Error::Address(String::new()));
+            return Err(no_address_error());
+        }
+        let mut connections = Vec::new();
+        for address in endpoints {
+            let channel = connection(address, identity.as_ref())?;
+            connections.push((address.clone(), channel));
         }
         Ok(Pd(Arc::new(Inner {
-            endpoints,
-            leader: Mutex::default(),
+            endpoints: connections,
+            reported_leader: Mutex::default(),
             identity,
-            current: AtomicUsize::new(0),
-            deadline,
+            next_to_try: AtomicUsize::new(0),
+            call_timeout: deadline,
         })))
     }
 
     /// Returns connections to all placement drivers that may be the leader.
     fn channels(&self) -> Vec<Channel> {
-        let leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let leader = self
+            .0
+            .reported_leader
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let all = self.0.endpoints.iter().chain(leader.as_ref());
         all.map(|(_, channel)| channel.clone()).collect()
     }
 
-    /// Asks the configured placement drivers for the leader. Returns `true` if it is one that this client did
-    /// not know yet.
+    /// Asks the configured placement drivers for the leader, and uses the first response. If the leader's
+    /// address is new to this client, it is remembered as the next to try, and the result is `true`.
     async fn find_leader(&self) -> bool {
         for (_, endpoint) in &self.0.endpoints {
             let mut stub = PdClient::new(endpoint.clone());
@@ -110,22 +125,26 @@ impl Pd {
             )
             .await;
             let Ok(Ok(members)) = members else { continue };
-            let urls = members.into_inner().leader.map(|leader| leader.client_urls);
-            let url = urls.into_iter().flatten().next().unwrap_or_default();
-            let address = url.trim_start_matches("http://");
-            let mut leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(address) = leader_address(members.into_inner()) else {
+                return false;
+            };
+            let mut leader = self
+                .0
+                .reported_leader
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             let mut known = self.0.endpoints.iter().chain(leader.as_ref());
-            let is_known = known.any(|(known_address, _)| known_address == address);
+            let is_known = known.any(|(known_address, _)| *known_address == address);
             if is_known {
                 return false;
             }
-            let Ok(channel) = connection(address, self.0.identity.as_ref()) else {
+            let Ok(channel) = connection(&address, self.0.identity.as_ref()) else {
                 return false;
             };
-            *leader = Some((address.to_owned(), channel));
+            *leader = Some((address, channel));
             // `channels()` lists the reported leader after the configured endpoints.
             let leader_index = self.0.endpoints.len();
-            self.0.current.store(leader_index, Ordering::Relaxed);
+            self.0.next_to_try.store(leader_index, Ordering::Relaxed);
             return true;
         }
         false
@@ -137,37 +156,40 @@ impl Pd {
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {
-        let deadline = Instant::now() + self.0.deadline;
+        let deadline = Instant::now() + self.0.call_timeout;
         let mut failures = 0;
         loop {
             let channels = self.channels();
             let count = channels.len().max(1);
-            let index = self.0.current.load(Ordering::Relaxed) % count;
+            let index = self.0.next_to_try.load(Ordering::Relaxed) % count;
             let Some(channel) = channels.get(index) else {
-                return Err(Error::Address(String::new()));
+                return Err(no_address_error());
             };
             let attempt_timeout = deadline
                 .saturating_duration_since(Instant::now())
                 .min(ATTEMPT_TIMEOUT);
             let error = match timeout(attempt_timeout, attempt(channel.clone())).await {
                 Ok(Ok(response)) => return Ok(response),
+                // `Error::from_status` would treat `NotFound` as transient, but a retry cannot change it.
+                Ok(Err(status)) if status.code() == Code::NotFound => {
+                    return Err(Error::NoKeyspace(status.message().to_owned()));
+                }
                 Ok(Err(status)) => match Error::from_status(&status) {
-                    // `from_status` treats `NotFound` as transient, but a retry would get the same response.
-                    Error::Unavailable(_) if status.code() == Code::NotFound => {
-                        return Err(Error::NoKeyspace(status.message().to_owned()));
-                    }
-                    Error::Unavailable(reason) => Error::Unavailable(reason),
+                    transient @ Error::Unavailable(_) => transient,
                     rejection => return Err(rejection),
                 },
                 Err(_) => Error::Unavailable("timed out".to_owned()),
             };
-            self.0.current.store((index + 1) % count, Ordering::Relaxed);
+
+            // The failure may be transient, so go on with the next placement driver.
+            self.0.next_to_try.store((index + 1) % count, Ordering::Relaxed);
             failures += 1;
             if Instant::now() + RETRY_INTERVAL >= deadline {
                 return Err(error);
             }
-            // After a full round, pause unless there is a new leader to try.
-            if failures % count == 0 {
+            // When all have failed, ask for the leader. Pause unless that gives a new address to try.
+            let is_round_complete = failures % count == 0;
+            if is_round_complete {
                 let found_new_leader = timeout_at(deadline, self.find_leader()).await.unwrap_or(false);
                 if !found_new_leader {
                     sleep(RETRY_INTERVAL).await;
@@ -181,7 +203,7 @@ impl Pd {
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {
-        let mut last_error = Error::Address(String::new());
+        let mut last_error = no_address_error();
         loop {
             for endpoint in self.channels() {
                 match timeout(SLOW_CALL_TIMEOUT, attempt(endpoint)).await {
@@ -282,14 +304,15 @@ impl Pd {
             })
             .await?
             .into_inner();
-        let has_error = reply.header.as_ref().and_then(|h| h.error.as_ref()).is_some();
-        match reply.keyspace {
-            Some(meta) if !has_error => match meta.keyspace {
-                Some(keyspacepb::keyspace_meta::Keyspace::Id(id)) => Ok(KeyspaceId(id)),
-                // An absent ID stands for protobuf's default, 0.
-                None => Ok(flaredb_core::keys::DEFAULT),
-            },
-            _ => Err(Error::NoKeyspace(name.to_owned())),
+        let has_error = reply.header.as_ref().is_some_and(|header| header.error.is_some());
+        let meta = match reply.keyspace {
+            Some(meta) if !has_error => meta,
+            _ => return Err(Error::NoKeyspace(name.to_owned())),
+        };
+        match meta.keyspace {
+            Some(keyspacepb::keyspace_meta::Keyspace::Id(id)) => Ok(KeyspaceId(id)),
+            // An absent ID stands for protobuf's default, 0, which is the ID of the default keyspace.
+            None => Ok(flaredb_core::keys::DEFAULT),
         }
     }
 
@@ -307,7 +330,12 @@ impl Pd {
             })
             .await?
             .into_inner();
-        route(reply.region.as_ref(), reply.leader.as_ref())
+        let Some(region) = &reply.region else {
+            return Err(Error::Unavailable(
+                "no region is known for the key yet".to_owned(),
+            ));
+        };
+        route_from_wire(region, reply.leader.as_ref())
     }
 
     /// Looks up a region by ID. Returns `None` if it does not exist.
@@ -326,7 +354,7 @@ impl Pd {
             .into_inner();
         match reply.region {
             None => Ok(None),
-            Some(region) => route(Some(&region), reply.leader.as_ref()).map(Some),
+            Some(region) => route_from_wire(&region, reply.leader.as_ref()).map(Some),
         }
     }
 
@@ -449,6 +477,7 @@ impl Pd {
         let reply = self
             .call(|channel| async move {
                 match PlacementClient::new(channel).retire(request.clone()).await {
+                    // The status is replaced to give the user a message that says what to do.
                     Err(status) if status.code() == Code::Unimplemented => Err(Status::invalid_argument(
                         "the placement driver runs an earlier release; finish the upgrade first",
                     )),
@@ -469,6 +498,15 @@ impl Pd {
     }
 }
 
+/// Returns the `host:port` of the leader, if the response names one.
+fn leader_address(members: pdpb::GetMembersResponse) -> Option<String> {
+    let leader = members.leader?;
+    let url = leader.client_urls.first()?;
+    Some(url.trim_start_matches("http://").to_owned())
+}
+
+/// Requests one timestamp. The protocol has only a streaming call for this, so a stream of one request is
+/// sent.
 pub(crate) async fn request_timestamp(
     channel: Channel,
     request: pdpb::TsoRequest,
@@ -484,11 +522,10 @@ pub(crate) async fn request_timestamp(
     ))
 }
 
-fn route(
-    region: Option<&crate::wire::metapb::Region>,
+fn route_from_wire(
+    region: &crate::wire::metapb::Region,
     leader: Option<&crate::wire::metapb::Peer>,
 ) -> Result<Route> {
-    let region = region.ok_or_else(|| Error::Unavailable("no region is known for the key yet".to_owned()))?;
     let region = from_wire(region).map_err(|e| Error::Invalid(e.to_string()))?;
     // Store ID 0 means that the leader is unknown.
     let leader = leader.map(|peer| peer.store_id).filter(|id| *id != 0);
@@ -497,5 +534,9 @@ fn route(
 
 /// Returns the start key of the following region, or `None` if this region is the last.
 pub(crate) fn next_start(route: &Route) -> Option<Bytes> {
-    (!route.region.end.is_empty()).then(|| route.region.end.clone())
+    let is_last_region = route.region.end.is_empty();
+    if is_last_region {
+        return None;
+    }
+    Some(route.region.end.clone())
 }

@@ -1,4 +1,9 @@
 //! Client for the raw (non-transactional) keys of one keyspace.
+//!
+//! `get` and `put` first try the store's *batcher*, a stream that many small requests share. They fall back
+//! to a unary gRPC call in two cases: the batcher did not send the request (it returns `None`), or the store
+//! rejected it. A rejected request is sent again because only a unary call has a gRPC status that tells the
+//! kind of error.
 
 use bytes::{Bytes, BytesMut};
 use flaredb_core::keys::{self, KeyspaceId, Mode, PREFIX_BYTES};
@@ -84,14 +89,13 @@ impl Raw {
                 key: key.clone(),
                 ..Default::default()
             };
-            let mut reply = match target
+            let batched = target
                 .batcher
                 .call(BatchedRequest::RawGet(request.clone()))
-                .await?
-            {
+                .await?;
+            let mut reply = match batched {
                 Some(BatchedResponse::RawGet(reply)) if reply.error.is_empty() => reply,
-                // The request was not batched, or the store rejected it. A rejected request is sent again
-                // because only a unary call has a gRPC status that tells the kind of error.
+                // The request was not sent, or was rejected. Fall back to a unary call.
                 _ => Box::pin(stub(target.connection).raw_get(request))
                     .await?
                     .into_inner(),
@@ -103,7 +107,10 @@ impl Raw {
             })
         };
         let (reply, _) = self.router.call_at(key, CallKind::Idempotent, get).await?;
-        Ok((!reply.not_found).then_some(reply.value))
+        if reply.not_found {
+            return Ok(None);
+        }
+        Ok(Some(reply.value))
     }
 
     /// Sets a key with a TTL of `ttl_s` seconds. 0 means no TTL.
@@ -119,12 +126,13 @@ impl Raw {
                 ttl: ttl_s,
                 ..Default::default()
             };
-            let reply = match target
+            let batched = target
                 .batcher
                 .call(BatchedRequest::RawPut(request.clone()))
-                .await?
-            {
+                .await?;
+            let reply = match batched {
                 Some(BatchedResponse::RawPut(reply)) if reply.error.is_empty() => reply,
+                // The request was not sent, or was rejected. Fall back to a unary call.
                 _ => Box::pin(stub(target.connection).raw_put(request))
                     .await?
                     .into_inner(),
@@ -135,10 +143,8 @@ impl Raw {
                 value: (),
             })
         };
-        self.router
-            .call_at(key, CallKind::AtMostOnce, put)
-            .await
-            .map(drop)
+        self.router.call_at(key, CallKind::AtMostOnce, put).await?;
+        Ok(())
     }
 
     /// Sets many keys with a TTL of `ttl_s` seconds (0: no TTL). Sorted input is faster.
@@ -155,6 +161,7 @@ impl Raw {
         let pairs: Vec<kv::KvPair> = pairs.collect();
         let mut rest = pairs.as_slice();
         while let Some(first) = rest.first() {
+            // Each request carries the leading pairs that are in the region of `first`.
             let put = |target: RequestTarget| {
                 let batch = rest.iter().take(MAX_PUT_PAIRS);
                 let batch = batch.take_while(|pair| target.region.contains(&pair.key));
@@ -176,6 +183,7 @@ impl Raw {
                 }
             };
             let (count, _) = self.router.call_at(&first.key, CallKind::Idempotent, put).await?;
+            // The batch always holds `first`. `max(1)` only makes it certain that the loop ends.
             rest = rest.get(count.max(1)..).unwrap_or_default();
         }
         Ok(())
@@ -266,6 +274,7 @@ impl Raw {
         Ok(pairs.into_iter().map(|pair| pair.key).collect())
     }
 
+    /// Scans `start..end` page by page, following the range from one region to the next.
     async fn scan_regions(
         &self,
         start: &[u8],
@@ -282,9 +291,8 @@ impl Raw {
         };
         let mut pairs = Vec::new();
         while pairs.len() < limit && from < to {
-            let page_size = u32::try_from(limit - pairs.len())
-                .unwrap_or(MAX_SCAN_PAIRS)
-                .min(MAX_SCAN_PAIRS);
+            let remaining = u32::try_from(limit - pairs.len()).unwrap_or(u32::MAX);
+            let page_size = remaining.min(MAX_SCAN_PAIRS);
             let (reply, route) = self
                 .router
                 .call_routed(&from, CallKind::Idempotent, |mut stub, context| {
@@ -305,16 +313,17 @@ impl Raw {
                 })
                 .await?;
 
-            // After a full page, continue just past its last key. Otherwise the region is exhausted.
+            // After a full page, continue at the smallest key after its last one, which is that key with a
+            // zero byte appended. Otherwise the region is exhausted, and the next region follows.
             let is_page_full = reply.kvs.len() >= page_size as usize;
             let next = match reply.kvs.last() {
                 Some(last) if is_page_full => Some(Bytes::from([last.key.as_ref(), &[0]].concat())),
                 _ => next_start(&route),
             };
             for pair in reply.kvs {
-                if pair.key.len() < PREFIX_BYTES
-                    || !pair.key.starts_with(&keys::prefix(Mode::Raw, self.keyspace))
-                {
+                let is_in_keyspace = pair.key.len() >= PREFIX_BYTES
+                    && pair.key.starts_with(&keys::prefix(Mode::Raw, self.keyspace));
+                if !is_in_keyspace {
                     return Err(Error::Invalid(
                         "a store returned a key of another keyspace".to_owned(),
                     ));

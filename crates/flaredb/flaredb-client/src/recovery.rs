@@ -1,4 +1,10 @@
-//! Calls that reconcile the placement driver with the stores after a restore of Chainfire (`proto/flaredb/recovery.proto`).
+//! Calls of the placement driver's recovery service (`proto/flaredb/recovery.proto`). They repair two kinds
+//! of damage:
+//!
+//! - The placement driver keeps its records in Chainfire, the metadata store. After a restore of Chainfire,
+//!   these records are older than the stores' data. A keyspace that has data but no database record is then
+//!   an *orphan*, which can be adopted or deleted.
+//! - A region that has lost its quorum for good is *rebuilt*, that is, replaced by a new region.
 
 use crate::wire::own::recovery_client::RecoveryClient;
 use crate::wire::own::{
@@ -7,7 +13,8 @@ use crate::wire::own::{
 };
 use crate::{NamingError, Pd, Result};
 
-/// The first `conf_ver` of a region that replaces one without a quorum. All others begin at 1.
+/// The first `conf_ver` (membership version) of a rebuilt region. Every other region starts at 1, so this
+/// value marks a region as rebuilt.
 pub const REBUILT_CONF_VER: u64 = 0;
 
 /// Returns how many times a region was rebuilt after losing its quorum. The count is the upper 32 bits of the
@@ -37,7 +44,8 @@ impl Pd {
         self.call(|channel| async move {
             match RecoveryClient::new(channel).reconcile(request.clone()).await {
                 Err(status) if is_unsupported(&status) => Ok(None),
-                reply => Ok(Some(reply?.into_inner())),
+                Err(status) => Err(status),
+                Ok(reply) => Ok(Some(reply.into_inner())),
             }
         })
         .await
@@ -48,12 +56,13 @@ impl Pd {
     #[hearth_service::boxed]
     pub async fn orphans(&self) -> Result<ListOrphansReply> {
         self.call(|channel| async move {
-            match RecoveryClient::new(channel)
+            let result = RecoveryClient::new(channel)
                 .list_orphans(ListOrphansRequest {})
-                .await
-            {
+                .await;
+            match result {
                 Err(status) if is_unsupported(&status) => Ok(ListOrphansReply::default()),
-                reply => Ok(reply?.into_inner()),
+                Err(status) => Err(status),
+                Ok(reply) => Ok(reply.into_inner()),
             }
         })
         .await

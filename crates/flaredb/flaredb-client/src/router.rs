@@ -40,6 +40,7 @@ struct Inner {
     identity: Option<Identity>,
     /// Cached regions, by start key.
     routes: Mutex<BTreeMap<Bytes, Route>>,
+    /// Cached connections, by store ID.
     stores: Mutex<BTreeMap<u64, (Channel, Batcher)>>,
 }
 
@@ -93,6 +94,7 @@ impl<T> StoreReply<T> {
 
 pub(crate) type AttemptResult<T> = std::result::Result<StoreReply<T>, Status>;
 
+/// Wraps a connection to a store in a gRPC client that accepts the largest possible response.
 pub(crate) fn stub(connection: Channel) -> TikvClient<Channel> {
     TikvClient::new(connection).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
@@ -133,7 +135,8 @@ impl Router {
         &self.0.pd
     }
 
-    /// Sends a request to the region of `key`, with the retries that `kind` allows.
+    /// Sends a request to the region of `key`, with the retries that `kind` allows. `attempt` sends the
+    /// request once. It gets a client of the store, and the value for the request's `context` field.
     pub(crate) async fn call<T, F>(
         &self,
         key: &Bytes,
@@ -156,12 +159,12 @@ impl Router {
     where
         F: Future<Output = AttemptResult<T>>,
     {
-        let attempt = |target: RequestTarget| attempt(stub(target.connection), Some(target.context));
-        self.call_at(key, kind, attempt).await
+        let attempt_at = |target: RequestTarget| attempt(stub(target.connection), Some(target.context));
+        self.call_at(key, kind, attempt_at).await
     }
 
-    /// Like [`Router::call_routed`], for a request that depends on the region's boundaries or goes to another
-    /// service of the store.
+    /// Like [`Router::call_routed`], but `attempt` gets the whole [`RequestTarget`]. This is for a request
+    /// that depends on the region's boundaries, uses the batcher, or goes to another service of the store.
     pub(crate) async fn call_at<T, F>(
         &self,
         key: &Bytes,
@@ -209,32 +212,36 @@ impl Router {
         let Some(store) = route.leader.or(first_store) else {
             return Err(AttemptError::NotApplied("the region has no replicas".to_owned()));
         };
-        // A cached route may name a store that has been removed since.
-        let store_result = self
-            .connect_to_store(store)
-            .await
-            .inspect_err(|_| self.invalidate(&route));
-        let (connection, batcher) = store_result.map_err(routing_error)?;
+        let (connection, batcher) = match self.connect_to_store(store).await {
+            Ok(connected) => connected,
+            Err(error) => {
+                // A cached route may name a store that has been removed since.
+                self.invalidate(&route);
+                return Err(routing_error(error));
+            }
+        };
+
         let target = RequestTarget {
             connection,
             batcher,
             context: request_context(&route.region, store),
             region: route.region.clone(),
         };
-        let outcome = timeout(ATTEMPT_TIMEOUT, attempt(target)).await;
-        match outcome {
-            Ok(Ok(reply)) => match reply.region_error {
-                None if reply.error.is_empty() => Ok((reply.value, route)),
-                None => Err(AttemptError::Permanent(Error::Invalid(reply.error))),
-                // Unlike other region errors, this one would recur on every retry.
-                Some(error) if error.raft_entry_too_large.is_some() => {
-                    Err(AttemptError::Permanent(Error::Invalid(error.message)))
-                }
-                Some(error) => {
+        match timeout(ATTEMPT_TIMEOUT, attempt(target)).await {
+            Ok(Ok(reply)) => {
+                if let Some(error) = reply.region_error {
+                    // Unlike other region errors, this one would recur on every retry.
+                    if error.raft_entry_too_large.is_some() {
+                        return Err(AttemptError::Permanent(Error::Invalid(error.message)));
+                    }
                     self.handle_region_error(&route, &error);
-                    Err(AttemptError::NotApplied(error.message))
+                    return Err(AttemptError::NotApplied(error.message));
                 }
-            },
+                if !reply.error.is_empty() {
+                    return Err(AttemptError::Permanent(Error::Invalid(reply.error)));
+                }
+                Ok((reply.value, route))
+            }
             Ok(Err(status)) => {
                 self.invalidate(&route);
                 // The store may have moved, so the next attempt looks up its address again.
@@ -245,23 +252,16 @@ impl Router {
                     rejection => AttemptError::Permanent(rejection),
                 })
             }
-            Err(_) => {
+            Err(_elapsed) => {
                 self.invalidate(&route);
                 Err(AttemptError::OutcomeUnknown("timed out".to_owned()))
             }
         }
     }
 
+    /// Returns the route to the region of `key`, from the cache or from the placement driver.
     async fn route(&self, key: &Bytes) -> Result<Route> {
-        let cached = {
-            let routes = lock(&self.0.routes);
-            let candidate = routes
-                .range(..=key.clone())
-                .next_back()
-                .map(|(_, route)| route.clone());
-            candidate.filter(|route| route.region.contains(key))
-        };
-        if let Some(route) = cached {
+        if let Some(route) = self.cached_route(key) {
             return Ok(route);
         }
         let route = self.0.pd.region(key).await?;
@@ -271,6 +271,13 @@ impl Router {
         }
         routes.insert(route.region.start.clone(), route.clone());
         Ok(route)
+    }
+
+    fn cached_route(&self, key: &Bytes) -> Option<Route> {
+        let routes = lock(&self.0.routes);
+        // Only the last region that starts at or before the key can contain it.
+        let (_, route) = routes.range(..=key.clone()).next_back()?;
+        route.region.contains(key).then(|| route.clone())
     }
 
     fn invalidate(&self, route: &Route) {
@@ -283,13 +290,13 @@ impl Router {
         if error.server_is_busy.is_some() {
             return;
         }
-        let hint = error
+        let leader_hint = error
             .not_leader
             .as_ref()
             .and_then(|not_leader| not_leader.leader.as_ref())
             .map(|leader| leader.store_id);
         let mut routes = lock(&self.0.routes);
-        if let Some(store) = hint
+        if let Some(store) = leader_hint
             && let Some(cached) = routes.get_mut(&route.region.start)
             && cached.region.replica(store).is_some()
         {
@@ -306,16 +313,18 @@ impl Router {
             return Ok(connection);
         }
         let address = self.0.pd.store_address(id).await?;
+        let uses_tls = self.0.identity.is_some();
         let options = ChannelOptions {
-            expected_identity: self.0.identity.is_some().then_some(STORE_IDENTITY),
+            expected_identity: uses_tls.then_some(STORE_IDENTITY),
             ..ChannelOptions::default()
         };
         let new_channel = channel(&address, self.0.identity.as_ref(), &options)
             .map_err(|_| Error::Address(address.clone()))?;
+        // A concurrent call may have connected meanwhile. In that case, its connection is kept.
         let mut stores = lock(&self.0.stores);
-        Ok(stores
+        let connection = stores
             .entry(id)
-            .or_insert_with(|| (new_channel.clone(), Batcher::new(new_channel)))
-            .clone())
+            .or_insert_with(|| (new_channel.clone(), Batcher::new(new_channel)));
+        Ok(connection.clone())
     }
 }

@@ -12,7 +12,9 @@ const MAX_KEYS: usize = 32;
 
 /// Splits regions. Clones share connections.
 #[derive(Clone)]
-pub struct Splitter(Router);
+pub struct Splitter {
+    router: Router,
+}
 
 impl std::fmt::Debug for Splitter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -23,16 +25,20 @@ impl std::fmt::Debug for Splitter {
 impl Splitter {
     /// Creates a splitter that authenticates with `identity`.
     pub fn new(pd: Pd, identity: Option<Identity>) -> Splitter {
-        Splitter(Router::new(pd, identity))
+        Splitter {
+            router: Router::new(pd, identity),
+        }
     }
 
-    /// Makes each key, given with its keyspace's prefix, the start of a region. Returns the IDs of the new regions.
+    /// Makes each key, given with its keyspace's prefix, the start of a region. Returns the IDs of the new
+    /// regions.
     #[hearth_service::boxed]
     pub async fn split(&self, mut keys: Vec<Bytes>) -> Result<Vec<u64>> {
         keys.sort();
         let mut rest = keys.as_slice();
         let mut new_region_ids = Vec::new();
         while let Some(first) = rest.first() {
+            // Each request carries the leading keys that are in the region of `first`.
             let split = |target: RequestTarget| {
                 let batch = rest
                     .iter()
@@ -49,13 +55,11 @@ impl Splitter {
                     Ok(StoreReply::new(reply.region_error, (count, reply.regions)))
                 }
             };
-            let ((count, regions), route) = self.0.call_at(first, CallKind::Idempotent, split).await?;
-            new_region_ids.extend(
-                regions
-                    .iter()
-                    .map(|region| region.id)
-                    .filter(|id| *id != route.region.id),
-            );
+            let ((count, regions), route) = self.router.call_at(first, CallKind::Idempotent, split).await?;
+            // One of the resulting regions keeps the ID of the region that was split.
+            let region_ids = regions.iter().map(|region| region.id);
+            new_region_ids.extend(region_ids.filter(|id| *id != route.region.id));
+            // The batch always holds `first`. `max(1)` only makes it certain that the loop ends.
             rest = rest.get(count.max(1)..).unwrap_or_default();
         }
         Ok(new_region_ids)

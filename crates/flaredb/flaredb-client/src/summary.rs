@@ -35,8 +35,9 @@ pub fn regions(reply: &StatusReply) -> (Vec<RegionSummary>, bool) {
         Some((region, status))
     });
     let decoded: Vec<_> = decoded.collect();
-    let is_covered = first_gap_or_overlap(decoded.iter().map(|(region, _)| region)).is_none();
-    let views = decoded.into_iter().map(|(region, status)| RegionSummary {
+    let is_covered =
+        !reply.regions.is_empty() && first_gap_or_overlap(decoded.iter().map(|(region, _)| region)).is_none();
+    let summaries = decoded.into_iter().map(|(region, status)| RegionSummary {
         id: region.id,
         keyspace: region.keyspace().map(|(_, id)| id.0),
         start: region.start.escape_ascii().to_string(),
@@ -46,5 +47,5 @@ pub fn regions(reply: &StatusReply) -> (Vec<RegionSummary>, bool) {
         keys: status.keys,
         bytes: status.bytes,
     });
-    (views.collect(), is_covered && !reply.regions.is_empty())
+    (summaries.collect(), is_covered)
 }

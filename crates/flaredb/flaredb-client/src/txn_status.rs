@@ -42,6 +42,16 @@ pub(crate) struct BlockingLock {
     pub(crate) ttl_ms: u64,
 }
 
+/// The status of a lock's transaction, as it concerns the caller that encountered the lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LockStatus {
+    /// The transaction is running, but the store has pushed its commit timestamp past the reader's
+    /// timestamp. The reader cannot see its writes, whatever its outcome.
+    PushedPastReader,
+    /// The transaction has this status.
+    Txn(TxnStatus),
+}
+
 /// What the caller should do after [`LockResolver::resolve`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resolution {
@@ -56,7 +66,9 @@ pub(crate) enum Resolution {
 /// Queries the status of transactions and resolves their locks. A query rolls back a transaction whose TTL
 /// has expired. Clones share connections.
 #[derive(Clone)]
-pub struct LockResolver(Stores);
+pub struct LockResolver {
+    stores: Stores,
+}
 
 /// The cluster that holds the transactions: this FlareDB, or the source of an import.
 #[derive(Clone)]
@@ -102,27 +114,31 @@ impl LockResolver {
     }
 
     pub(crate) fn with_router(router: Router) -> LockResolver {
-        LockResolver(Stores::Local(router))
+        LockResolver {
+            stores: Stores::Local(router),
+        }
     }
 
     pub(crate) fn with_remote(remote: RemoteCluster) -> LockResolver {
-        LockResolver(Stores::Remote(remote))
+        LockResolver {
+            stores: Stores::Remote(remote),
+        }
     }
 
-    /// Removes a lock if its transaction has finished. `ts` is the timestamp of the reader that encountered
-    /// the lock, or [`NO_READ_TS`] for a writer.
-    pub(crate) async fn resolve(&self, lock: &kv::LockInfo, ts: u64, now: u64) -> Result<Resolution> {
+    /// Removes a lock if its transaction has finished. `read_ts` is the timestamp of the reader that
+    /// encountered the lock, or [`NO_READ_TS`] for a writer. `now` is a current timestamp.
+    pub(crate) async fn resolve(&self, lock: &kv::LockInfo, read_ts: u64, now: u64) -> Result<Resolution> {
         let lock = BlockingLock {
             key: lock.key.clone(),
             primary: lock.primary_lock.clone(),
             start_ts: lock.lock_version,
             ttl_ms: lock.lock_ttl,
         };
-        let commit_ts = match self.status_of_lock(&lock, ts, now).await? {
-            Some(TxnStatus::Committed(committed_at)) => committed_at,
-            Some(TxnStatus::RolledBack) => ROLLBACK_TS,
-            Some(TxnStatus::Running) => return Ok(Resolution::Wait),
-            None => return Ok(Resolution::Bypass),
+        let commit_ts = match self.status_of_lock(&lock, read_ts, now).await? {
+            LockStatus::Txn(TxnStatus::Committed(committed_at)) => committed_at,
+            LockStatus::Txn(TxnStatus::RolledBack) => ROLLBACK_TS,
+            LockStatus::Txn(TxnStatus::Running) => return Ok(Resolution::Wait),
+            LockStatus::PushedPastReader => return Ok(Resolution::Bypass),
         };
         self.resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
             .await?;
@@ -144,22 +160,21 @@ impl LockResolver {
         self.interpret_status(status, start_ts, now).await
     }
 
-    /// Returns the status of the transaction that holds `lock`. `ts` is the timestamp of the reader that
+    /// Returns the status of the transaction that holds `lock`. `read_ts` is the timestamp of the reader that
     /// encountered the lock, or [`NO_READ_TS`] for a writer.
     ///
-    /// `None` means that the transaction is running and will commit after `ts`. A transaction whose TTL has
-    /// not expired is never rolled back.
+    /// A transaction whose TTL has not expired is never rolled back.
     pub(crate) async fn status_of_lock(
         &self,
         lock: &BlockingLock,
-        ts: u64,
+        read_ts: u64,
         now: u64,
-    ) -> Result<Option<TxnStatus>> {
+    ) -> Result<LockStatus> {
         let expires_at_ms = physical_ms(lock.start_ts).saturating_add(lock.ttl_ms);
         let request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary.clone(),
             lock_ts: lock.start_ts,
-            caller_start_ts: ts,
+            caller_start_ts: read_ts,
             current_ts: now,
             // Secondary locks may be written before the primary lock, so a missing primary justifies a
             // rollback only after the TTL has expired.
@@ -172,12 +187,14 @@ impl LockResolver {
             .as_ref()
             .is_some_and(|error| error.txn_not_found.is_some());
         if is_primary_missing {
-            return Ok(Some(TxnStatus::Running));
+            // The primary lock may still be written.
+            return Ok(LockStatus::Txn(TxnStatus::Running));
         }
         if status.action() == kv::Action::MinCommitTsPushed {
-            return Ok(None);
+            return Ok(LockStatus::PushedPastReader);
         }
-        self.interpret_status(status, lock.start_ts, now).await.map(Some)
+        let txn_status = self.interpret_status(status, lock.start_ts, now).await?;
+        Ok(LockStatus::Txn(txn_status))
     }
 
     /// Resolves a transaction's remaining locks in the region of `key`: commits them at `commit_ts`, or rolls
@@ -189,7 +206,7 @@ impl LockResolver {
         commit_ts: u64,
     ) -> Result<()> {
         let error = self
-            .0
+            .stores
             .call(key, |mut stub, context| async move {
                 let request = kv::ResolveLockRequest {
                     context,
@@ -219,15 +236,19 @@ impl LockResolver {
             return Err(Error::Invalid(status_error_message(error)));
         }
         let Some(lock) = status.lock_info else {
+            // Older TiKV releases report a running transaction only by its TTL, without the lock.
+            let has_ttl = status.lock_ttl > 0;
             return Ok(match status.commit_version {
-                // Older TiKV releases report a running transaction only by its TTL.
-                ROLLBACK_TS if status.lock_ttl > 0 => TxnStatus::Running,
+                ROLLBACK_TS if has_ttl => TxnStatus::Running,
                 ROLLBACK_TS => TxnStatus::RolledBack,
                 committed_at => TxnStatus::Committed(committed_at),
             });
         };
+        // The primary key is still locked. The store itself rolls back an expired two-phase transaction. An
+        // expired async-commit transaction may have committed, which only its secondary keys can tell.
         let expires_at_ms = physical_ms(start_ts).saturating_add(lock.lock_ttl);
-        if !lock.use_async_commit || expires_at_ms >= physical_ms(now) {
+        let is_expired = expires_at_ms < physical_ms(now);
+        if !lock.use_async_commit || !is_expired {
             return Ok(TxnStatus::Running);
         }
         self.async_commit_status(&lock, start_ts).await
@@ -239,16 +260,20 @@ impl LockResolver {
         let mut commit_ts = primary_lock.min_commit_ts;
         for key in &primary_lock.secondaries {
             let reply = self.check_secondary_lock(key, start_ts).await?;
-            match (reply.locks.first(), reply.commit_ts) {
-                // In TiKV, this means that the transaction fell back to two-phase commit, so its secondary
-                // keys do not determine its status.
-                (Some(lock), _) if !lock.use_async_commit && matches!(self.0, Stores::Remote(_)) => {
-                    return Ok(TxnStatus::Running);
-                }
-                (Some(secondary_lock), _) => commit_ts = commit_ts.max(secondary_lock.min_commit_ts),
-                (None, ROLLBACK_TS) => return Ok(TxnStatus::RolledBack),
-                (None, committed_at) => return Ok(TxnStatus::Committed(committed_at)),
+            let Some(secondary_lock) = reply.locks.first() else {
+                // The key has no lock, so it is already committed or rolled back. That decides the status.
+                return Ok(match reply.commit_ts {
+                    ROLLBACK_TS => TxnStatus::RolledBack,
+                    committed_at => TxnStatus::Committed(committed_at),
+                });
+            };
+            // In TiKV, a secondary lock without the async-commit flag means that the transaction fell back to
+            // two-phase commit. Its secondary keys then do not determine its status.
+            let is_remote = matches!(self.stores, Stores::Remote(_));
+            if is_remote && !secondary_lock.use_async_commit {
+                return Ok(TxnStatus::Running);
             }
+            commit_ts = commit_ts.max(secondary_lock.min_commit_ts);
         }
         Ok(TxnStatus::Committed(commit_ts))
     }
@@ -257,7 +282,7 @@ impl LockResolver {
         &self,
         request: &kv::CheckTxnStatusRequest,
     ) -> Result<kv::CheckTxnStatusResponse> {
-        self.0
+        self.stores
             .call(&request.primary_key, |mut stub, context| async move {
                 let request = kv::CheckTxnStatusRequest {
                     context,
@@ -275,7 +300,7 @@ impl LockResolver {
         start_ts: u64,
     ) -> Result<kv::CheckSecondaryLocksResponse> {
         let reply = self
-            .0
+            .stores
             .call(key, |mut stub, context| async move {
                 let request = kv::CheckSecondaryLocksRequest {
                     context,
@@ -299,6 +324,11 @@ mod tests {
 
     use super::*;
 
+    const MIN_COMMIT_TS: u64 = 9;
+    /// Values for the `use_async_commit` argument of `locked`.
+    const ASYNC_COMMIT: bool = true;
+    const TWO_PHASE: bool = false;
+
     fn unlocked(commit_version: u64, lock_ttl: u64) -> kv::CheckTxnStatusResponse {
         kv::CheckTxnStatusResponse {
             commit_version,
@@ -312,7 +342,7 @@ mod tests {
             lock_info: Some(kv::LockInfo {
                 use_async_commit,
                 lock_ttl,
-                min_commit_ts: 9,
+                min_commit_ts: MIN_COMMIT_TS,
                 ..Default::default()
             }),
             ..Default::default()
@@ -325,23 +355,28 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let pd = Pd::connect(&[listener.local_addr().unwrap().to_string()], None).unwrap();
         let resolver = LockResolver::new(pd, None);
+        // The transaction started 100 ms ago, so a TTL of 99 ms has expired and one of 100 ms has not.
         let start_ts = compose(1_000, 0);
         let now = compose(1_100, 0);
         let failed = kv::CheckTxnStatusResponse {
             error: Some(kv::KeyError::default()),
             ..Default::default()
         };
+        // An expected status of `None` stands for an error.
         for (status, expected) in [
             (failed, None),
             // Without a lock, the commit timestamp decides, or else the TTL.
             (unlocked(0, 0), Some(TxnStatus::RolledBack)),
             (unlocked(0, 1), Some(TxnStatus::Running)),
             (unlocked(7, 0), Some(TxnStatus::Committed(7))),
-            // 100 ms have passed. An expired two-phase lock is left for the store to roll back.
-            (locked(false, 99), Some(TxnStatus::Running)),
+            // An expired two-phase lock is left for the store to roll back.
+            (locked(TWO_PHASE, 99), Some(TxnStatus::Running)),
             // An async commit is decided here, but only once its lock has expired.
-            (locked(true, 100), Some(TxnStatus::Running)),
-            (locked(true, 99), Some(TxnStatus::Committed(9))),
+            (locked(ASYNC_COMMIT, 100), Some(TxnStatus::Running)),
+            (
+                locked(ASYNC_COMMIT, 99),
+                Some(TxnStatus::Committed(MIN_COMMIT_TS)),
+            ),
         ] {
             let txn_status = resolver.interpret_status(status.clone(), start_ts, now).await;
             assert_eq!(txn_status.ok(), expected, "{status:?}");

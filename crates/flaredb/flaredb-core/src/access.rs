@@ -43,10 +43,10 @@ pub struct Grants(BTreeMap<String, BTreeSet<KeyspaceId>>);
 impl Grants {
     /// Grants `identity` access to `keyspace`. A grant of a reserved keyspace is ignored.
     pub fn add(&mut self, identity: &str, keyspace: KeyspaceId) {
-        if RESERVED_KEYSPACES
+        let is_reserved = RESERVED_KEYSPACES
             .iter()
-            .all(|(_, reserved)| *reserved != keyspace)
-        {
+            .any(|(_, reserved)| *reserved == keyspace);
+        if !is_reserved {
             self.0.entry(identity.to_owned()).or_default().insert(keyspace);
         }
     }
@@ -81,14 +81,16 @@ impl Access {
     /// Returns the keyspace for an API V1 client, which cannot select one: `DEFAULT` if it is accessible,
     /// otherwise the client's only keyspace.
     pub fn v1_keyspace(&self) -> Result<KeyspaceId, NoV1Keyspace> {
-        match self {
-            Access::Some(keyspaces) if !keyspaces.contains(&DEFAULT) => match keyspaces.first() {
-                None => Err(NoV1Keyspace::NoAccess),
-                Some(only) if keyspaces.len() == 1 => Ok(*only),
-                Some(_) => Err(NoV1Keyspace::Ambiguous),
-            },
-            _ => Ok(DEFAULT),
+        let Access::Some(keyspaces) = self else {
+            return Ok(DEFAULT);
+        };
+        if keyspaces.contains(&DEFAULT) {
+            return Ok(DEFAULT);
         }
+        if keyspaces.len() > 1 {
+            return Err(NoV1Keyspace::Ambiguous);
+        }
+        keyspaces.first().copied().ok_or(NoV1Keyspace::NoAccess)
     }
 }
 
@@ -101,6 +103,7 @@ mod tests {
         let keyspace_for =
             |ids: &[u32]| Access::Some(ids.iter().copied().map(KeyspaceId).collect()).v1_keyspace();
         assert_eq!(Access::All.v1_keyspace(), Ok(DEFAULT));
+        // Keyspace 0 is `DEFAULT`.
         assert_eq!(keyspace_for(&[0, 7]), Ok(DEFAULT));
         assert_eq!(keyspace_for(&[7]), Ok(KeyspaceId(7)));
         assert_eq!(keyspace_for(&[7, 8]), Err(NoV1Keyspace::Ambiguous));
@@ -111,6 +114,7 @@ mod tests {
     fn identities_access_only_granted_and_own_reserved_keyspaces() {
         let mut grants = Grants::default();
         grants.add("tenant/a", KeyspaceId(7));
+        // Grants of reserved keyspaces must have no effect.
         grants.add("tenant/a", IAM);
         grants.add("tenant/a", METRICS);
         let table = [

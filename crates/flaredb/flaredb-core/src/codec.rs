@@ -1,11 +1,14 @@
 //! Converts region boundaries and region lookup keys between the stored form and the form that each kind of
 //! client uses.
 //!
-//! | client | the key `k` of keyspace 7 | the keyspace's own boundaries |
+//! A stored key starts with a prefix: `r` for a raw key or `x` for a transactional one, and then the
+//! keyspace's ID in three bytes. `encode` below is TiKV's order-preserving (memcomparable) encoding.
+//!
+//! | client | how it writes the key `k` of keyspace 7 | how it sees the keyspace's start and end |
 //! |---|---|---|
-//! | API V2 | `encode("r\0\0\x07k")`, or with `x` | the prefixes, encoded |
-//! | API V1, transactional | `encode("k")` | empty |
-//! | API V1, raw | `k` | empty |
+//! | API V2 | `encode("r\0\0\x07k")` or `encode("x\0\0\x07k")` | the encoded prefixes of keyspaces 7 and 8 |
+//! | API V1, transactional | `encode("k")` | empty, that is, unbounded |
+//! | API V1, raw | `k` | empty, that is, unbounded |
 //!
 //! Any byte string is a valid raw V1 key, so the kind of client cannot be inferred from a key.
 
@@ -36,7 +39,11 @@ impl Codec {
     /// Converts the exclusive end of a range to its stored form. An empty `end` means unbounded.
     pub fn decode_end(self, end: &[u8]) -> Result<Bytes, KeyError> {
         match self {
-            Codec::V1(mode, id) if end.is_empty() => Ok(keys::bounds(mode, id).1),
+            // For an API V1 client, "unbounded" is the end of its keyspace.
+            Codec::V1(mode, id) if end.is_empty() => {
+                let (_, keyspace_end) = keys::bounds(mode, id);
+                Ok(keyspace_end)
+            }
             _ => self.decode_key(end),
         }
     }
@@ -55,6 +62,7 @@ impl Codec {
         }
         let prefix = keys::prefix(mode, id);
         let encode = |boundary: &Bytes| {
+            // The keyspace's end has the next keyspace's prefix, and so becomes the empty, unbounded key.
             let key = boundary.strip_prefix(prefix.as_slice()).unwrap_or_default();
             match mode {
                 Mode::Raw => Bytes::copy_from_slice(key),
@@ -71,6 +79,7 @@ mod tests {
 
     use super::*;
 
+    /// Generates keys from bytes that have a meaning in a prefix or in the encoding's padding.
     fn key() -> impl Strategy<Value = Vec<u8>> {
         proptest::collection::vec(prop::sample::select(vec![0, 7, b'r', b'x', 247, 254, 255]), 0..20)
     }
@@ -87,12 +96,16 @@ mod tests {
             let stored = codec.decode_key(&sent).unwrap();
             prop_assert_eq!(&stored, &keys::prefixed(mode, id, &key));
 
+            // A region that spans the keyspace is unbounded for its client, and invisible for others.
             let (start, end) = keys::bounds(mode, id);
             prop_assert_eq!(&codec.decode_end(b"").unwrap(), &end);
             let whole = Region { id: 1, start, end, ..Region::default() };
             prop_assert_eq!(codec.boundaries(&whole), Some((Bytes::new(), Bytes::new())));
             prop_assert_eq!(Codec::V1(mode, KeyspaceId(8)).boundaries(&whole), None);
-            let (low, high) = whole.split(&keys::prefixed(mode, id, &split_key), 2).unwrap();
+
+            // After a split, the client and the store agree on which half holds the key.
+            let new_region_id = 2;
+            let (low, high) = whole.split(&keys::prefixed(mode, id, &split_key), new_region_id).unwrap();
             for region in [low, high] {
                 let (start, end) = codec.boundaries(&region).unwrap();
                 let client_view = Region { start, end, ..Region::default() };

@@ -55,11 +55,8 @@ impl WaitForGraph {
                 key: wait.key,
                 expires_at_ms: now_ms.saturating_add(WAIT_TTL_MS),
             };
-            let previous = self
-                .edges
-                .entry(wait.waiter)
-                .or_default()
-                .insert(wait.holder, edge);
+            let waiter_edges = self.edges.entry(wait.waiter).or_default();
+            let previous = waiter_edges.insert(wait.holder, edge);
             if previous.is_none() {
                 self.edge_count += 1;
             }
@@ -96,8 +93,10 @@ impl WaitForGraph {
         let mut visited = BTreeSet::from([from]);
         let mut pending = vec![from];
         while let Some(waiter) = pending.pop() {
-            let waiter_edges = self.edges.get(&waiter).into_iter().flatten();
-            for (holder, edge) in waiter_edges.filter(|(_, edge)| is_relevant(edge)) {
+            let Some(waiter_edges) = self.edges.get(&waiter) else {
+                continue;
+            };
+            for (holder, edge) in waiter_edges.iter().filter(|(_, edge)| is_relevant(edge)) {
                 if !visited.insert(*holder) {
                     continue;
                 }
@@ -117,6 +116,7 @@ impl WaitForGraph {
     }
 }
 
+/// Follows `predecessors` back from `to`, and returns the waits in order from `from` to `to`.
 fn reconstruct_path(predecessors: &BTreeMap<u64, Wait>, from: u64, to: u64) -> Vec<Wait> {
     let mut path = Vec::new();
     let mut current = to;
@@ -147,12 +147,15 @@ mod tests {
     #[test]
     fn wait_that_closes_a_cycle_reports_it() {
         let mut waits = WaitForGraph::default();
+        // A chain from transaction 1 to 5, with a side branch from 2 to 9.
         for (waiter, holder) in [(1, 2), (2, 3), (3, 4), (2, 9), (4, 5)] {
             assert_eq!(waits.add(wait(waiter, holder), 0), None);
         }
         let cycle = waits.add(wait(5, 1), 10).unwrap();
-        let expected = [(5, 1), (1, 2), (2, 3), (3, 4), (4, 5)].map(|(a, b)| wait(a, b));
+        let expected = [(5, 1), (1, 2), (2, 3), (3, 4), (4, 5)].map(|(waiter, holder)| wait(waiter, holder));
         assert_eq!(cycle, expected);
+
+        // Without transaction 3, the chain is broken and the same wait is accepted.
         waits.remove_waiter(3);
         assert_eq!(waits.add(wait(5, 1), 10), None);
 
@@ -168,24 +171,37 @@ mod tests {
             ..wait(waiter, holder)
         };
         let mut waits = WaitForGraph::default();
+        // The first and the third key are in keyspace 0x10. The second is in keyspace 0.
         assert_eq!(waits.add(wait_on(b"x\0\0\x10salary", 1, 2), 0), None);
         assert_eq!(waits.add(wait_on(b"x\0\0\0other", 2, 1), 0), None);
         assert!(waits.add(wait_on(b"x\0\0\x10bonus", 2, 1), 0).is_some());
     }
 
+    const TXN_COUNT: u64 = 8;
+
+    /// Returns the transactions that can be reached from `start`, including itself. Each edge is a waiter and
+    /// a holder.
+    fn reachable_from(start: u64, edges: &BTreeSet<(u64, u64)>) -> BTreeSet<u64> {
+        let mut reachable = BTreeSet::from([start]);
+        // No path is longer than the number of transactions.
+        for _ in 0..TXN_COUNT {
+            for (waiter, holder) in edges {
+                if reachable.contains(waiter) {
+                    reachable.insert(*holder);
+                }
+            }
+        }
+        reachable
+    }
+
     proptest! {
         /// The graph stays acyclic, and a wait is rejected only if it would close a cycle.
         #[test]
-        fn graph_stays_acyclic(waits in proptest::collection::vec((0u64..8, 0u64..8), 1..60)) {
+        fn graph_stays_acyclic(waits in proptest::collection::vec((0..TXN_COUNT, 0..TXN_COUNT), 1..60)) {
             let mut graph = WaitForGraph::default();
             let mut edges: BTreeSet<(u64, u64)> = BTreeSet::new();
-            for (waiter, holder) in waits.into_iter().filter(|(a, b)| a != b) {
-                let mut reachable = BTreeSet::from([holder]);
-                for _ in 0..8 {
-                    let successors: Vec<u64> =
-                        edges.iter().filter(|(a, _)| reachable.contains(a)).map(|(_, b)| *b).collect();
-                    reachable.extend(successors);
-                }
+            for (waiter, holder) in waits.into_iter().filter(|(waiter, holder)| waiter != holder) {
+                let reachable = reachable_from(holder, &edges);
                 let cycle = graph.add(wait(waiter, holder), 0);
                 prop_assert_eq!(cycle.is_some(), reachable.contains(&waiter));
                 if cycle.is_none() {

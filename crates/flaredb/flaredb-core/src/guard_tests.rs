@@ -1,4 +1,8 @@
 //! Tests of the safety checks in region, merge and safe point logic when their input is incomplete or stale.
+//!
+//! A region is *settled* up to a timestamp if it has no locks from that time or earlier. Garbage collection
+//! may go only as far as all regions of a keyspace are settled. A *leftover* is a replica that its store
+//! should delete.
 
 use bytes::Bytes;
 
@@ -8,12 +12,16 @@ use crate::merge::{MergeError, PendingMerge, is_leftover};
 use crate::region::{Epoch, Region, Replica, SplitError};
 use crate::safepoint::{Barrier, collectable_ts};
 
+/// The epoch of each of the three regions.
 const EPOCH: Epoch = Epoch {
     conf_ver: 3,
     version: 5,
 };
+/// The ID for the upper half of a split.
+const NEW_REGION_ID: u64 = 4;
 
-/// Splits the transactional range of `DEFAULT` into three regions with IDs 1 to 3.
+/// Splits the transactional range of `DEFAULT` into three regions with IDs 1 to 3, at the user keys `g` and
+/// `p`. Each has one replica, on store 1. `x\0\0\0` is the prefix of that range.
 fn three_regions() -> [Region; 3] {
     let (start, end) = bounds(Mode::Txn, DEFAULT);
     let boundaries = [start, Bytes::from("x\0\0\0g"), Bytes::from("x\0\0\0p"), end];
@@ -52,26 +60,28 @@ fn frozen_for(source: &Region, target: &Region) -> Region {
 
 #[test]
 fn an_unknown_region_anywhere_in_a_keyspace_stops_collection() {
-    // Every region is settled, that is free of locks, up to timestamp 9. A result of 0 collects nothing.
-    assert_eq!(collectable_ts(&map_of(&[1, 2, 3]), DEFAULT, |_| 9), 9);
+    // Every region is settled up to timestamp 9. A result of 0 collects nothing.
+    let settled = |_region_id: u64| 9;
+    assert_eq!(collectable_ts(&map_of(&[1, 2, 3]), DEFAULT, settled), 9);
     for known in [[2, 3], [1, 3], [1, 2]] {
-        assert_eq!(collectable_ts(&map_of(&known), DEFAULT, |_| 9), 0, "{known:?}");
+        assert_eq!(collectable_ts(&map_of(&known), DEFAULT, settled), 0, "{known:?}");
     }
 
-    // A gap must be found even when the other neighbouring regions are contiguous.
+    // The middle region is split, and the map knows only one half. That half adjoins one of its neighbours,
+    // but the gap on its other side must still be found.
     let [_, middle, _] = three_regions();
-    let (low, high) = middle.split(b"x\0\0\0k", 4).unwrap();
+    let (low, high) = middle.split(b"x\0\0\0k", NEW_REGION_ID).unwrap();
     for half in [low, high] {
         let mut map = map_of(&[1, 3]);
         map.load(half);
-        assert_eq!(collectable_ts(&map, DEFAULT, |_| 9), 0);
+        assert_eq!(collectable_ts(&map, DEFAULT, settled), 0);
     }
 }
 
 #[test]
 fn the_least_settled_region_limits_collection() {
-    for slow in 1..=3 {
-        let settled = |id: u64| if id == slow { 5 } else { 9 };
+    for least_settled_id in 1..=3 {
+        let settled = |id: u64| if id == least_settled_id { 5 } else { 9 };
         assert_eq!(collectable_ts(&map_of(&[1, 2, 3]), DEFAULT, settled), 5);
     }
 }
@@ -83,6 +93,7 @@ fn global_barrier_applies_to_every_keyspace_until_it_expires() {
         ts: 1,
         ends_at_ms: 100,
     };
+    // `None` stands for the cluster-wide safe point.
     for keyspace in [None, Some(DEFAULT), Some(IAM)] {
         assert!(barrier.holds_back(keyspace, 99));
         assert!(!barrier.holds_back(keyspace, 100));
@@ -121,11 +132,11 @@ fn only_a_later_epoch_replaces_a_known_region() {
             ..first.clone()
         };
         let mut map = map_of(&[1]);
-        let report = map.apply_report(Entry {
+        let outcome = map.apply_report(Entry {
             region: region.clone(),
             ..Entry::default()
         });
-        assert_eq!(report, expected, "{region:?}");
+        assert_eq!(outcome, expected, "{region:?}");
         let is_unchanged = map.find(&first.start).unwrap().region == first;
         assert_eq!(is_unchanged, expected == ReportOutcome::Stale, "{region:?}");
     }
@@ -135,13 +146,13 @@ fn only_a_later_epoch_replaces_a_known_region() {
 fn a_frozen_region_neither_splits_nor_absorbs() {
     let [first, middle, last] = three_regions();
     let split_key = b"x\0\0\0k";
-    middle.split(split_key, 4).unwrap();
+    middle.split(split_key, NEW_REGION_ID).unwrap();
     let invalid_id = 0;
     assert_eq!(middle.split(split_key, invalid_id), Err(SplitError::SameId));
     assert_eq!(middle.check_can_absorb(&last), Ok(()));
 
     let frozen = frozen_for(&middle, &first);
-    assert_eq!(frozen.split(split_key, 4), Err(SplitError::Merging));
+    assert_eq!(frozen.split(split_key, NEW_REGION_ID), Err(SplitError::Merging));
     assert_eq!(frozen.check_can_absorb(&last), Err(MergeError::Merging));
     assert_eq!(
         frozen.absorb(&frozen_for(&last, &frozen)),
@@ -153,7 +164,7 @@ fn a_frozen_region_neither_splits_nor_absorbs() {
 fn a_region_absorbs_only_a_source_that_was_frozen_for_its_id_and_epoch() {
     let [target, source, _] = three_regions();
     for (id, version, conf_ver, is_absorbed) in [
-        (1, 5, 3, true),
+        (1, 5, 3, true),  // the target's own ID and epoch
         (3, 5, 3, false), // another target
         (1, 4, 3, false), // an older version
         (1, 5, 2, false), // an older `conf_ver`
@@ -165,6 +176,7 @@ fn a_region_absorbs_only_a_source_that_was_frozen_for_its_id_and_epoch() {
         let frozen = source.freeze(merging).unwrap();
         assert_eq!(target.absorb(&frozen).is_ok(), is_absorbed, "{merging:?}");
     }
+    // A source that is not frozen at all is rejected in the same way.
     assert_eq!(target.absorb(&source), Err(MergeError::TargetChanged));
 
     let into_itself = PendingMerge {
@@ -198,10 +210,11 @@ fn merge_and_split_preserve_gc_timestamp_and_absorbed_ids() {
         source.collected = source_gc_ts;
         source.absorbed = vec![20];
         let merged = target.absorb(&frozen_for(&source, &target)).unwrap();
-        let (low, high) = merged.split(&source.start, 4).unwrap();
+        let (low, high) = merged.split(&source.start, NEW_REGION_ID).unwrap();
         for region in [merged, low, high] {
+            // The later GC timestamp is kept, and the source's ID is added to both lists of absorbed IDs.
             assert_eq!(region.collected, 9);
-            assert_eq!(region.absorbed, [10, 20, 2]);
+            assert_eq!(region.absorbed, [10, 20, source.id]);
         }
     }
 }
@@ -209,22 +222,29 @@ fn merge_and_split_preserve_gc_timestamp_and_absorbed_ids() {
 #[test]
 fn stale_map_does_not_mark_a_replica_as_leftover() {
     let [local, _, _] = three_regions();
-    // The map lists no replica on store 1. That counts only if its `conf_ver` is at least the replica's.
+    let store = 1;
+    // The map has the replica's region, but lists no replica on this store. That counts only if the map's
+    // `conf_ver` is at least the replica's, which is 3.
     for (conf_ver, expected) in [(2, false), (3, true)] {
         let without_store = Region {
             epoch: Epoch { conf_ver, ..EPOCH },
             replicas: Vec::new(),
             ..local.clone()
         };
-        assert_eq!(is_leftover(&local, 1, Some(&without_store), None), expected);
+        let same_id = Some(&without_store);
+        let covering = None;
+        assert_eq!(is_leftover(&local, store, same_id, covering), expected);
     }
-    // The map has another region for the range. That counts only if its version is higher.
+    // The map has only another region for the range. That counts only if its version is higher than the
+    // replica's, which is 5.
     for (version, expected) in [(5, false), (6, true)] {
         let other = Region {
             id: 7,
             epoch: Epoch { version, ..EPOCH },
             ..local.clone()
         };
-        assert_eq!(is_leftover(&local, 1, None, Some(&other)), expected);
+        let same_id = None;
+        let covering = Some(&other);
+        assert_eq!(is_leftover(&local, store, same_id, covering), expected);
     }
 }

@@ -24,7 +24,7 @@ pub struct KeyspaceId(pub u32);
 
 /// The keyspace of clients that do not select one.
 pub const DEFAULT: KeyspaceId = KeyspaceId(0);
-/// The keyspace reserved for Aegis.
+/// The keyspace reserved for Aegis, the identity service.
 pub const IAM: KeyspaceId = KeyspaceId(1);
 /// The keyspace reserved for the platform's metrics.
 pub const METRICS: KeyspaceId = KeyspaceId(2);
@@ -105,7 +105,8 @@ pub fn prefixed(mode: Mode, id: KeyspaceId, key: &[u8]) -> Bytes {
 /// Returns the stored form of a range's exclusive end. An empty `end` means the end of the keyspace.
 pub fn prefixed_end(mode: Mode, id: KeyspaceId, end: &[u8]) -> Bytes {
     if end.is_empty() {
-        bounds(mode, id).1
+        let (_, keyspace_end) = bounds(mode, id);
+        keyspace_end
     } else {
         prefixed(mode, id, end)
     }
@@ -113,6 +114,7 @@ pub fn prefixed_end(mode: Mode, id: KeyspaceId, end: &[u8]) -> Bytes {
 
 /// Returns the exclusive end of the range of keys that start with `prefix`. An empty result means unbounded.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    // Drop trailing 0xFF bytes, which cannot be incremented, and increment the byte before them.
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if let Some(next) = last.checked_add(1) {
@@ -131,11 +133,12 @@ pub fn encode(key: &[u8]) -> Bytes {
         out.extend_from_slice(group);
         out.push(FULL_GROUP_MARKER);
     }
+    // The last group always has padding, which marks the end of the key. It may consist of padding only.
     let rest = groups.remainder();
+    let padding = GROUP_BYTES - rest.len();
     out.extend_from_slice(rest);
-    out.resize(out.len() + GROUP_BYTES - rest.len(), 0);
-    let padding = u8::try_from(GROUP_BYTES - rest.len()).unwrap_or(0);
-    out.push(FULL_GROUP_MARKER - padding);
+    out.resize(out.len() + padding, 0);
+    out.push(FULL_GROUP_MARKER - u8::try_from(padding).unwrap_or(0));
     out.into()
 }
 
@@ -158,7 +161,8 @@ pub fn decode(encoded: &[u8]) -> Result<(Bytes, &[u8]), KeyError> {
             return Err(KeyError::Encoding);
         }
         key.extend_from_slice(data);
-        if padding > 0 {
+        let is_last_group = padding > 0;
+        if is_last_group {
             return Ok((key.into(), rest));
         }
     }
@@ -174,10 +178,11 @@ pub fn decode_boundary(encoded: &[u8]) -> Result<Bytes, KeyError> {
     if encoded.is_empty() {
         return Ok(Bytes::new());
     }
-    match decode(encoded)? {
-        (key, []) => Ok(key),
-        _ => Err(KeyError::Encoding),
+    let (key, rest) = decode(encoded)?;
+    if !rest.is_empty() {
+        return Err(KeyError::Encoding);
     }
+    Ok(key)
 }
 
 #[cfg(test)]
@@ -190,6 +195,7 @@ mod tests {
     fn keyspace_parsing_and_range_bounds() {
         assert_eq!(keyspace_of(b"r\0\0\x01abc"), Ok((Mode::Raw, IAM)));
         assert_eq!(keyspace_of(b"x\0\0\0"), Ok((Mode::Txn, DEFAULT)));
+        // An unknown mode, a truncated prefix, no prefix, and an ID above `MAX_KEYSPACE_ID`.
         for bad in [&b"z\0\0\0"[..], b"r\0\0", b"", b"r\xff\xff\xff"] {
             assert_eq!(keyspace_of(bad), Err(KeyError::NoKeyspace), "{bad:?}");
         }
@@ -223,6 +229,7 @@ mod tests {
         for (key, encoded) in table {
             assert_eq!(encode(key), encoded);
         }
+        // A truncated group, padding that is not zero, and a marker that claims too much padding.
         for bad in [&[1u8, 2][..], &[1, 2, 3, 4, 5, 6, 7, 8, 250], &[0; 9]] {
             assert_eq!(decode(bad), Err(KeyError::Encoding));
         }

@@ -27,10 +27,11 @@ pub struct Entry {
     pub measured: bool,
     /// Recent requests per second.
     pub load: u64,
-    /// When the region's boundaries last changed, in milliseconds on the caller's clock. Carried over from
-    /// earlier reports.
+    /// When the region's boundaries last changed, in milliseconds on the caller's clock. The caller sets it
+    /// to the time of the report, and the map keeps the earlier time if the version is unchanged.
     pub boundaries_since_ms: u64,
-    /// When the leader last changed, on the same clock. Carried over from earlier reports.
+    /// When the leader last changed, on the same clock. The map keeps the earlier time if the leader is
+    /// unchanged.
     pub leader_since_ms: u64,
 }
 
@@ -52,9 +53,10 @@ pub enum ReportOutcome {
 #[derive(Clone, Debug, Default)]
 pub struct RegionMap {
     entries: BTreeMap<u64, Entry>,
-    starts: BTreeMap<Bytes, u64>,
+    ids_by_start: BTreeMap<Bytes, u64>,
 }
 
+/// Returns whether epoch `a` is newer than `b`. The version is compared first.
 fn is_newer(a: Epoch, b: Epoch) -> bool {
     a.version > b.version || (a.version == b.version && a.conf_ver > b.conf_ver)
 }
@@ -68,9 +70,11 @@ impl RegionMap {
         });
     }
 
+    /// Inserts or replaces an entry, keeping what is still valid of the region's previous entry.
     fn insert(&mut self, mut entry: Entry) {
         if let Some(known) = self.entries.get(&entry.region.id) {
-            if known.region.epoch.version == entry.region.epoch.version {
+            let has_same_boundaries = known.region.epoch.version == entry.region.epoch.version;
+            if has_same_boundaries {
                 entry.boundaries_since_ms = known.boundaries_since_ms;
                 // A new leader has not measured the region yet. Keep the old figures so that it does not
                 // appear empty.
@@ -84,15 +88,17 @@ impl RegionMap {
             }
         }
         self.remove(entry.region.id);
-        self.starts.insert(entry.region.start.clone(), entry.region.id);
+        self.ids_by_start
+            .insert(entry.region.start.clone(), entry.region.id);
         self.entries.insert(entry.region.id, entry);
     }
 
     fn remove(&mut self, id: u64) {
+        // The start key may already belong to another region, whose index entry must stay.
         if let Some(old) = self.entries.remove(&id)
-            && self.starts.get(&old.region.start) == Some(&id)
+            && self.ids_by_start.get(&old.region.start) == Some(&id)
         {
-            self.starts.remove(&old.region.start);
+            self.ids_by_start.remove(&old.region.start);
         }
     }
 
@@ -136,7 +142,10 @@ impl RegionMap {
 
     /// Returns the region that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<&Entry> {
-        let (_, id) = self.starts.range(..=Bytes::copy_from_slice(key)).next_back()?;
+        let (_, id) = self
+            .ids_by_start
+            .range(..=Bytes::copy_from_slice(key))
+            .next_back()?;
         self.entries.get(id).filter(|entry| entry.region.contains(key))
     }
 
@@ -144,7 +153,7 @@ impl RegionMap {
     /// the map has a gap there.
     pub fn find_before(&self, key: &[u8]) -> Option<&Entry> {
         let start = self.find(key)?.region.start.clone();
-        let (_, id) = self.starts.range(..start.clone()).next_back()?;
+        let (_, id) = self.ids_by_start.range(..start.clone()).next_back()?;
         self.entries.get(id).filter(|entry| entry.region.end == start)
     }
 
@@ -154,9 +163,13 @@ impl RegionMap {
 
     /// Returns the regions that overlap the range, in key order. An empty `end` means unbounded.
     pub fn overlapping<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = &'a Entry> + 'a {
-        let first = self.starts.range(..=Bytes::copy_from_slice(start)).next_back();
+        // Begin at the last region that starts at or before `start`, because it may reach into the range.
+        let first = self
+            .ids_by_start
+            .range(..=Bytes::copy_from_slice(start))
+            .next_back();
         let from = first.map_or_else(Bytes::new, |(key, _)| key.clone());
-        self.starts
+        self.ids_by_start
             .range(from..)
             .filter_map(|(_, id)| self.entries.get(id))
             .take_while(move |entry| end.is_empty() || entry.region.start.as_ref() < end)
@@ -182,7 +195,7 @@ impl RegionMap {
 
     /// Iterates over all regions in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Entry> {
-        self.starts.values().filter_map(|id| self.entries.get(id))
+        self.ids_by_start.values().filter_map(|id| self.entries.get(id))
     }
 
     pub fn len(&self) -> usize {
@@ -208,9 +221,12 @@ mod tests {
         }
     }
 
+    /// Returns a map with one region, with ID 1, that covers the whole key space.
     fn single_region_map() -> (RegionMap, Region) {
         let mut map = RegionMap::default();
-        let regions = initial_layout(&[], &[1], 1);
+        let stores = [1];
+        let first_id = 1;
+        let regions = initial_layout(&[], &stores, first_id);
         let region = regions[0].clone();
         map.load(region.clone());
         (map, region)
@@ -254,29 +270,33 @@ mod tests {
     #[test]
     fn merged_region_replaces_its_source() {
         let (mut map, region) = single_region_map();
+        // Four regions in key order, of which `target` absorbs `source`. A merge needs both to be within one
+        // keyspace, so the unbounded ends are split off.
         let (low, high) = region.split(b"r\0\0\0m", 2).unwrap();
-        let (low, rest) = low.split(b"r\0\0\0b", 3).unwrap();
-        let (high, last) = high.split(b"r\0\0\0y", 4).unwrap();
-        for part in [&low, &rest, &high, &last] {
+        let (first, target) = low.split(b"r\0\0\0b", 3).unwrap();
+        let (source, last) = high.split(b"r\0\0\0y", 4).unwrap();
+        for part in [&first, &target, &source, &last] {
             map.apply_report(entry(part, 5));
         }
+
+        // The source is frozen, which is the first step of a merge, and then absorbed.
         let merging = crate::merge::PendingMerge {
-            target: rest.id,
-            epoch: rest.epoch,
+            target: target.id,
+            epoch: target.epoch,
         };
-        let frozen = high.freeze(merging).unwrap();
+        let frozen = source.freeze(merging).unwrap();
         map.apply_report(entry(&frozen, 5));
-        let merged = rest.absorb(&frozen).unwrap();
+        let merged = target.absorb(&frozen).unwrap();
         assert_eq!(
             map.apply_report(entry(&merged, 5)),
             ReportOutcome::Changed {
-                replaced: vec![high.id]
+                replaced: vec![source.id]
             }
         );
         assert_eq!(first_gap_or_overlap(map.iter().map(|e| &e.region)), None);
 
-        // Reports from before the merge are stale.
-        for old in [&high, &frozen, &rest] {
+        // Reports from before the merge are stale, even with a higher term.
+        for old in [&source, &frozen, &target] {
             assert_eq!(map.apply_report(entry(old, 9)), ReportOutcome::Stale);
         }
         assert_eq!(map.len(), 3);
@@ -289,13 +309,14 @@ mod tests {
             map.load(region);
         }
         let id = KeyspaceId(5);
-        for number in 100.. {
-            let Some((region, split_key)) = map.missing_splits(id).first().cloned() else {
+        // Carry out the first missing split until none is left. Each splits a region outside all keyspaces.
+        for new_region_id in 100.. {
+            let Some((region_id, split_key)) = map.missing_splits(id).first().cloned() else {
                 break;
             };
-            let whole = map.get(region).unwrap().region.clone();
+            let whole = map.get(region_id).unwrap().region.clone();
             assert_eq!(whole.keyspace(), None);
-            let (low, high) = whole.split(&split_key, number).unwrap();
+            let (low, high) = whole.split(&split_key, new_region_id).unwrap();
             map.apply_report(entry(&low, 1));
             map.apply_report(entry(&high, 1));
         }
@@ -311,6 +332,8 @@ mod tests {
         let (mut map, region) = single_region_map();
         assert_eq!(map.apply_report(entry(&region, 5)), ReportOutcome::Unchanged);
         assert_eq!(map.apply_report(entry(&region, 4)), ReportOutcome::Stale);
+
+        // A change of the replicas advances the epoch. The old epoch is then stale, even with a higher term.
         let mut moved = region.clone();
         moved.set_replicas(vec![]);
         assert!(matches!(

@@ -7,22 +7,26 @@
 //! ```
 //! The commit point is a single entry in the target's Raft log, which absorbs the source. The entry is valid
 //! only in one epoch of the target, and each region records the IDs that it has absorbed. Any state of the
-//! target after that epoch therefore shows the final outcome ([`merge_status`]), and a source that was not absorbed
-//! is thawed. To abort a merge, the source's leader first advances the target's epoch, so that a delayed
-//! entry cannot absorb a thawed source.
+//! target after that epoch therefore shows the final outcome ([`merge_status`]), and a source that was not
+//! absorbed is thawed.
 //!
-//! Before the merge commits, every store with a replica of the target must have the frozen source on disk
-//! ([`next_action`]). Absorbing then only changes boundaries and moves no data. A target replica that catches up by
-//! snapshot receives the source's keys in that snapshot. The target must be on those disks too: a store that
-//! has yet to apply the split that created the target would mistake the frozen source for a leftover and
-//! remove it.
+//! To abort a merge, the source's leader first *fences* the target, that is, advances its epoch. A delayed
+//! entry then cannot absorb a source that has been thawed.
+//!
+//! Before the merge commits, every store with a replica of the target must have both regions on disk
+//! ([`next_action`]):
+//!
+//! - With the frozen source on disk, absorbing only changes boundaries and moves no data. A target replica
+//!   that catches up by snapshot receives the source's keys in that snapshot.
+//! - The target may be missing from a store that has yet to apply the split that created it. Such a store
+//!   would mistake the frozen source for a *leftover*, an obsolete replica, and remove it.
 
 use std::collections::BTreeSet;
 
 use crate::region::{Epoch, Region};
 
-/// Maximum number of absorbed region IDs that a region records. An ID is dropped only after this many later
-/// merges, each of which needed all of the region's stores.
+/// Maximum number of absorbed region IDs that a region records. Dropping the oldest ID is safe: every later
+/// merge needed all of the region's stores, so they have long since seen the merge of that ID.
 const MAX_ABSORBED: usize = 64;
 
 /// The pending merge of a frozen source region.
@@ -117,6 +121,8 @@ impl Region {
             return Err(MergeError::TargetChanged);
         }
         let (start, end) = self.merged_range(source).ok_or(MergeError::NotAdjacent)?;
+
+        // Record the source and what it had absorbed, and drop the oldest IDs above the limit.
         let mut absorbed = self.absorbed.clone();
         for id in source.absorbed.iter().chain([&source.id]) {
             if !absorbed.contains(id) {
@@ -134,6 +140,7 @@ impl Region {
                 version: self.epoch.version.max(source.epoch.version) + 1,
                 ..self.epoch
             },
+            // Old versions may be gone up to the later of the two garbage collection timestamps.
             collected: self.collected.max(source.collected),
             absorbed,
             ..self.clone()
@@ -171,7 +178,8 @@ impl Region {
     }
 }
 
-/// Determines the outcome of a frozen region's merge from one committed state of another region.
+/// Determines the outcome of the frozen `source`'s merge from one committed state of another region.
+/// `observed` can decide the outcome if it is the target, or has taken over the target's keys.
 pub fn merge_status(source: &Region, observed: &Region) -> MergeStatus {
     let Some(merging) = source.merging else {
         return MergeStatus::Undecided;
@@ -182,6 +190,7 @@ pub fn merge_status(source: &Region, observed: &Region) -> MergeStatus {
     let is_past_merge_epoch =
         observed.epoch.version > merging.epoch.version || observed.epoch.conf_ver > merging.epoch.conf_ver;
     let target_has_changed = observed.id == merging.target && is_past_merge_epoch;
+    // The target was itself merged into a third region, without having absorbed the source.
     let target_was_absorbed = observed.absorbed.contains(&merging.target);
     if target_has_changed || target_was_absorbed {
         MergeStatus::Aborted
@@ -205,19 +214,25 @@ pub fn next_action(
         return MergeAction::Wait;
     };
     match merge_status(source, target) {
-        // Either this store's replica of the target will absorb the source, or the placement driver will
-        // report the source as a leftover.
+        // Nothing is left to do. The source is removed when this store's replica of the target applies the
+        // merge, or when the placement driver reports the source as a leftover.
         MergeStatus::Merged => MergeAction::Wait,
         MergeStatus::Aborted => MergeAction::Thaw,
-        // An outdated state of the target says nothing about the merge.
-        MergeStatus::Undecided if target.id != merging.target || target.epoch != merging.epoch => {
-            MergeAction::Wait
+        MergeStatus::Undecided => {
+            // An outdated state of the target says nothing about the merge.
+            let is_current_state = target.id == merging.target && target.epoch == merging.epoch;
+            if !is_current_state {
+                return MergeAction::Wait;
+            }
+            let all_stores_are_ready = target.replicas.iter().all(|r| ready_stores.contains(&r.store));
+            if all_stores_are_ready {
+                MergeAction::Absorb
+            } else if overdue {
+                MergeAction::Fence
+            } else {
+                MergeAction::Wait
+            }
         }
-        MergeStatus::Undecided if target.replicas.iter().all(|r| ready_stores.contains(&r.store)) => {
-            MergeAction::Absorb
-        }
-        MergeStatus::Undecided if overdue => MergeAction::Fence,
-        MergeStatus::Undecided => MergeAction::Wait,
     }
 }
 
@@ -228,9 +243,11 @@ pub fn next_action(
 /// the replica's start key.
 pub fn is_leftover(local: &Region, store: u64, known: Option<&Region>, covering: Option<&Region>) -> bool {
     match known {
-        // An equal `conf_ver` means that this replica has already applied its own removal.
+        // The replica was removed if the driver's membership lacks the store and is at least as new as the
+        // replica's own. With an equal `conf_ver`, the replica has already applied its own removal.
         Some(known) => known.epoch.conf_ver >= local.epoch.conf_ver && known.replica(store).is_none(),
-        // If the driver only has an older region for this range, it has not learned of this one yet.
+        // The region was replaced if a newer region has its range. If the driver has only an older region
+        // there, it has not learned of this one yet.
         None => covering.is_some_and(|covering| covering.epoch.version > local.epoch.version),
     }
 }
@@ -242,6 +259,7 @@ mod tests {
     use super::*;
     use crate::region::Replica;
 
+    /// Returns a region of raw keys in keyspace 0, with voters on stores 1 to 3.
     fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> Region {
         let key = |user: &str| Bytes::from([b"r\0\0\0".as_slice(), user.as_bytes()].concat());
         let replicas = [1, 2, 3].map(|store| Replica {
@@ -290,15 +308,19 @@ mod tests {
 
     #[test]
     fn incompatible_regions_do_not_merge() {
+        // The regions have a gap between them.
         let low = region(1, "b", "m", 1);
         let far = region(2, "n", "y", 1);
         assert_eq!(low.check_can_absorb(&far), Err(MergeError::NotAdjacent));
         let frozen = far.freeze(for_target(&low)).unwrap();
         assert_eq!(low.absorb(&frozen), Err(MergeError::NotAdjacent));
-        let adjacent = region(3, "m", "n", 1);
+
+        // One of the regions is already frozen.
         assert_eq!(low.check_can_absorb(&frozen), Err(MergeError::Merging));
         assert_eq!(frozen.freeze(for_target(&low)), Err(MergeError::Merging));
-        let mut moved = adjacent.clone();
+
+        // A neighbour has a replica on another store, or has a learner.
+        let mut moved = region(3, "m", "n", 1);
         moved.replicas[2].store = 4;
         assert_eq!(low.check_can_absorb(&moved), Err(MergeError::Placement));
         moved.replicas[2].learner = true;
@@ -321,6 +343,7 @@ mod tests {
         let target = region(1, "b", "m", 5);
         let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
+        // The target's state in the merge's epoch, or before it, shows no outcome.
         let old = region(1, "a", "m", 4);
         assert_eq!(
             [merge_status(&frozen, &old), merge_status(&frozen, &target)],
@@ -339,7 +362,9 @@ mod tests {
         let mut moved = target.clone();
         moved.set_replicas(Vec::new());
         let third = region(3, "a", "b", 1);
-        let third = third.absorb(&target.freeze(for_target(&third)).unwrap()).unwrap();
+        let frozen_target = target.freeze(for_target(&third)).unwrap();
+        let third = third.absorb(&frozen_target).unwrap();
+        // On a region that is not frozen, `thaw` only advances the epoch.
         let fenced = target.thaw();
         for observed in [&low, &moved, &fenced, &third] {
             assert_eq!(merge_status(&frozen, observed), MergeStatus::Aborted);
@@ -357,26 +382,24 @@ mod tests {
         let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
         let store_set = |stores: &[u64]| stores.iter().copied().collect::<BTreeSet<_>>();
-        let all = store_set(&[1, 2, 3, 4]);
-        let some = store_set(&[1, 2]);
+        let all_ready = store_set(&[1, 2, 3, 4]);
+        let two_ready = store_set(&[1, 2]);
         let old = region(1, "b", "m", 4);
+        // On a region that is not frozen, `thaw` only advances the epoch.
+        let fenced = target.thaw();
+        let merged = target.absorb(&frozen).unwrap();
         for (observed, stores, overdue, expected) in [
-            (Some(&target), &all, false, MergeAction::Absorb),
-            (Some(&target), &all, true, MergeAction::Absorb),
+            (Some(&target), &all_ready, false, MergeAction::Absorb),
+            (Some(&target), &all_ready, true, MergeAction::Absorb),
             // Store 3 is not ready.
-            (Some(&target), &some, false, MergeAction::Wait),
-            (Some(&target), &some, true, MergeAction::Fence),
+            (Some(&target), &two_ready, false, MergeAction::Wait),
+            (Some(&target), &two_ready, true, MergeAction::Fence),
             // The target's current state is unknown.
-            (Some(&old), &all, true, MergeAction::Wait),
-            (None, &all, true, MergeAction::Wait),
+            (Some(&old), &all_ready, true, MergeAction::Wait),
+            (None, &all_ready, true, MergeAction::Wait),
             // The target's epoch has advanced: first without the merge, then through it.
-            (Some(&target.thaw()), &all, false, MergeAction::Thaw),
-            (
-                Some(&target.absorb(&frozen).unwrap()),
-                &some,
-                true,
-                MergeAction::Wait,
-            ),
+            (Some(&fenced), &all_ready, false, MergeAction::Thaw),
+            (Some(&merged), &two_ready, true, MergeAction::Wait),
         ] {
             assert_eq!(
                 next_action(&frozen, observed, stores, overdue),
@@ -385,7 +408,7 @@ mod tests {
             );
         }
         assert_eq!(
-            next_action(&source, Some(&target), &all, true),
+            next_action(&source, Some(&target), &all_ready, true),
             MergeAction::Wait,
             "the source is not frozen"
         );
@@ -393,16 +416,20 @@ mod tests {
 
     #[test]
     fn leftover_replicas_are_distinguished_from_new_ones() {
+        let store = 1;
         let local = region(7, "b", "m", 5);
+        // Two later memberships of the same region: one with the store, and one without it.
         let mut with_store = local.clone();
         with_store.epoch.conf_ver = 9;
         let mut without_store = with_store.clone();
-        without_store.replicas.remove(0);
+        without_store.replicas.retain(|replica| replica.store != store);
         let after_removal = without_store.clone();
         assert!(
-            is_leftover(&after_removal, 1, Some(&without_store), None),
+            is_leftover(&after_removal, store, Some(&without_store), None),
             "the replica has applied its own removal"
         );
+
+        // Another region that covers the replica's range, with a lower and with a higher version.
         let older = region(1, "a", "z", 4);
         let newer = region(1, "a", "z", 6);
         for (known, covering, leftover) in [
@@ -414,7 +441,7 @@ mod tests {
             (None, None, false),
         ] {
             assert_eq!(
-                is_leftover(&local, 1, known, covering),
+                is_leftover(&local, store, known, covering),
                 leftover,
                 "{known:?} {covering:?}"
             );

@@ -47,9 +47,11 @@ impl TokenBucket {
     /// Changes the rate. Available tokens are kept, up to the new capacity.
     pub fn set_rate(&mut self, per_s: u64) {
         self.per_s = per_s.max(1);
-        self.millitokens = self
-            .millitokens
-            .min(self.per_s.saturating_mul(MILLITOKENS_PER_REQUEST));
+        self.millitokens = self.millitokens.min(self.capacity_millitokens());
+    }
+
+    fn capacity_millitokens(&self) -> u64 {
+        self.per_s.saturating_mul(MILLITOKENS_PER_REQUEST)
     }
 
     /// Takes a token for one request. If none is available, returns the number of milliseconds until one is.
@@ -57,22 +59,28 @@ impl TokenBucket {
         let elapsed_ms = now_ms.saturating_sub(self.refilled_at_ms).min(FULL_REFILL_MS);
         // Never move the refill time backwards, so that a clock reset cannot credit the same period twice.
         self.refilled_at_ms = self.refilled_at_ms.max(now_ms);
-        let filled = self
+        // A rate in requests per second is also the rate in millitokens per millisecond.
+        let millitokens_per_ms = self.per_s;
+        let refill = elapsed_ms.saturating_mul(millitokens_per_ms);
+        self.millitokens = self
             .millitokens
-            .saturating_add(elapsed_ms.saturating_mul(self.per_s));
-        self.millitokens = filled.min(self.per_s.saturating_mul(MILLITOKENS_PER_REQUEST));
+            .saturating_add(refill)
+            .min(self.capacity_millitokens());
         match self.millitokens.checked_sub(MILLITOKENS_PER_REQUEST) {
             Some(remaining) => {
                 self.millitokens = remaining;
                 Ok(())
             }
-            None => Err((MILLITOKENS_PER_REQUEST - self.millitokens).div_ceil(self.per_s)),
+            None => {
+                let missing = MILLITOKENS_PER_REQUEST - self.millitokens;
+                Err(missing.div_ceil(millitokens_per_ms))
+            }
         }
     }
 }
 
 /// Returns a store's share of a database's request rate, in proportion to the database's regions that the
-/// store leads.
+/// store leads. The share is at least 1.
 pub fn rate_share(per_s: u64, led_regions: usize, regions: usize) -> u64 {
     let led_regions = led_regions as u64;
     let regions = (regions as u64).max(1);
@@ -96,6 +104,7 @@ mod tests {
 
     #[test]
     fn bucket_enforces_its_rate_with_a_one_second_burst() {
+        // At 10 requests per second, a token takes 100 ms. The bucket starts full, at time 1,000 ms.
         let mut bucket = TokenBucket::new(10, 1_000);
         for _ in 0..10 {
             assert_eq!(bucket.take(1_000), Ok(()));
@@ -109,6 +118,8 @@ mod tests {
         let granted = (0..100).filter(|_| bucket.take(9_000).is_ok()).count();
         assert_eq!(granted, 10);
         assert_eq!(bucket.take(5_000), Err(100));
+
+        // At the new rate, the 500 ms since time 9,000 have yielded half a token.
         bucket.set_rate(1);
         assert_eq!(bucket.take(9_500), Err(500));
     }

@@ -61,7 +61,8 @@ pub struct Region {
     /// does not change the epoch.
     #[prost(uint64, tag = "6")]
     pub collected: u64,
-    /// Set while the region is frozen as the source of a merge. A frozen region serves no requests.
+    /// Set while the region is frozen as the source of a merge. A frozen region serves no requests, until it
+    /// is absorbed by its target or the merge is aborted and the region thawed.
     #[prost(message, optional, tag = "7")]
     pub merging: Option<PendingMerge>,
     /// IDs of the regions merged into this one or into a region that it was split from, newest last
@@ -100,14 +101,16 @@ impl Region {
         (self.end.is_empty() || start < self.end.as_ref()) && (end.is_empty() || self.start.as_ref() < end)
     }
 
-    /// Returns the intersection of the region with `start..end`. The result is an empty range if its end is
-    /// bounded and not after its start.
+    /// Returns the start and end of the region's intersection with `start..end`. An empty end means
+    /// unbounded. If the two do not overlap, the returned end is at or before the returned start.
     pub fn clip(&self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
         let from = Bytes::copy_from_slice(start.max(self.start.as_ref()));
-        let to = match (end.is_empty(), self.end.is_empty()) {
-            (true, _) => self.end.clone(),
-            (false, true) => Bytes::copy_from_slice(end),
-            (false, false) => Bytes::copy_from_slice(end.min(self.end.as_ref())),
+        let to = if end.is_empty() {
+            self.end.clone()
+        } else if self.end.is_empty() {
+            Bytes::copy_from_slice(end)
+        } else {
+            Bytes::copy_from_slice(end.min(self.end.as_ref()))
         };
         (from, to)
     }
@@ -178,10 +181,16 @@ pub fn initial_layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -
     }
     boundaries.sort();
     boundaries.dedup();
+    // The first region starts at the empty key, and the last one is unbounded.
     let starts = std::iter::once(Bytes::new()).chain(boundaries.iter().cloned());
     let ends = boundaries.iter().cloned().chain(std::iter::once(Bytes::new()));
     let mut stores = stores.to_vec();
     stores.sort_unstable();
+    let voter = |store| Replica {
+        store,
+        learner: false,
+    };
+    let replicas: Vec<Replica> = stores.into_iter().map(voter).collect();
     starts
         .zip(ends)
         .zip(first_id..)
@@ -193,13 +202,7 @@ pub fn initial_layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -
                 conf_ver: 1,
                 version: 1,
             },
-            replicas: stores
-                .iter()
-                .map(|store| Replica {
-                    store: *store,
-                    learner: false,
-                })
-                .collect(),
+            replicas: replicas.clone(),
             ..Region::default()
         })
         .collect()
@@ -208,16 +211,25 @@ pub fn initial_layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -
 /// Returns the first key at which `regions`, sorted by start key, leave a gap or overlap. `None` means that
 /// they cover the key space exactly.
 pub fn first_gap_or_overlap<'a>(regions: impl IntoIterator<Item = &'a Region>) -> Option<Bytes> {
-    let mut next_start = Some(Bytes::new());
+    // Where the next region must start. `None` after an unbounded region, which no other may follow.
+    let mut expected_start = Some(Bytes::new());
     for region in regions {
-        match next_start {
-            Some(expected) if expected == region.start => {}
-            Some(expected) => return Some(expected.min(region.start.clone())),
-            None => return Some(region.start.clone()),
+        let Some(expected) = expected_start else {
+            return Some(region.start.clone());
+        };
+        if expected != region.start {
+            // A gap begins at the expected start, and an overlap at the region's start.
+            return Some(expected.min(region.start.clone()));
         }
-        next_start = (!region.end.is_empty()).then(|| region.end.clone());
+        let is_unbounded = region.end.is_empty();
+        expected_start = if is_unbounded {
+            None
+        } else {
+            Some(region.end.clone())
+        };
     }
-    next_start
+    // If a region is still expected, the key space has a gap at its end.
+    expected_start
 }
 
 #[cfg(test)]
@@ -242,6 +254,7 @@ mod tests {
         let ids = keys::BUILT_IN.map(|(_, id)| id);
         let regions = initial_layout(&ids, &[3, 1, 2], 10);
         assert_eq!(first_gap_or_overlap(&regions), None);
+        // Three keyspaces in two modes, and the gaps before, between and after the two modes.
         assert_eq!(regions.len(), 9);
         for region in &regions {
             assert_eq!(

@@ -1,6 +1,8 @@
 //! Garbage collection safe points. No client reads before a keyspace's safe point, so versions that only
 //! earlier reads could see can be removed.
 //!
+//! Collection follows three timestamps, each derived from the one above it:
+//!
 //! ```text
 //!   safe point    now minus the version lifetime, but not past any barrier; never decreases
 //!      |  each region's leader resolves the locks of transactions that started before it
@@ -8,9 +10,11 @@
 //!      |  minimum over all regions of the keyspace
 //!   collected     regions remove obsolete versions up to this timestamp
 //! ```
-//! A running transaction keeps its locks, so it delays collection, though not the safe point. A transaction
-//! that takes its first lock after the scan is harmless: it either commits after the safe point or is rolled
-//! back, and a region that has already collected rejects it.
+//! A running transaction keeps its locks, so it delays collection, though not the safe point.
+//!
+//! An old transaction may take its first lock only after the scan. That is harmless. If the region has
+//! already collected, it rejects the lock. Otherwise the transaction commits after the safe point or is
+//! rolled back, so collection does not touch its versions.
 
 use std::collections::BTreeSet;
 
@@ -40,25 +44,36 @@ impl Barrier {
     /// cluster-wide safe point.
     pub fn holds_back(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> bool {
         let applies = match (&self.keyspaces, keyspace) {
-            (None, _) | (_, None) => true,
             (Some(held), Some(requested)) => held.contains(&requested),
+            // The barrier is for all keyspaces, or the safe point is the cluster-wide one.
+            (None, _) | (_, None) => true,
         };
         applies && now_ms < self.ends_at_ms
     }
 }
 
-/// Returns the next safe point if it can advance by at least one step. `now` must be a timestamp issued by
-/// the oracle, so that all future timestamps are greater regardless of clock changes.
+/// Returns the next safe point if it is at least one step after `current`. `barrier` is the timestamp of the
+/// oldest barrier that applies.
+///
+/// `now` must be a timestamp issued by the oracle, so that all future timestamps are greater regardless of
+/// clock changes.
 pub fn next_safe_point(now: u64, lifetime_ms: u64, current: u64, barrier: Option<u64>) -> Option<u64> {
-    let candidate = compose(physical_ms(now).saturating_sub(lifetime_ms), 0);
-    let candidate = candidate.min(barrier.unwrap_or(u64::MAX));
-    let step = compose((lifetime_ms / STEPS_PER_LIFETIME).max(MIN_STEP_MS), 0);
-    (candidate >= current.saturating_add(step)).then_some(candidate)
+    let lifetime_ago = timestamp_from_ms(physical_ms(now).saturating_sub(lifetime_ms));
+    let candidate = lifetime_ago.min(barrier.unwrap_or(u64::MAX));
+    let step_ms = (lifetime_ms / STEPS_PER_LIFETIME).max(MIN_STEP_MS);
+    let one_step_later = current.saturating_add(timestamp_from_ms(step_ms));
+    (candidate >= one_step_later).then_some(candidate)
+}
+
+/// Converts milliseconds to a timestamp whose logical counter is 0.
+fn timestamp_from_ms(ms: u64) -> u64 {
+    compose(ms, 0)
 }
 
 /// Returns the timestamp up to which `keyspace` may be collected: the lowest settled timestamp of its
-/// regions. Returns 0 while the map has a gap in the keyspace, because the missing region could hold older
-/// locks.
+/// regions. `settled_ts_of` gives that timestamp for a region ID.
+///
+/// Returns 0 while the map has a gap in the keyspace, because the missing region could hold older locks.
 pub fn collectable_ts(map: &RegionMap, keyspace: KeyspaceId, settled_ts_of: impl Fn(u64) -> u64) -> u64 {
     let (start, end) = bounds(Mode::Txn, keyspace);
     let regions: Vec<&Region> = map.overlapping(&start, &end).map(|entry| &entry.region).collect();
@@ -89,12 +104,15 @@ mod tests {
 
     #[test]
     fn the_safe_point_follows_the_clock_in_steps_up_to_a_barrier() {
-        let ts = |ms| compose(ms, 0);
+        let ts = timestamp_from_ms;
+        // With this lifetime, one step is 1,000 ms. Without a barrier, only a whole step is taken.
         let lifetime_ms = 10_000;
         assert_eq!(next_safe_point(ts(5_000), lifetime_ms, 0, None), None);
         assert_eq!(next_safe_point(ts(10_900), lifetime_ms, 0, None), None);
         assert_eq!(next_safe_point(ts(11_000), lifetime_ms, 0, None), Some(ts(1_000)));
         assert_eq!(next_safe_point(ts(30_000), lifetime_ms, ts(19_500), None), None);
+
+        // The safe point advances up to a barrier, and no further.
         assert_eq!(
             next_safe_point(ts(30_000), lifetime_ms, ts(5_000), Some(ts(7_000))),
             Some(ts(7_000))
@@ -132,21 +150,23 @@ mod tests {
         }
         let (start, _) = bounds(Mode::Txn, DEFAULT);
         let whole = map.find(&start).unwrap().region.clone();
+        // The region `slow` is settled up to timestamp 5, and all others up to 9.
         let settled = |slow: u64| move |id| if id == slow { 5 } else { 9 };
-        assert_eq!(collectable_ts(&map, DEFAULT, settled(0)), 9);
+        let no_region = 0;
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(no_region)), 9);
         assert_eq!(collectable_ts(&map, DEFAULT, settled(whole.id)), 5);
         assert_eq!(collectable_ts(&map, IAM, settled(whole.id)), 9);
 
-        // Only one half of a split has reported so far.
+        // Nothing is collected while only one half of a split has reported.
         let (low, high) = whole.split(b"x\0\0\0m", 100).unwrap();
         let entry = |region: &Region| Entry {
             region: region.clone(),
             ..Entry::default()
         };
         map.apply_report(entry(&low));
-        assert_eq!(collectable_ts(&map, DEFAULT, settled(0)), 0);
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(no_region)), 0);
         map.apply_report(entry(&high));
-        assert_eq!(collectable_ts(&map, DEFAULT, settled(100)), 5);
+        assert_eq!(collectable_ts(&map, DEFAULT, settled(high.id)), 5);
         assert_eq!(collectable_ts(&RegionMap::default(), DEFAULT, |_| 9), 0);
     }
 }

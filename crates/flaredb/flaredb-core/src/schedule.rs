@@ -10,6 +10,10 @@
 //!   uneven data size:             add a learner on an emptier store -> promote it -> remove one on a fuller
 //! ```
 //! Repairs have priority over merges. Balancing runs only when there is nothing else to do.
+//!
+//! A store is *available* if it is alive and not draining; only such stores receive replicas and leaders. A
+//! store is *leaving* if it is dead or draining; its replicas are moved away. A store that has been silent
+//! only briefly is neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +35,12 @@ pub struct StoreView {
     pub draining: bool,
     /// The failure domain. A region's replicas are spread over zones as evenly as possible.
     pub zone: usize,
+}
+
+impl StoreView {
+    fn is_available(&self) -> bool {
+        self.alive && !self.draining
+    }
 }
 
 /// One action for a region's leader to perform.
@@ -95,8 +105,9 @@ pub struct ScheduleOptions {
     pub max_operators: usize,
 }
 
-/// The imbalance between two stores at which the scheduler moves something, in leaders or in multiples of the
-/// moved replica's weight.
+/// The difference between two stores from which the scheduler moves something. For leaders, it is a number of
+/// leaders. For data, it is a multiple of the moved replica's weight. A move takes from one store and adds to
+/// the other, so with a smaller difference it would only reverse the imbalance.
 const IMBALANCE_THRESHOLD: usize = 2;
 /// Request rate from which a store's load is balanced. A region at or above this rate is not merged.
 const BUSY_REQUESTS_PER_S: u64 = 200;
@@ -110,10 +121,11 @@ const MAX_MERGES: usize = 4;
 
 /// Returns a replica's weight for balancing: its size in MiB plus one, so that empty replicas count too.
 fn weight(entry: &Entry) -> usize {
-    1 + u32::try_from(entry.bytes >> 20).unwrap_or(u32::MAX) as usize
+    let size_mib = u32::try_from(entry.bytes >> 20).unwrap_or(u32::MAX);
+    size_mib as usize + 1
 }
 
-/// Per-store totals. Only stores that are alive and not draining have entries in the three counters.
+/// Per-store totals. Only available stores have entries in the three counters.
 #[derive(Default)]
 struct StoreLoads {
     stores: BTreeMap<u64, StoreView>,
@@ -129,13 +141,13 @@ struct StoreLoads {
 
 impl StoreLoads {
     fn new(stores: &[StoreView], regions: &[&Entry]) -> StoreLoads {
-        let alive = || stores.iter().filter(|s| s.alive && !s.draining).map(|s| s.id);
+        let available_ids = || stores.iter().filter(|s| s.is_available()).map(|s| s.id);
         let mut loads = StoreLoads {
             stores: stores.iter().map(|s| (s.id, *s)).collect(),
             has_zones: stores.windows(2).any(|pair| pair[0].zone != pair[1].zone),
-            replica_weights: alive().map(|id| (id, 0)).collect(),
-            leader_counts: alive().map(|id| (id, 0)).collect(),
-            request_rates: alive().map(|id| (id, 0)).collect(),
+            replica_weights: available_ids().map(|id| (id, 0)).collect(),
+            leader_counts: available_ids().map(|id| (id, 0)).collect(),
+            request_rates: available_ids().map(|id| (id, 0)).collect(),
         };
         for entry in regions {
             for replica in &entry.region.replicas {
@@ -191,7 +203,7 @@ impl StoreLoads {
     }
 
     /// Picks the voter to remove. Prefers, in this order: an unavailable store, the zone with most voters, a
-    /// store that the merge target is not on, the heaviest store, and a follower.
+    /// store that the merge target is not on, the heaviest store, and a follower. The store ID breaks ties.
     fn pick_voter_to_remove(
         &self,
         voters: &[u64],
@@ -199,31 +211,36 @@ impl StoreLoads {
         merge_target: Option<&Region>,
     ) -> Option<u64> {
         voters.iter().copied().max_by_key(|store| {
-            let is_off_target =
-                merge_target.is_some_and(|merge_target| merge_target.replica(*store).is_none());
             let store_weight = self.replica_weights.get(store);
             let is_unavailable = store_weight.is_none();
+            let voters_in_zone = self.voters_in_zone(voters, *store);
+            let lacks_merge_target = merge_target.is_some_and(|target| target.replica(*store).is_none());
+            let is_follower = *store != leader;
             (
                 is_unavailable,
-                self.voters_in_zone(voters, *store),
-                is_off_target,
+                voters_in_zone,
+                lacks_merge_target,
                 store_weight,
-                *store != leader,
+                is_follower,
                 *store,
             )
         })
     }
 
     /// Returns the next step in removing the replica on `store`. A leader cannot remove itself, so it first
-    /// transfers the leadership.
+    /// transfers the leadership to the available voter that leads the fewest regions.
     fn removal_step(&self, voters: &[u64], leader: u64, store: u64) -> Option<Step> {
         if store != leader {
             return Some(Step::Remove(store));
         }
-        let others = voters.iter().filter(|voter| **voter != leader);
-        let (_, to) = others
-            .filter_map(|voter| Some((self.leader_counts.get(voter)?, *voter)))
-            .min()?;
+        let candidates = voters
+            .iter()
+            .filter(|voter| **voter != leader)
+            .filter_map(|voter| {
+                let leader_count = self.leader_counts.get(voter)?;
+                Some((leader_count, *voter))
+            });
+        let (_, to) = candidates.min()?;
         Some(Step::TransferLeader(to))
     }
 }
@@ -234,14 +251,15 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
     let merges = merge_candidates(stores, regions, options);
     let mut operators: Vec<Operator> = Vec::new();
 
-    let is_schedulable = |entry: &&&Entry| {
-        let frozen = entry.region.merging.is_some();
-        entry.leader != NO_LEADER && !frozen && !options.excluded_regions.contains(&entry.region.id)
-    };
+    let schedulable: Vec<&Entry> = regions
+        .iter()
+        .copied()
+        .filter(|entry| is_schedulable(entry, options))
+        .collect();
 
     // Repairs come first.
     let mut repaired = BTreeSet::new();
-    for entry in regions.iter().filter(is_schedulable) {
+    for entry in &schedulable {
         let merge_pair = merges
             .iter()
             .find(|pair| pair.source.region.id == entry.region.id);
@@ -272,11 +290,18 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
         }
     }
 
+    // Balance only if there is nothing else to do.
     if operators.is_empty() {
-        let movable: Vec<&Entry> = regions.iter().filter(is_schedulable).copied().collect();
-        operators.extend(balance(&movable, &loads, options));
+        operators.extend(balance(&schedulable, &loads, options));
     }
     operators
+}
+
+/// Returns whether a step may be planned for the region: it has a known leader, is not frozen for a merge,
+/// and is not excluded.
+fn is_schedulable(entry: &Entry, options: &ScheduleOptions) -> bool {
+    let is_frozen = entry.region.merging.is_some();
+    entry.leader != NO_LEADER && !is_frozen && !options.excluded_regions.contains(&entry.region.id)
 }
 
 /// Returns one balancing move: for request load, else for leader count, else for data size.
@@ -317,16 +342,21 @@ fn repair_step(
 ) -> Option<Step> {
     let region = &entry.region;
     let leader = entry.leader;
+
+    // Finish an addition that is under way.
     if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
         if loads.is_leaving(learner.store) {
             return Some(Step::Remove(learner.store));
         }
         return Some(Step::Promote(learner.store));
     }
+
+    // Add a replica if too few voters remain.
     let voters = loads.remaining_voters(region);
     if voters.len() < replicas {
         return loads.pick_store_to_add(region, &voters).map(Step::AddLearner);
     }
+
     // Remove replicas from leaving stores only now that enough other voters exist. Dead ones go first,
     // because they raise the quorum without contributing to it.
     let leaving = region
@@ -334,14 +364,19 @@ fn repair_step(
         .iter()
         .map(|r| r.store)
         .filter(|store| loads.is_leaving(*store));
-    if let Some(store) = leaving.min_by_key(|store| loads.stores.get(store).map(|s| s.alive)) {
+    let is_alive = |store: &u64| loads.stores.get(store).map(|s| s.alive);
+    // This key sorts unknown stores first, then silent ones, then those that are alive.
+    if let Some(store) = leaving.min_by_key(is_alive) {
         return loads.removal_step(&voters, leader, store);
     }
+
+    // Remove a surplus voter. This also completes the moves that merging and balancing start.
     if voters.len() > replicas {
         let surplus = loads.pick_voter_to_remove(&voters, leader, merge_target)?;
         return loads.removal_step(&voters, leader, surplus);
     }
 
+    // The count is right, so even out the zones.
     store_in_sparser_zone(region, &voters, loads).map(Step::AddLearner)
 }
 
@@ -377,35 +412,36 @@ fn merge_candidates<'a>(
     let Some(thresholds) = options.merge else {
         return Vec::new();
     };
-    let alive = |id: u64| stores.iter().any(|s| s.id == id && s.alive && !s.draining);
+    let is_store_available = |id: u64| stores.iter().any(|s| s.id == id && s.is_available());
+    // A new leader has not measured the request rate yet, so its region has to wait.
+    let min_leader_age_ms = thresholds.min_age_ms.min(LOAD_WARMUP_MS);
     let is_mergeable = |entry: &Entry| {
         let is_old_enough = options.now_ms.saturating_sub(entry.boundaries_since_ms) >= thresholds.min_age_ms;
-        // A new leader has not measured the request rate yet.
-        let has_load_data =
-            options.now_ms.saturating_sub(entry.leader_since_ms) >= thresholds.min_age_ms.min(LOAD_WARMUP_MS);
-        let is_schedulable =
-            entry.region.merging.is_none() && !options.excluded_regions.contains(&entry.region.id);
-        let is_healthy = entry.region.replicas.iter().all(|r| alive(r.store));
-        is_old_enough
+        let has_load_data = options.now_ms.saturating_sub(entry.leader_since_ms) >= min_leader_age_ms;
+        let is_healthy = entry.region.replicas.iter().all(|r| is_store_available(r.store));
+        let is_busy = entry.load >= BUSY_REQUESTS_PER_S;
+        is_schedulable(entry, options)
+            && is_old_enough
             && has_load_data
-            && is_schedulable
             && is_healthy
             && entry.measured
-            && entry.load < BUSY_REQUESTS_PER_S
-            && entry.leader != NO_LEADER
+            && !is_busy
     };
+
     let mut pairs = Vec::new();
+    // The upper region of the previous pair. No region has the ID 0.
     let mut last_paired_id = 0;
     for (low, high) in regions.iter().zip(regions.iter().skip(1)) {
-        let neighbours = low.region.merged_range(&high.region).is_some();
+        let are_neighbours = low.region.merged_range(&high.region).is_some();
         let fits =
             low.bytes + high.bytes <= thresholds.max_bytes && low.keys + high.keys <= thresholds.max_keys;
         let is_already_paired = last_paired_id == low.region.id;
-        if is_already_paired || !neighbours || !fits || !is_mergeable(low) || !is_mergeable(high) {
+        if is_already_paired || !are_neighbours || !fits || !is_mergeable(low) || !is_mergeable(high) {
             continue;
         }
         last_paired_id = high.region.id;
-        pairs.push(if (low.bytes, low.keys) < (high.bytes, high.keys) {
+        let is_low_smaller = (low.bytes, low.keys) < (high.bytes, high.keys);
+        pairs.push(if is_low_smaller {
             MergePair {
                 source: low,
                 target: high,
@@ -423,19 +459,22 @@ fn merge_candidates<'a>(
     pairs
 }
 
-/// Returns the next step in moving `source` to the stores of `target` and merging it.
+/// Returns the next step in moving `source` to the stores of `target` and merging it. This only adds
+/// replicas; [`repair_step`] promotes them and removes the surplus ones.
 fn merge_step(source: &Entry, target: &Region) -> Step {
     let region = &source.region;
-    let missing = target.replicas.iter().find(|r| region.replica(r.store).is_none());
+    let Some(missing) = target.replicas.iter().find(|r| region.replica(r.store).is_none()) else {
+        // The source is on all of the target's stores.
+        return Step::MergeInto(target.id);
+    };
+    // If the target is not on the leader's store, the leader's replica will be removed eventually. The
+    // leadership therefore moves first, to a store that both regions share.
+    let will_lose_leader = target.replica(source.leader).is_none();
     let shared = region.replicas.iter().find(|r| target.replica(r.store).is_some());
-    match (missing, shared) {
-        (None, _) => Step::MergeInto(target.id),
-        // The leader's replica will be removed eventually, so move the leadership to a shared store first.
-        (Some(_), Some(shared)) if target.replica(source.leader).is_none() => {
-            Step::TransferLeader(shared.store)
-        }
-        (Some(missing), _) => Step::AddLearner(missing.store),
+    if will_lose_leader && let Some(shared) = shared {
+        return Step::TransferLeader(shared.store);
     }
+    Step::AddLearner(missing.store)
 }
 
 /// Transfers a leader from the busiest store, choosing the move that minimizes the higher of the two stores'
@@ -468,40 +507,46 @@ fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Optio
 /// region.
 fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     let (fullest_store, max_count) = loads.leader_counts.iter().max_by_key(|(_, count)| **count)?;
-    let led_regions = regions.iter().filter(|entry| entry.leader == *fullest_store);
-    let moves = led_regions.flat_map(|&entry| {
-        let voters = entry.region.replicas.iter().filter(|replica| !replica.learner);
-        voters.filter_map(move |voter| {
-            let count = loads.leader_counts.get(&voter.store)?;
-            Some((*count, voter.store, entry))
-        })
-    });
-    let (min_count, to, entry) =
-        moves.min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
-    (*max_count >= min_count + IMBALANCE_THRESHOLD).then(|| operator(entry, Step::TransferLeader(to)))
+
+    // List every possible transfer, with the number of leaders that the receiving store has now.
+    let mut moves = Vec::new();
+    for entry in regions.iter().filter(|entry| entry.leader == *fullest_store) {
+        for voter in entry.region.replicas.iter().filter(|replica| !replica.learner) {
+            if let Some(count) = loads.leader_counts.get(&voter.store) {
+                moves.push((*count, voter.store, *entry));
+            }
+        }
+    }
+    let (min_count, to, entry) = moves
+        .into_iter()
+        .min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
+    let is_worthwhile = *max_count >= min_count + IMBALANCE_THRESHOLD;
+    is_worthwhile.then(|| operator(entry, Step::TransferLeader(to)))
 }
 
-/// Adds a learner on the emptiest store of a zone. The region is chosen so that [`repair_step`] later removes its
-/// replica from the fullest possible store.
+/// Starts moving a replica to the emptiest store of a zone, by adding a learner there. In later passes,
+/// [`repair_step`] promotes the learner and removes the replica that has become surplus.
 fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     let max_weight = *loads.replica_weights.values().max()?;
-    let mut emptiest: Vec<(usize, u64)> = loads
+    let mut emptiest_first: Vec<(usize, u64)> = loads
         .replica_weights
         .iter()
         .map(|(id, store_weight)| (*store_weight, *id))
         .collect();
-    emptiest.sort_unstable();
+    emptiest_first.sort_unstable();
 
-    // Keep the emptiest store of each zone, if it is far enough below the fullest store.
     let mut seen_zones = BTreeSet::new();
-    emptiest.retain(|(_, store)| seen_zones.insert(loads.zone(*store)));
-    emptiest.retain(|(target_weight, _)| max_weight >= target_weight + IMBALANCE_THRESHOLD);
-
-    // Take the first of these stores to which some region is worth moving.
-    emptiest.into_iter().find_map(|(target_weight, store)| {
-        let entry = pick_region_to_move(regions, loads, store, target_weight)?;
-        Some(operator(entry, Step::AddLearner(store)))
-    })
+    for (target_weight, store) in emptiest_first {
+        let is_emptiest_in_zone = seen_zones.insert(loads.zone(store));
+        let is_well_below_fullest = max_weight >= target_weight + IMBALANCE_THRESHOLD;
+        if is_emptiest_in_zone
+            && is_well_below_fullest
+            && let Some(entry) = pick_region_to_move(regions, loads, store, target_weight)
+        {
+            return Some(operator(entry, Step::AddLearner(store)));
+        }
+    }
+    None
 }
 
 /// Picks the region to move to `store`, whose replicas weigh `target_weight` now.
@@ -515,16 +560,18 @@ fn pick_region_to_move<'a>(
         .iter()
         .filter(|entry| entry.region.replica(store).is_none());
     let candidates = movable.filter_map(|entry| {
+        // Predict which replica `repair_step` will remove once `store` has a voter.
         let mut voters = loads.remaining_voters(&entry.region);
         voters.push(store);
-        let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
-        let store_weight = *loads.replica_weights.get(&source_store)?;
+        let no_merge_target = None;
+        let source_store = loads.pick_voter_to_remove(&voters, entry.leader, no_merge_target)?;
+        let source_weight = *loads.replica_weights.get(&source_store)?;
         // Skip a move that would leave the target fuller than the source.
-        if store_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
+        if source_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
             return None;
         }
         // Prefer the fullest source store, then the largest region, then a follower's replica.
-        let rank = (store_weight, weight(entry), source_store != entry.leader);
+        let rank = (source_weight, weight(entry), source_store != entry.leader);
         Some((rank, *entry))
     });
     let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;

@@ -1,5 +1,8 @@
 //! Bulk loading of sorted keys into a keyspace that no other client writes to. Each request covers keys of
 //! one region, and is safe to repeat.
+//!
+//! A keyspace has two modes, raw and transactional. Each mode has its own key prefix and its own kind of
+//! write request, so a batch never mixes them.
 
 use std::time::Duration;
 
@@ -27,6 +30,14 @@ const LOCK_TTL_MS: u64 = 5_000;
 /// How long to keep retrying while stores are unavailable or the locks of an earlier attempt block the write.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The result of one write request.
+enum WriteOutcome {
+    /// This many leading items were written.
+    Written(usize),
+    /// The locks of an earlier, interrupted load blocked the write. The request has to be repeated.
+    Blocked,
+}
 
 /// Buffers items and writes them in batches.
 pub(crate) struct BulkWriter {
@@ -68,39 +79,46 @@ impl BulkWriter {
         Ok(())
     }
 
-    /// Writes all buffered items.
+    /// Writes all buffered items, one region at a time. Gives up after `RETRY_TIMEOUT` without progress.
     pub(crate) async fn flush(&mut self) -> Result<()> {
         let items = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
         let mut rest = items.as_slice();
         let mut last_progress_at = Instant::now();
         while let Some(first) = rest.first() {
-            let now = self.router.pd().timestamp().await;
-            let result = match (now, first.mode) {
-                (Err(error), _) => Err(error),
-                (Ok(now), Mode::Raw) => self.put_raw(first, rest, now).await,
-                (Ok(now), Mode::Txn) => self.put_txn(first, rest, now).await,
-            };
+            let result = self.put_leading_items(first, rest).await;
             let has_timed_out = last_progress_at.elapsed() >= RETRY_TIMEOUT;
             match result {
-                // `Ok(0)` means that no item was written, because a lock is in the way.
-                Ok(0) if has_timed_out => {
-                    let message = format!("a transaction holds the key `{}`", first.key.escape_ascii());
-                    return Err(Error::Unavailable(message));
-                }
-                Err(Error::Unavailable(_)) | Ok(0) if !has_timed_out => sleep(RETRY_INTERVAL).await,
-                Ok(count) => {
+                Ok(WriteOutcome::Written(count)) => {
                     rest = rest.get(count..).unwrap_or_default();
                     last_progress_at = Instant::now();
                 }
+                Ok(WriteOutcome::Blocked) => {
+                    if has_timed_out {
+                        let message = format!("a transaction holds the key `{}`", first.key.escape_ascii());
+                        return Err(Error::Unavailable(message));
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Err(Error::Unavailable(_)) if !has_timed_out => sleep(RETRY_INTERVAL).await,
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// Writes the leading raw items that are in the region of `first`. Returns their number.
-    async fn put_raw(&self, first: &Item, items: &[Item], now: u64) -> Result<usize> {
+    /// Writes the leading `items` that are in the same region as `first`, which is the first of them.
+    async fn put_leading_items(&self, first: &Item, items: &[Item]) -> Result<WriteOutcome> {
+        let now = self.router.pd().timestamp().await?;
+        match first.mode {
+            Mode::Raw => self.put_raw(first, items, now).await,
+            Mode::Txn => self.put_txn(first, items, now).await,
+        }
+    }
+
+    /// Writes the leading raw items that are in the region of `first`. The store takes TTLs, so the items'
+    /// expiry times are converted with the timestamp `now`.
+    async fn put_raw(&self, first: &Item, items: &[Item], now: u64) -> Result<WriteOutcome> {
         let now_s = physical_ms(now) / 1_000;
         let put = |target: RequestTarget| {
             let batch = leading_items_in(&target.region, items);
@@ -124,7 +142,8 @@ impl BulkWriter {
             };
             async move {
                 if all_expired {
-                    return Ok(StoreReply::new(None, count));
+                    let no_region_error = None;
+                    return Ok(StoreReply::new(no_region_error, count));
                 }
                 let reply = stub.raw_batch_put(request).await?.into_inner();
                 Ok::<_, Status>(StoreReply {
@@ -135,13 +154,11 @@ impl BulkWriter {
             }
         };
         let (count, _) = self.router.call_at(&first.key, CallKind::Idempotent, put).await?;
-        Ok(count)
+        Ok(WriteOutcome::Written(count))
     }
 
     /// Writes the leading transactional items that are in the region of `first`, with a one-phase commit.
-    /// Returns their number, or 0 if the locks of an earlier attempt blocked the write and the caller should
-    /// retry.
-    async fn put_txn(&self, first: &Item, items: &[Item], start_ts: u64) -> Result<usize> {
+    async fn put_txn(&self, first: &Item, items: &[Item], start_ts: u64) -> Result<WriteOutcome> {
         let put = |target: RequestTarget| {
             let batch = leading_items_in(&target.region, items);
             let mut stub = TikvClient::new(target.connection);
@@ -169,10 +186,10 @@ impl BulkWriter {
         };
         let ((count, errors), _) = self.router.call_at(&first.key, CallKind::Idempotent, put).await?;
         if errors.is_empty() {
-            return Ok(count);
+            return Ok(WriteOutcome::Written(count));
         }
         self.resolve_locks(&errors).await?;
-        Ok(0)
+        Ok(WriteOutcome::Blocked)
     }
 
     /// Resolves the blocking locks whose transactions have finished or expired. Fails on any error other than
@@ -191,8 +208,8 @@ impl BulkWriter {
 
 /// Returns the leading items that are in `region`.
 fn leading_items_in<'a>(region: &Region, items: &'a [Item]) -> &'a [Item] {
-    let batch = items.iter().take_while(|item| region.contains(&item.key));
-    items.get(..batch.count()).unwrap_or_default()
+    let count = items.iter().take_while(|item| region.contains(&item.key)).count();
+    items.get(..count).unwrap_or_default()
 }
 
 fn to_kv_pair(item: &Item) -> kv::KvPair {

@@ -93,6 +93,7 @@ pub(super) struct Writer<W> {
     out: W,
     digest: Sha256,
     totals: Totals,
+    /// The sort key of the previous pair, for the check that pairs are in ascending order.
     last_key: Option<(Mode, Bytes)>,
 }
 
@@ -165,6 +166,7 @@ pub(super) struct Reader<R> {
     header: Header,
     settings: Settings,
     totals: Totals,
+    /// The sort key of the previous pair, for the check that pairs are in ascending order.
     last_key: Option<(Mode, Bytes)>,
 }
 
@@ -192,6 +194,7 @@ impl<R: Read> Reader<R> {
         }
         let length = reader.read_length()?;
         let header = reader.read_bytes(length, MAX_HEADER_BYTES)?;
+        // The header's bytes hold the fields of both messages. Each decoder skips the fields of the other.
         reader.settings = Settings::decode(header.clone()).map_err(|_| BackupError::Damaged)?;
         reader.header = Header::decode(header).map_err(|_| BackupError::Damaged)?;
         Ok(reader)
@@ -242,7 +245,10 @@ impl<R: Read> Reader<R> {
     /// Returns the next pair, or `None` once the end is reached and the whole file is verified.
     pub(super) fn next_item(&mut self) -> Result<Option<Item>, BackupError> {
         let mode = match self.read_array::<1>()? {
-            [END_MARKER] => return self.verify_trailer().map(|()| None),
+            [END_MARKER] => {
+                self.verify_trailer()?;
+                return Ok(None);
+            }
             [KIND_RAW] => Mode::Raw,
             [KIND_TXN] => Mode::Txn,
             _ => return Err(BackupError::Damaged),
@@ -297,6 +303,7 @@ mod tests {
         }
     }
 
+    /// Returns a header, four items, and the backup file that holds them.
     fn sample() -> (Header, Vec<Item>, Vec<u8>) {
         let header = Header {
             name: "acme".to_owned(),
@@ -388,6 +395,7 @@ mod tests {
     #[test]
     fn unknown_format_or_magic_is_rejected() {
         let (_, _, mut file) = sample();
+        // The format number follows the magic.
         file[MAGIC.len()] = 2;
         assert!(matches!(read(&file), Err(BackupError::Format(2))));
         file[0] = b'X';

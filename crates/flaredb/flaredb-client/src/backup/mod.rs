@@ -73,7 +73,7 @@ pub struct KeyspaceHandle {
 
 impl KeyspaceHandle {
     /// Returns a cursor over the whole keyspace as of `ts`.
-    fn content(&self, ts: u64) -> KeyspaceCursor {
+    fn cursor_at(&self, ts: u64) -> KeyspaceCursor {
         KeyspaceCursor::new(&self.pd, self.identity.clone(), self.keyspace, ts)
     }
 
@@ -86,7 +86,8 @@ impl KeyspaceHandle {
         self.set_gc_hold(ts, GC_HOLD_TTL_S).await?;
         let result = tokio::select! {
             result = work => result,
-            lost = self.renew_gc_hold(ts) => Err(lost.into()),
+            // The renewal returns only if the hold is lost, which cancels the work.
+            error = self.renew_gc_hold(ts) => Err(error.into()),
         };
         self.release_gc_hold(ts).await;
         result
@@ -125,6 +126,7 @@ impl KeyspaceHandle {
         loop {
             sleep(GC_HOLD_RENEW_INTERVAL).await;
             match self.set_gc_hold(ts, GC_HOLD_TTL_S).await {
+                // `Invalid` means that the versions have been collected, so a retry cannot help.
                 Err(error @ Error::Invalid(_)) => return error,
                 Err(error) => tracing::debug!(%error, "old versions are not held anew"),
                 Ok(()) => {}
@@ -157,22 +159,23 @@ pub async fn save(
         gc_life_time_s: database.gc_life_time_s,
     };
     let result = tokio::select! {
-        result = copy(handle.content(ts), &header, settings, out, progress) => result,
-        lost = handle.renew_gc_hold(ts) => Err(lost.into()),
+        result = write_backup(handle.cursor_at(ts), &header, settings, out, progress) => result,
+        // The renewal returns only if the hold is lost, which cancels the backup.
+        error = handle.renew_gc_hold(ts) => Err(error.into()),
     };
     handle.release_gc_hold(ts).await;
     Ok((header, result?))
 }
 
-async fn copy(
-    mut content: KeyspaceCursor,
+async fn write_backup(
+    mut cursor: KeyspaceCursor,
     header: &Header,
     settings: Settings,
     out: impl Write,
     mut progress: impl FnMut(Totals),
 ) -> Result<Totals, BackupError> {
     let mut writer = Writer::new(out, header, settings)?;
-    while let Some(item) = content.next().await? {
+    while let Some(item) = cursor.next().await? {
         writer.add(&item)?;
         progress(writer.totals());
     }
@@ -193,6 +196,7 @@ impl<R: Read + Seek> Backup<R> {
     pub fn open(mut input: R) -> Result<Backup<R>, BackupError> {
         input.rewind()?;
         let mut reader = Reader::open(&mut input)?;
+        // Reading every item verifies the file and counts the totals.
         while reader.next_item()?.is_some() {}
         let header = reader.header().clone();
         let settings = reader.settings();
@@ -238,8 +242,9 @@ impl<R: Read + Seek> Backup<R> {
         handle: &KeyspaceHandle,
         mut progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
-        // The first pass only compares, so that a database with other contents is left unchanged.
-        let mut existing = handle.content(handle.pd.timestamp().await?);
+        // The first pass only compares, so that a database with other contents is left unchanged. An empty
+        // database needs no comparison.
+        let mut existing = handle.cursor_at(handle.pd.timestamp().await?);
         let mut existing_count = 0;
         if let Some(first) = existing.next().await? {
             let no_writer = None;
@@ -250,7 +255,7 @@ impl<R: Read + Seek> Backup<R> {
         }
 
         // The second pass writes the missing pairs.
-        let mut existing = handle.content(handle.pd.timestamp().await?);
+        let mut existing = handle.cursor_at(handle.pd.timestamp().await?);
         let first = existing.next().await?;
         let mut writer = BulkWriter::new(&handle.pd, handle.identity.clone(), handle.keyspace);
         self.compare_and_fill(existing, first, Some(&mut writer), &mut progress)
@@ -259,9 +264,11 @@ impl<R: Read + Seek> Backup<R> {
         Ok(existing_count)
     }
 
-    /// Walks the file and the database in key order, and passes the pairs that are only in the file to
-    /// `writer`. Fails at the first pair of the database that is not in the file. Returns the number of
-    /// pairs that are in both. `first` is the pair that the caller has already taken from `existing`.
+    /// Walks the file and the database side by side in key order. Returns the number of pairs that are in
+    /// both, and fails at the first pair of the database that is not in the file.
+    ///
+    /// Pairs that are only in the file are passed to `writer`, if there is one. `first` is the pair that the
+    /// caller has already taken from `existing`, or `None` if the database is empty.
     async fn compare_and_fill(
         &mut self,
         mut existing: KeyspaceCursor,
@@ -271,29 +278,30 @@ impl<R: Read + Seek> Backup<R> {
     ) -> Result<u64, BackupError> {
         self.input.rewind()?;
         let mut file = Reader::open(&mut self.input)?;
-        let mut next = first;
+        let mut next_stored = first;
         let mut existing_count = 0;
         while let Some(item) = file.next_item()? {
             progress(file.totals());
-            match next.take() {
-                Some(stored) if sort_key(&stored) < sort_key(&item) => return Err(not_empty_error(&stored)),
-                Some(stored) if sort_key(&stored) == sort_key(&item) => {
+            match &next_stored {
+                // The file has passed the stored key without containing it.
+                Some(stored) if sort_key(stored) < sort_key(&item) => return Err(not_empty_error(stored)),
+                Some(stored) if sort_key(stored) == sort_key(&item) => {
                     if stored.value != item.value {
-                        return Err(not_empty_error(&stored));
+                        return Err(not_empty_error(stored));
                     }
                     existing_count += 1;
-                    next = existing.next().await?;
+                    next_stored = existing.next().await?;
                 }
-                // The database lacks this pair. Keep its next pair, if any, for the next comparison.
-                later => {
-                    next = later;
+                // The next stored key is greater, or there is none: the database lacks the file's pair.
+                _ => {
                     if let Some(writer) = writer.as_deref_mut() {
                         writer.add(item).await?;
                     }
                 }
             }
         }
-        match next {
+        // A stored pair that is left over lies beyond the end of the file.
+        match next_stored {
             Some(stored) => Err(not_empty_error(&stored)),
             None => Ok(existing_count),
         }

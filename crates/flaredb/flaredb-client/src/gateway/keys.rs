@@ -22,9 +22,11 @@ pub struct GatewayKeys {
     mode: Mode,
 }
 
+/// The gateway's response to a list request.
 #[derive(Serialize, Deserialize)]
 struct Page {
     keys: Vec<String>,
+    /// One value per key, if values were requested.
     #[serde(default)]
     values: Vec<String>,
     more: bool,
@@ -78,7 +80,8 @@ impl GatewayKeys {
     /// # Errors
     /// Fails with 404 if the key or the database does not exist.
     pub async fn get(&self, key: &[u8]) -> Result<Bytes, RestError> {
-        Ok(self.rest.body(self.key_request(Method::GET, key)).await?.into())
+        let value = self.rest.body(self.key_request(Method::GET, key)).await?;
+        Ok(value.into())
     }
 
     /// Sets a key, or deletes it if `value` is `None`. Only raw keys can have a TTL; 0 means no TTL.
@@ -96,14 +99,14 @@ impl GatewayKeys {
     /// Returns one page of the pairs whose keys start with `prefix` and sort after `after`, and whether more
     /// follow.
     ///
-    /// A page may be shorter than `limit` even if more follow. If `values` is false, the returned values are
-    /// empty.
+    /// A page may be shorter than `limit` even if more follow. If `with_values` is false, the returned
+    /// values are empty.
     pub async fn list(
         &self,
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
-        values: bool,
+        with_values: bool,
     ) -> Result<(Vec<Pair>, bool), RestError> {
         let mut query = vec![
             ("prefix", hex::encode(prefix)),
@@ -112,14 +115,15 @@ impl GatewayKeys {
         if let Some(after) = after {
             query.push(("after", hex::encode(after)));
         }
-        if values {
+        if with_values {
             query.push(("values", "true".to_owned()));
         }
         let page: Page = self
             .rest
             .json(self.request(Method::GET, &self.path).query(&query))
             .await?;
-        let Some(pairs) = page.decode_pairs(values) else {
+        let Some(pairs) = page.decode_pairs(with_values) else {
+            // The gateway reported success, but the body is malformed.
             return Err(self.rest.unexpected(http::StatusCode::OK.as_u16()));
         };
         Ok((pairs, page.more))

@@ -23,6 +23,8 @@ use crate::{Item, KeyspaceCursor, Kv, Raw};
 /// The source reports a TTL in whole seconds from now, so two reads of the same key give slightly different
 /// expiry times. Times this close count as equal.
 const EXPIRY_TOLERANCE_S: u64 = 5;
+/// Error messages show at most this many bytes of a key.
+const MAX_DISPLAYED_KEY_BYTES: usize = 200;
 
 /// What to do when the target has a key that is missing from the source or has a different value there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,13 +52,10 @@ pub struct Summary {
     pub timestamp: Option<u64>,
 }
 
-/// Returns the first 200 bytes of the key, escaped for an error message.
+/// Returns the start of the key, escaped for an error message.
 fn display_key(item: &Item) -> String {
-    item.key
-        .get(..200)
-        .unwrap_or(&item.key)
-        .escape_ascii()
-        .to_string()
+    let start = item.key.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(&item.key);
+    start.escape_ascii().to_string()
 }
 
 /// An import that is connected to its source and ready to run.
@@ -93,9 +92,10 @@ impl Import {
         on_conflict: OnConflict,
         mut progress: impl FnMut(Summary) + Send,
     ) -> Result<Summary, ImportError> {
-        let result = target
-            .with_gc_hold(Box::pin(self.copy(target, on_conflict, &mut progress)))
-            .await;
+        // Both sides are read from snapshots, which must not be garbage-collected meanwhile. The GC hold
+        // protects the target's. The reader protects the source's with a service safe point.
+        let copy = Box::pin(self.copy(target, on_conflict, &mut progress));
+        let result = target.with_gc_hold(copy).await;
         self.reader.release_safe_point().await;
         result
     }
@@ -107,31 +107,37 @@ impl Import {
         progress: &mut (dyn FnMut(Summary) + Send),
     ) -> Result<Summary, ImportError> {
         self.reader.begin().await.map_err(ImportError::Source)?;
-        let keys = Raw::new(target.pd.clone(), target.identity.clone(), target.keyspace).kv(self.mode);
-        // Look for conflicts before writing anything. There can be none after the target's last key.
+        let target_keys = Raw::new(target.pd.clone(), target.identity.clone(), target.keyspace).kv(self.mode);
+
+        // The first pass looks for conflicts before anything is written. It stops after the target's last
+        // key, because only a key that exists in the target can conflict.
         if on_conflict == OnConflict::Fail {
-            let mut diff = self.start_diff(&keys).await?;
-            while diff.existing.is_some()
+            let mut diff = self.start_diff(&target_keys).await?;
+            while diff.has_more_target_keys()
                 && let Some(key_diff) = diff.next().await?
             {
                 key_diff.check_conflict()?;
             }
         }
+
+        // The second pass writes the differences.
         let mut writer = BulkWriter::new(&target.pd, target.identity.clone(), target.keyspace);
         let mut summary = Summary {
             timestamp: self.reader.timestamp(),
             ..Summary::default()
         };
-        let mut diff = self.start_diff(&keys).await?;
+        let mut diff = self.start_diff(&target_keys).await?;
         while let Some(key_diff) = diff.next().await? {
             if on_conflict == OnConflict::Fail {
                 key_diff.check_conflict()?;
             }
-            apply(key_diff, &keys, &mut writer, &mut summary).await?;
+            apply(key_diff, &target_keys, &mut writer, &mut summary).await?;
             progress(summary);
         }
         writer.flush().await?;
-        // A successful renewal proves that the source collected nothing of the snapshot during the copy.
+
+        // The renewal of the source's safe point fails if the source has garbage-collected the snapshot. If
+        // it succeeds, the copy is therefore complete.
         self.reader
             .renew_safe_point()
             .await
@@ -139,26 +145,34 @@ impl Import {
         Ok(summary)
     }
 
-    async fn start_diff(&mut self, keys: &Kv) -> Result<DiffCursor<'_>, ImportError> {
-        let mut target = keys.scan(&self.prefix, &prefix_end(&self.prefix)).await?;
+    /// Starts a comparison of the source and the target at their first keys.
+    async fn start_diff(&mut self, target_keys: &Kv) -> Result<DiffCursor<'_>, ImportError> {
+        let mut target = target_keys.scan(&self.prefix, &prefix_end(&self.prefix)).await?;
         self.reader.rewind();
         Ok(DiffCursor {
-            desired: self.reader.next().await.map_err(ImportError::Source)?,
-            existing: target.next().await?,
+            next_in_source: self.reader.next().await.map_err(ImportError::Source)?,
+            next_in_target: target.next().await?,
             source: &mut self.reader,
             target,
         })
     }
 }
 
-/// A key that is only in the source (`Missing`), only in the target (`Extra`), or in both.
+/// The state of one key in the source and the target. `desired` is the source's item, and `existing` is the
+/// target's.
 enum KeyDiff {
+    /// The key is only in the source.
     Missing(Item),
+    /// The key is only in the target.
     Extra(Item),
-    Both { desired: Item, existing: Item },
+    Both {
+        desired: Item,
+        existing: Item,
+    },
 }
 
 impl KeyDiff {
+    /// Fails if the import would delete the target's key or change its value.
     fn check_conflict(&self) -> Result<(), ImportError> {
         match self {
             KeyDiff::Extra(existing) => Err(ImportError::Conflict(display_key(existing))),
@@ -170,9 +184,10 @@ impl KeyDiff {
     }
 }
 
+/// Makes the target match the source for one key, and counts the key in `summary`.
 async fn apply(
     key_diff: KeyDiff,
-    keys: &Kv,
+    target_keys: &Kv,
     writer: &mut BulkWriter,
     summary: &mut Summary,
 ) -> Result<(), ImportError> {
@@ -182,7 +197,7 @@ async fn apply(
         KeyDiff::Extra(existing) => {
             // Setting no value deletes the key.
             let no_ttl = 0;
-            keys.set(&existing.key, None, no_ttl).await?;
+            target_keys.set(&existing.key, None, no_ttl).await?;
             summary.deleted += 1;
             return Ok(());
         }
@@ -211,14 +226,20 @@ async fn apply(
 /// own writes.
 struct DiffCursor<'a> {
     source: &'a mut Reader,
-    desired: Option<Item>,
+    next_in_source: Option<Item>,
     target: KeyspaceCursor,
-    existing: Option<Item>,
+    next_in_target: Option<Item>,
 }
 
 impl DiffCursor<'_> {
+    fn has_more_target_keys(&self) -> bool {
+        self.next_in_target.is_some()
+    }
+
+    /// Returns the smallest key that either side has left, or `None` when both are exhausted.
     async fn next(&mut self) -> Result<Option<KeyDiff>, ImportError> {
-        let order = match (&self.desired, &self.existing) {
+        // A side that is exhausted counts as having the greater key.
+        let order = match (&self.next_in_source, &self.next_in_target) {
             (Some(desired), Some(existing)) => desired.key.cmp(&existing.key),
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
@@ -228,16 +249,17 @@ impl DiffCursor<'_> {
         // Advance the side with the smaller key, or both sides if the keys are equal.
         if order.is_le() {
             let next = self.source.next().await.map_err(ImportError::Source)?;
-            desired = std::mem::replace(&mut self.desired, next);
+            desired = std::mem::replace(&mut self.next_in_source, next);
         }
         if order.is_ge() {
             let next = self.target.next().await?;
-            existing = std::mem::replace(&mut self.existing, next);
+            existing = std::mem::replace(&mut self.next_in_target, next);
         }
         Ok(match (desired, existing) {
             (Some(desired), Some(existing)) => Some(KeyDiff::Both { desired, existing }),
             (Some(desired), None) => Some(KeyDiff::Missing(desired)),
-            (None, existing) => existing.map(KeyDiff::Extra),
+            (None, Some(existing)) => Some(KeyDiff::Extra(existing)),
+            (None, None) => None,
         })
     }
 }

@@ -55,6 +55,15 @@ impl Snapshot {
     }
 }
 
+/// The result of an attempt to get past a lock.
+#[derive(PartialEq, Eq)]
+enum LockOutcome {
+    /// The lock was removed or can be ignored, so the scan can continue.
+    Cleared,
+    /// The lock's transaction is still running and has to be waited for.
+    MustWait,
+}
+
 /// A cursor over the keys to import.
 pub(super) struct Reader {
     remote: RemoteCluster,
@@ -69,9 +78,10 @@ pub(super) struct Reader {
     snapshot: Option<Snapshot>,
     /// Start timestamps of the transactions that commit after the snapshot, whose locks can be ignored.
     bypassed_txns: Vec<u64>,
+    /// Items that were fetched but not yet returned.
     page: VecDeque<Item>,
     /// Start of the next page. `None` after the last page, and before [`Reader::rewind`] is called.
-    next: Option<Bytes>,
+    next_page_start: Option<Bytes>,
 }
 
 impl Reader {
@@ -81,11 +91,13 @@ impl Reader {
         let mode = source.mode;
         let end = keys::prefix_end(&source.prefix);
         let (keyspace_prefix_len, start, end) = match source.api {
+            // API V1 has no keyspaces, so keys are stored as they are.
             ApiVersion::V1 | ApiVersion::V1Ttl => (0, source.prefix.clone(), end),
             ApiVersion::V2 => {
-                let id = remote.keyspace(&source.keyspace).await?;
-                let start = keys::prefixed(mode, id, &source.prefix);
-                (keys::PREFIX_BYTES, start, keys::prefixed_end(mode, id, &end))
+                let keyspace = remote.keyspace(&source.keyspace).await?;
+                let start = keys::prefixed(mode, keyspace, &source.prefix);
+                let end = keys::prefixed_end(mode, keyspace, &end);
+                (keys::PREFIX_BYTES, start, end)
             }
         };
         Ok(Reader {
@@ -99,7 +111,7 @@ impl Reader {
             snapshot: None,
             bypassed_txns: Vec::new(),
             page: VecDeque::new(),
-            next: None,
+            next_page_start: None,
         })
     }
 
@@ -111,6 +123,7 @@ impl Reader {
         self.renew_safe_point().await
     }
 
+    /// Returns the snapshot's timestamp. `None` for raw keys, which are read without a snapshot.
     pub(super) fn timestamp(&self) -> Option<u64> {
         self.snapshot.map(|snapshot| snapshot.ts)
     }
@@ -128,7 +141,10 @@ impl Reader {
                 "the snapshot was garbage-collected during the import".to_owned(),
             ));
         }
-        self.snapshot = Some(Snapshot::new(ts));
+        self.snapshot = Some(Snapshot {
+            ts,
+            safe_point_renewed_at: Instant::now(),
+        });
         Ok(())
     }
 
@@ -149,9 +165,10 @@ impl Reader {
     /// Restarts the scan at the first key.
     pub(super) fn rewind(&mut self) {
         self.page.clear();
-        self.next = Some(self.start.clone());
+        self.next_page_start = Some(self.start.clone());
     }
 
+    /// Returns the next item, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Item>> {
         let started_at = Instant::now();
         loop {
@@ -161,7 +178,7 @@ impl Reader {
             if let Some(item) = self.page.pop_front() {
                 return Ok(Some(item));
             }
-            let Some(from) = self.next.clone() else {
+            let Some(from) = self.next_page_start.clone() else {
                 return Ok(None);
             };
             let blocking_lock = Box::pin(self.read_page(&from)).await?;
@@ -172,8 +189,8 @@ impl Reader {
             if !self.page.is_empty() {
                 continue;
             }
-            let is_resolved = Box::pin(self.resolve(&lock)).await?;
-            if !is_resolved {
+            let outcome = Box::pin(self.resolve(&lock)).await?;
+            if outcome == LockOutcome::MustWait {
                 if started_at.elapsed() >= LOCK_WAIT_TIMEOUT {
                     let message = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
                     return Err(Error::Unavailable(message));
@@ -183,23 +200,29 @@ impl Reader {
         }
     }
 
-    /// Tries to resolve or bypass a lock. Returns `false` if the caller must wait for its transaction.
-    async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<bool> {
+    /// Tries to resolve or bypass a lock.
+    async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<LockOutcome> {
+        // Only transactional keys have locks, so there is a snapshot.
         let ts = self.timestamp().unwrap_or_default();
         let now = self.remote.timestamp().await?;
         let resolution = LockResolver::with_remote(self.remote.clone())
             .resolve(lock, ts, now)
             .await?;
-        if resolution == Resolution::Bypass {
-            self.bypassed_txns.push(lock.lock_version);
+        match resolution {
+            Resolution::Removed => Ok(LockOutcome::Cleared),
+            Resolution::Bypass => {
+                let start_ts = lock.lock_version;
+                self.bypassed_txns.push(start_ts);
+                Ok(LockOutcome::Cleared)
+            }
+            Resolution::Wait => Ok(LockOutcome::MustWait),
         }
-        Ok(resolution != Resolution::Wait)
     }
 
     /// Reads one page, stopping at the first locked key. Returns that key's lock, if there is one.
     async fn read_page(&mut self, from: &Bytes) -> Result<Option<kv::LockInfo>> {
         let (mut pairs, region_end) = match self.timestamp() {
-            Some(ts) => self.scan(from, ts).await?,
+            Some(ts) => self.txn_scan(from, ts).await?,
             None => self.raw_scan(from).await?,
         };
         // Drop the first pair that has an error, and all that follow it.
@@ -215,8 +238,9 @@ impl Reader {
             .map(|last| Bytes::from([&last.key[..], &[0]].concat()));
         let is_page_full = pairs.len() >= MAX_SCAN_PAIRS as usize;
         let is_last_region = region_end.is_empty();
-        let next = if error.is_some() {
-            after_last.or_else(|| Some(from.clone()))
+        let next_page_start = if error.is_some() {
+            // Try the key with the error again. If it was the first key, repeat the same scan.
+            Some(after_last.unwrap_or_else(|| from.clone()))
         } else if is_page_full {
             after_last
         } else if is_last_region {
@@ -226,7 +250,7 @@ impl Reader {
         };
 
         self.buffer_pairs(pairs, from).await?;
-        self.next = next.filter(|next| self.is_before_end(next));
+        self.next_page_start = next_page_start.filter(|start| self.is_before_end(start));
         match error {
             None => Ok(None),
             Some(kv::KeyError {
@@ -238,19 +262,20 @@ impl Reader {
 
     /// Reads the TTLs of the pairs that a scan from `from` returned, checks their order, and buffers them.
     async fn buffer_pairs(&mut self, pairs: Vec<kv::KvPair>, from: &Bytes) -> Result<()> {
-        let ttls: Vec<Option<u64>> = {
-            let keys: Vec<Bytes> = pairs.iter().map(|pair| pair.key.clone()).collect();
-            stream::iter(keys)
-                .map(|key| self.ttl(key))
-                .buffered(MAX_CONCURRENT_TTL_READS)
-                .try_collect()
-                .await?
-        };
+        let keys: Vec<Bytes> = pairs.iter().map(|pair| pair.key.clone()).collect();
+        let ttls: Vec<Option<u64>> = stream::iter(keys)
+            .map(|key| self.ttl(key))
+            .buffered(MAX_CONCURRENT_TTL_READS)
+            .try_collect()
+            .await?;
+
         let mut previous_key: Option<Bytes> = None;
         for (pair, ttl_s) in pairs.into_iter().zip(ttls) {
             let is_ascending = previous_key.is_none_or(|previous| previous < pair.key);
             previous_key = Some(pair.key.clone());
-            if !is_ascending || pair.key < *from || !self.is_before_end(&pair.key) {
+            let is_in_range = pair.key >= *from && self.is_before_end(&pair.key);
+            if !is_ascending || !is_in_range {
+                // `ImportError::Source` puts "cannot read the source: " in front of this message.
                 return Err(Error::Invalid(
                     "it returned keys out of order, or outside the range".to_owned(),
                 ));
@@ -272,7 +297,7 @@ impl Reader {
     }
 
     /// Scans transactional keys in the region of `from`. Also returns that region's end key.
-    async fn scan(&self, from: &Bytes, ts: u64) -> Result<(Vec<kv::KvPair>, Bytes)> {
+    async fn txn_scan(&self, from: &Bytes, ts: u64) -> Result<(Vec<kv::KvPair>, Bytes)> {
         let scan = self.remote.call(from, |mut stub, context| async move {
             let request = kv::ScanRequest {
                 context: context.map(|context| kv::Context {
@@ -286,11 +311,12 @@ impl Reader {
                 ..Default::default()
             };
             let reply = stub.kv_scan(request).await?.into_inner();
-            // If the response as a whole has an error, its pairs are incomplete and must not be used.
+            // If the response as a whole has an error, its pairs are incomplete and must not be used. They
+            // are replaced by one pair that carries the error, so that the caller handles both kinds alike.
             let pairs = match reply.error {
                 None => reply.pairs,
-                error => vec![kv::KvPair {
-                    error,
+                Some(error) => vec![kv::KvPair {
+                    error: Some(error),
                     ..Default::default()
                 }],
             };
@@ -299,6 +325,7 @@ impl Reader {
         scan.await
     }
 
+    /// Scans raw keys in the region of `from`. Also returns that region's end key.
     async fn raw_scan(&self, from: &Bytes) -> Result<(Vec<kv::KvPair>, Bytes)> {
         let scan = self.remote.call(from, |mut stub, context| async move {
             let request = kv::RawScanRequest {
@@ -321,7 +348,7 @@ impl Reader {
             return Ok(Some(0));
         }
         let key = &key;
-        let ttl = self.remote.call(key, |mut stub, context| async move {
+        let call = self.remote.call(key, |mut stub, context| async move {
             let request = kv::RawGetKeyTtlRequest {
                 context,
                 key: key.clone(),
@@ -334,7 +361,7 @@ impl Reader {
                 value: (!reply.not_found).then_some(reply.ttl),
             })
         });
-        let (ttl_s, _region_end) = Box::pin(ttl).await?;
+        let (ttl_s, _region_end) = Box::pin(call).await?;
         Ok(ttl_s)
     }
 }

@@ -32,6 +32,7 @@ const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The header of a request to the placement driver (PD), as an `Option` because the requests' field is one.
 type Header = Option<pdpb::RequestHeader>;
 
 /// A client of the remote cluster. Clones share connections.
@@ -46,10 +47,13 @@ struct Inner {
     state: Mutex<State>,
 }
 
+/// What the client has cached.
 #[derive(Default)]
 struct State {
+    /// Connections to placement drivers and stores, by address.
     channels: BTreeMap<String, Channel>,
-    leader: Option<(Channel, Header)>,
+    /// The connection to the placement drivers' leader, and the header with its cluster's ID.
+    pd_leader: Option<(Channel, Header)>,
     /// The most recently used region. Keys are read in order, so caching one region is enough.
     region: Option<Location>,
 }
@@ -58,18 +62,28 @@ struct State {
 #[derive(Clone)]
 struct Location {
     start: Bytes,
+    /// Exclusive. Empty means unbounded.
     end: Bytes,
     store: Channel,
     context: kv::Context,
 }
 
+impl Location {
+    fn contains(&self, key: &Bytes) -> bool {
+        self.start <= *key && (self.end.is_empty() || *key < self.end)
+    }
+}
+
 /// Converts a status to an error that includes its causes, because a failed connection alone says only
 /// "transport error".
 fn error_with_causes(status: &Status) -> Error {
-    match (Error::from_status(status), std::error::Error::source(status)) {
-        (Error::Unavailable(_), Some(cause)) => Error::Unavailable(hearth_service::tasks::chain(cause)),
-        (error, _) => error,
+    let error = Error::from_status(status);
+    if matches!(error, Error::Unavailable(_))
+        && let Some(cause) = std::error::Error::source(status)
+    {
+        return Error::Unavailable(hearth_service::tasks::chain(cause));
     }
+    error
 }
 
 async fn with_timeout<T>(
@@ -100,7 +114,7 @@ impl RemoteCluster {
             mode: source.mode,
             state: Mutex::default(),
         }));
-        remote.leader().await?;
+        remote.pd_leader().await?;
         Ok(remote)
     }
 
@@ -118,10 +132,13 @@ impl RemoteCluster {
         Ok(channel)
     }
 
-    async fn leader(&self) -> Result<(Channel, Header)> {
-        if let Some(cached) = self.state().leader.clone() {
+    /// Returns the connection to the placement drivers' leader and the header for requests to it. If they
+    /// are not cached, the configured endpoints are asked in turn.
+    async fn pd_leader(&self) -> Result<(Channel, Header)> {
+        if let Some(cached) = self.state().pd_leader.clone() {
             return Ok(cached);
         }
+        // This error is returned only if there are no endpoints.
         let mut last_error = Error::Address(String::new());
         for endpoint in &self.0.endpoints {
             let mut stub = PdClient::new(self.channel(endpoint)?);
@@ -136,10 +153,11 @@ impl RemoteCluster {
                 }
                 Err(rejection) => return Err(rejection),
             };
-            let Some(url) = members
+            let leader_urls = members
                 .leader
-                .and_then(|leader| leader.client_urls.into_iter().next())
-            else {
+                .map(|leader| leader.client_urls)
+                .unwrap_or_default();
+            let Some(url) = leader_urls.first() else {
                 last_error = Error::Unavailable(format!("{endpoint} knows no leader"));
                 continue;
             };
@@ -147,8 +165,8 @@ impl RemoteCluster {
                 cluster_id: members.header.map_or(0, |header| header.cluster_id),
                 ..Default::default()
             };
-            let leader = (self.channel(&url)?, Some(header));
-            self.state().leader = Some(leader.clone());
+            let leader = (self.channel(url)?, Some(header));
+            self.state().pd_leader = Some(leader.clone());
             return Ok(leader);
         }
         Err(last_error)
@@ -161,7 +179,7 @@ impl RemoteCluster {
             match attempt().await {
                 Err(Error::Unavailable(_)) if Instant::now() < deadline => {
                     let mut state = self.state();
-                    state.leader = None;
+                    state.pd_leader = None;
                     state.region = None;
                 }
                 result => return result,
@@ -175,7 +193,7 @@ impl RemoteCluster {
         F: Future<Output = std::result::Result<T, Status>>,
     {
         self.retry(|| async {
-            let (channel, header) = self.leader().await?;
+            let (channel, header) = self.pd_leader().await?;
             with_timeout(PD_TIMEOUT, call(channel, header)).await
         })
         .await
@@ -194,28 +212,33 @@ impl RemoteCluster {
     }
 
     pub(crate) async fn keyspace(&self, name: &str) -> Result<KeyspaceId> {
-        let reply = self.call_pd(|channel, header| async move {
+        let call = self.call_pd(|channel, header| async move {
             let request = keyspacepb::LoadKeyspaceRequest {
                 header,
                 name: name.to_owned(),
                 ..Default::default()
             };
             let loaded = KeyspaceClient::new(channel).load_keyspace(request).await;
-            // The endpoint is a port for API V1, so retrying cannot help.
+            // FlareDB responds with `FailedPrecondition` on a port that serves API V1, which has no
+            // keyspaces. Retrying cannot help, so the status is changed to one that is not retried.
             loaded.map_err(|status| match status.code() {
                 tonic::Code::FailedPrecondition => Status::invalid_argument(status.message()),
                 _ => status,
             })
         });
-        let meta = reply.await?.into_inner().keyspace;
-        match meta.ok_or_else(|| Error::NoKeyspace(name.to_owned()))?.keyspace {
+        let reply = call.await?.into_inner();
+        let Some(meta) = reply.keyspace else {
+            return Err(Error::NoKeyspace(name.to_owned()));
+        };
+        match meta.keyspace {
             Some(keyspacepb::keyspace_meta::Keyspace::Id(id)) => Ok(KeyspaceId(id)),
+            // An absent ID stands for protobuf's default, 0, which is the ID of the default keyspace.
             None => Ok(keys::DEFAULT),
         }
     }
 
-    /// Sets a service safe point, or removes it if the TTL is 0. Returns the earliest timestamp that is still
-    /// readable.
+    /// Sets a service safe point, which keeps the versions visible at `ts` from being garbage-collected. A
+    /// TTL of 0 removes it. Returns the earliest timestamp that is still readable.
     pub(crate) async fn update_service_safe_point(&self, ts: u64, ttl_s: i64) -> Result<u64> {
         self.call_pd(|channel, header| async move {
             let request = pdpb::UpdateServiceGcSafePointRequest {
@@ -228,21 +251,22 @@ impl RemoteCluster {
                 .update_service_gc_safe_point(request)
                 .await?
                 .into_inner();
-            check_header(reply.header).map(|()| reply.min_safe_point)
+            check_header(reply.header)?;
+            Ok(reply.min_safe_point)
         })
         .await
     }
 
+    /// Returns the location of the region that contains `key`, from the cache or from the placement driver.
     async fn locate(&self, key: &Bytes) -> Result<Location> {
-        let contains =
-            |cached: &Location| cached.start <= *key && (cached.end.is_empty() || *key < cached.end);
-        if let Some(cached) = self.state().region.clone().filter(contains) {
+        let cached_region = self.state().region.clone();
+        if let Some(cached) = cached_region.filter(|region| region.contains(key)) {
             return Ok(cached);
         }
 
         // Look up the region. The placement driver uses encoded keys, except for raw keys in API V1.
         let keys_are_encoded = self.0.mode == Mode::Txn || self.0.api == ApiVersion::V2;
-        let (channel, header) = self.leader().await?;
+        let (channel, header) = self.pd_leader().await?;
         let mut stub = PdClient::new(channel);
         let request = pdpb::GetRegionRequest {
             header: header.clone(),
@@ -256,6 +280,7 @@ impl RemoteCluster {
         let response = with_timeout(PD_TIMEOUT, stub.get_region(request))
             .await?
             .into_inner();
+        // Store ID 0 means that the leader is unknown.
         let leader = response.leader.filter(|leader| leader.store_id != 0);
         let (Some(region), Some(leader)) = (response.region, leader) else {
             return Err(Error::Unavailable("a region has no leader".to_owned()));
@@ -266,18 +291,20 @@ impl RemoteCluster {
             header,
             store_id: leader.store_id,
         };
-        let store = with_timeout(PD_TIMEOUT, stub.get_store(request))
-            .await?
-            .into_inner()
-            .store;
-        let store =
-            store.ok_or_else(|| Error::Unavailable(format!("store {} is not known", leader.store_id)))?;
+        let response = with_timeout(PD_TIMEOUT, stub.get_store(request)).await?;
+        let Some(store) = response.into_inner().store else {
+            return Err(Error::Unavailable(format!(
+                "store {} is not known",
+                leader.store_id
+            )));
+        };
 
-        // Decode the boundaries, and cache the region if it really contains the key.
-        let mismatch =
+        // Decode the boundaries, and cache the region if it really contains the key. If not, the user has
+        // probably named the wrong mode or API version, so that keys are encoded differently.
+        let mismatch_error =
             || Error::Invalid("its region boundaries do not fit this mode and API version".to_owned());
         let decode = |boundary: Bytes| match keys_are_encoded {
-            true => keys::decode_boundary(&boundary).map_err(|_| mismatch()),
+            true => keys::decode_boundary(&boundary).map_err(|_| mismatch_error()),
             false => Ok(boundary),
         };
         let api_version = match self.0.api {
@@ -298,8 +325,8 @@ impl RemoteCluster {
                 ..Default::default()
             },
         };
-        if !contains(&location) {
-            return Err(mismatch());
+        if !location.contains(key) {
+            return Err(mismatch_error());
         }
         self.state().region = Some(location.clone());
         Ok(location)

@@ -3,7 +3,8 @@
 use super::*;
 use crate::region::{Epoch, Replica};
 
-/// Builds region `id`, which covers the raw keys from `id` to `id + 1` in `DEFAULT`.
+/// Builds region `id`, which covers the raw keys from `id` to `id + 1` in `DEFAULT`, so that regions with
+/// consecutive IDs are neighbours. It has a voter on each of `stores`, and is led from the store `leader`.
 fn entry(id: u64, leader: u64, stores: &[u64]) -> Entry {
     let replicas = stores.iter().map(|store| Replica {
         store: *store,
@@ -25,6 +26,7 @@ fn entry(id: u64, leader: u64, stores: &[u64]) -> Entry {
     }
 }
 
+/// Builds a cluster in one zone from the IDs of its live stores and of its dead stores.
 fn stores(alive: &[u64], dead: &[u64]) -> Vec<StoreView> {
     let view = |id: &u64, alive| StoreView {
         id: *id,
@@ -66,12 +68,14 @@ fn plan(stores: &[StoreView], entries: &[Entry], options: &ScheduleOptions) -> V
     operators.map(|o| (o.region, o.step)).collect()
 }
 
+/// Runs one scheduling pass with the default options, and returns only the steps.
 fn steps(stores: &[StoreView], entries: &[Entry]) -> Vec<Step> {
     let planned = plan(stores, entries, &default_options());
     planned.into_iter().map(|(_, step)| step).collect()
 }
 
-/// Applies planned steps until the scheduler has nothing left to do, and returns them.
+/// Applies the first step of each pass to `entries`, as a region's leader would, until the scheduler has
+/// nothing left to do. Returns the applied steps.
 fn run_until_stable(
     stores: &[StoreView],
     entries: &mut Vec<Entry>,
@@ -91,6 +95,7 @@ fn run_until_stable(
             Step::AddLearner(store) => replicas.push(Replica { store, learner: true }),
             Step::Promote(store) => replicas.iter_mut().find(|r| r.store == store).unwrap().learner = false,
             Step::Remove(store) => {
+                // A removal must take neither the leader nor a voter that is still needed.
                 replicas.retain(|r| r.store != store);
                 let voters = replicas.iter().filter(|r| !r.learner).count();
                 assert!(store != entry.leader && voters >= options.replicas, "{applied:?}");
@@ -118,9 +123,9 @@ fn a_healthy_cluster_is_left_alone() {
     assert_eq!(steps(&stores(&[1, 2, 3], &[]), &entries), []);
 
     // A briefly silent store triggers nothing.
-    let mut silent = stores(&[1, 2, 3], &[]);
-    silent[2].alive = false;
-    assert_eq!(steps(&silent, &entries), []);
+    let mut with_silent_store = stores(&[1, 2, 3], &[]);
+    with_silent_store[2].alive = false;
+    assert_eq!(steps(&with_silent_store, &entries), []);
 
     // A store is dead, but no other store can take its replicas.
     assert_eq!(steps(&stores(&[1, 2], &[3]), &entries[..2]), []);
@@ -128,21 +133,19 @@ fn a_healthy_cluster_is_left_alone() {
 
 #[test]
 fn a_dead_store_is_replaced_step_by_step() {
+    // Store 3 is dead and store 4 is free. The test applies each planned step by hand.
     let cluster = stores(&[1, 2, 4], &[3]);
-    let mut region = entry(1, 1, &[1, 2, 3]);
-    assert_eq!(
-        steps(&cluster, std::slice::from_ref(&region)),
-        [Step::AddLearner(4)]
-    );
-    region.region.replicas.push(Replica {
+    let mut entries = [entry(1, 1, &[1, 2, 3])];
+    assert_eq!(steps(&cluster, &entries), [Step::AddLearner(4)]);
+    entries[0].region.replicas.push(Replica {
         store: 4,
         learner: true,
     });
-    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::Promote(4)]);
-    region.region.replicas[3].learner = false;
-    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), [Step::Remove(3)]);
-    region.region.replicas.remove(2);
-    assert_eq!(steps(&cluster, std::slice::from_ref(&region)), []);
+    assert_eq!(steps(&cluster, &entries), [Step::Promote(4)]);
+    entries[0].region.replicas.last_mut().unwrap().learner = false;
+    assert_eq!(steps(&cluster, &entries), [Step::Remove(3)]);
+    entries[0].region.replicas.retain(|replica| replica.store != 3);
+    assert_eq!(steps(&cluster, &entries), []);
 
     // If the store returns before the removal, one surplus replica is removed, but not the leader's.
     let over_replicated = entry(1, 1, &[1, 2, 3, 4]);
@@ -154,6 +157,7 @@ fn a_dead_store_is_replaced_step_by_step() {
 
 #[test]
 fn leaders_are_spread() {
+    // Store 1 leads all six regions.
     let mut entries: Vec<Entry> = (1..=6).map(|id| entry(id, 1, &[1, 2, 3])).collect();
     let cluster = stores(&[1, 2, 3], &[]);
     assert_eq!(steps(&cluster, &entries), [Step::TransferLeader(2)]);
@@ -165,6 +169,7 @@ fn leaders_are_spread() {
 
 #[test]
 fn a_new_store_gets_its_share() {
+    // Eight regions are on stores 1 to 3, which lead in turn. With store 4, the even share is 6 replicas.
     let mut entries: Vec<Entry> = (0..8).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
     run_until_stable(&stores(&[1, 2, 3, 4], &[]), &mut entries, &default_options());
     for store in 1..=4 {
@@ -182,6 +187,8 @@ fn a_new_store_gets_its_share() {
 
 #[test]
 fn data_size_is_balanced_when_replica_counts_are_equal() {
+    // Stores 1 to 3 hold twelve large regions, and stores 4 to 6 twelve empty ones. The even share is 6 large
+    // replicas.
     let large = |id| Entry {
         bytes: 63 << 20,
         ..entry(id, id % 3 + 1, &[1, 2, 3])
@@ -205,11 +212,12 @@ fn data_size_is_balanced_when_replica_counts_are_equal() {
 
 #[test]
 fn hot_regions_are_led_by_different_stores() {
-    let hot = |id, leader, load| Entry {
+    let entry_with_load = |id, leader, load| Entry {
         load,
         ..entry(id, leader, &[1, 2, 3])
     };
     let cluster = stores(&[1, 2, 3], &[]);
+    // The loads are those of regions 1 to 4. Store 1 leads the first two, and stores 2 and 3 one each.
     for (loads, expected) in [
         // Two hot regions are led by the same store.
         ([900, 1_000, 10, 10], Some((1, Step::TransferLeader(2)))),
@@ -220,23 +228,26 @@ fn hot_regions_are_led_by_different_stores() {
         ([150, 500, 500, 500], None),
     ] {
         let entries = [
-            hot(1, 1, loads[0]),
-            hot(2, 1, loads[1]),
-            hot(3, 2, loads[2]),
-            hot(4, 3, loads[3]),
+            entry_with_load(1, 1, loads[0]),
+            entry_with_load(2, 1, loads[1]),
+            entry_with_load(3, 2, loads[2]),
+            entry_with_load(4, 3, loads[3]),
         ];
         let planned = plan(&cluster, &entries, &default_options());
         assert_eq!(planned.first().copied(), expected, "{loads:?}");
-        let mut moved = entries.clone();
-        moved[3].leader_since_ms = default_options().now_ms - 1;
+
+        // Nothing moves while any region has a new leader.
+        let mut with_new_leader = entries.clone();
+        with_new_leader[3].leader_since_ms = default_options().now_ms - 1;
         assert_eq!(
-            plan(&cluster, &moved, &default_options()),
+            plan(&cluster, &with_new_leader, &default_options()),
             [],
             "load data is still warming up"
         );
     }
 }
 
+/// Builds a region of this size on stores 1 to 3. The leader depends on the ID, so that leaders are balanced.
 fn sized_entry(id: u64, keys: u64, bytes: u64) -> Entry {
     let leader = 1 + id % 3;
     Entry {
@@ -262,11 +273,13 @@ fn plan_merges(entries: &[Entry]) -> Vec<(u64, Step)> {
 
 #[test]
 fn small_neighbours_are_merged() {
+    // Region 3 is left over, because its only neighbour is already in a pair.
     assert_eq!(plan_merges(&small_neighbours()), [(1, Step::MergeInto(2))]);
 }
 
 #[test]
 fn large_or_separate_regions_are_not_merged() {
+    // Together, two regions may have at most 10 keys and 100 bytes.
     let too_many_keys = [sized_entry(1, 6, 20), sized_entry(2, 5, 30)];
     assert_eq!(plan_merges(&too_many_keys), []);
     let too_many_bytes = [sized_entry(1, 1, 60), sized_entry(2, 1, 50)];
@@ -283,7 +296,7 @@ fn large_or_separate_regions_are_not_merged() {
 fn an_unsettled_middle_region_prevents_merges() {
     // This is less than `min_age_ms` before `now_ms`.
     const RECENTLY_MS: u64 = 999_500;
-    const NO_LEADER: u64 = 0;
+    // Each change makes the middle region unfit for a merge, and both possible pairs include it.
     for change in [
         |e: &mut Entry| e.boundaries_since_ms = RECENTLY_MS,
         |e: &mut Entry| e.leader_since_ms = RECENTLY_MS,
@@ -302,9 +315,9 @@ fn an_unsettled_middle_region_prevents_merges() {
 fn a_silent_store_or_an_excluded_region_prevents_merges() {
     let cluster = stores(&[1, 2, 3], &[]);
     let small = small_neighbours();
-    let mut silent = cluster.clone();
-    silent[2].alive = false;
-    assert_eq!(plan(&silent, &small, &merge_options()), []);
+    let mut with_silent_store = cluster.clone();
+    with_silent_store[2].alive = false;
+    assert_eq!(plan(&with_silent_store, &small, &merge_options()), []);
     let with_exclusion = ScheduleOptions {
         excluded_regions: BTreeSet::from([2]),
         ..merge_options()
@@ -315,12 +328,14 @@ fn a_silent_store_or_an_excluded_region_prevents_merges() {
 #[test]
 fn a_region_moves_to_its_neighbour_before_they_are_merged() {
     let cluster = stores(&[1, 2, 3, 4, 5, 6], &[]);
+    // Region 1 starts on the stores `from` with this leader. Its neighbour, region 2, is on the stores `to`.
     for (from, leader, to) in [
         ([1, 2, 3], 1, [1, 2, 4]),
         ([1, 2, 3], 3, [1, 2, 4]),
         ([1, 2, 3], 2, [4, 5, 6]),
     ] {
         let mut entries = vec![entry(1, leader, &from), entry(2, to[0], &to)];
+        // This makes region 2 the larger one, and so the target of the merge.
         entries[1].keys = 1;
         let applied = run_until_stable(&cluster, &mut entries, &merge_options());
         assert!(
@@ -347,6 +362,7 @@ fn single_replicas_are_not_spread() {
 
 #[test]
 fn a_drained_store_keeps_its_replicas_until_there_are_others() {
+    // Store 1 is draining and leads the region. Only store 4 can take its replica.
     let mut cluster = stores(&[1, 2, 3, 4], &[]);
     cluster[0].draining = true;
     let mut entries = vec![entry(1, 1, &[1, 2, 3])];
@@ -369,21 +385,22 @@ fn check_placed(cluster: &[StoreView], entries: &mut Vec<Entry>, options: &Sched
     run_until_stable(cluster, entries, options);
     let usable = cluster.iter().filter(|s| s.alive && !s.draining);
     let zone_of: BTreeMap<u64, usize> = usable.map(|s| (s.id, s.zone)).collect();
-    let zones = zone_of.values().collect::<BTreeSet<_>>().len();
+    let zone_count = zone_of.values().collect::<BTreeSet<_>>().len();
     for Entry { region, .. } in entries {
-        let used: BTreeSet<usize> = region.replicas.iter().map(|r| zone_of[&r.store]).collect();
+        // The lookup panics if a replica is on a store that is not usable.
+        let used_zones: BTreeSet<usize> = region.replicas.iter().map(|r| zone_of[&r.store]).collect();
         assert_eq!(region.replicas.len(), 3, "{region:?}");
-        assert_eq!(used.len(), zones.min(3), "{region:?}");
+        assert_eq!(used_zones.len(), zone_count.min(3), "{region:?}");
     }
 }
 
 #[test]
 fn two_hundred_stores_in_five_zones_get_their_shares() {
     let mut cluster = stores(&Vec::from_iter(1..=200), &[]);
-    cluster
-        .iter_mut()
-        .zip(0..)
-        .for_each(|(store, n)| store.zone = n % 5);
+    for (index, store) in cluster.iter_mut().enumerate() {
+        store.zone = index % 5;
+    }
+    // All 130 regions start on stores 1 to 3. The even share is about 2 replicas.
     let mut entries = (0..130).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
     check_placed(&cluster, &mut entries, &default_options());
     for store in 1..=200 {
@@ -399,6 +416,7 @@ fn two_hundred_stores_in_five_zones_get_their_shares() {
 }
 
 proptest::proptest! {
+    /// Nine stores in random zones and states hold regions on random sets of three stores.
     #[test]
     fn placement_converges_from_any_initial_state(
         store_specs in proptest::collection::vec((0..4_usize, 0..6), 9),
@@ -406,15 +424,20 @@ proptest::proptest! {
         placements in proptest::collection::vec(proptest::sample::subsequence(Vec::from_iter(1..=9), 3), 1..12),
         merge_enabled: bool,
     ) {
+        // `state` is drawn from 0 to 5. Two of its values make a store dead or draining, and the others
+        // leave it healthy.
+        const DEAD: i32 = 0;
+        const DRAINING: i32 = 1;
         let view = |(id, (zone, state)): (u64, (usize, i32))| {
             // At most two stores are dead, and stores 1 to 3 always stay usable.
-            let dead = id > 7 && state == 0;
-            let draining = id > 3 && state == 1;
+            let dead = id > 7 && state == DEAD;
+            let draining = id > 3 && state == DRAINING;
             StoreView { id, alive: !dead, dead, draining, zone: zone % zones }
         };
         let cluster: Vec<StoreView> = (1..).zip(store_specs).map(view).collect();
         let mut entries =
             (0..).zip(placements).map(|(id, store_ids)| entry(id, store_ids[0], &store_ids)).collect();
-        check_placed(&cluster, &mut entries, &if merge_enabled { merge_options() } else { default_options() });
+        let options = if merge_enabled { merge_options() } else { default_options() };
+        check_placed(&cluster, &mut entries, &options);
     }
 }
