@@ -54,6 +54,8 @@ impl Recovery for DatabaseService {
         });
         Ok(Response::new(ListOrphansReply {
             orphans: orphans.collect(),
+            // Empty when ready. Otherwise the reason why the keyspaces in use are not all known yet, in which
+            // case the list may be incomplete.
             not_ready: cluster.next_keyspace().err().unwrap_or_default(),
         }))
     }
@@ -94,6 +96,7 @@ impl Recovery for DatabaseService {
     }
 }
 
+// In these handlers, the outer error is a failure to persist the change. The inner error rejects the request.
 impl StateOwner {
     fn find_orphan(&self, id: KeyspaceId) -> Result<DatabaseRecord, Status> {
         let record = self.term.cluster().databases.get(&id).cloned();
@@ -107,6 +110,7 @@ impl StateOwner {
         request: AdoptOrphanRequest,
     ) -> Result<Result<KeyspaceId, Status>, TermError> {
         let id = KeyspaceId(request.keyspace);
+        // The new name and project must pass the same checks as those of a new database.
         let spec = CreateRequest {
             name: request.name,
             project: request.project,

@@ -1,5 +1,9 @@
 //! The `PD` and `Keyspace` gRPC services of kvproto, TiKV's protocol. Clients call them to get timestamps, to
 //! locate regions and stores, to move GC safe points and to look up keyspaces.
+//!
+//! TiKV's API V2 has keyspaces, and API V1 does not. V1 clients therefore connect to ports of their own,
+//! where each client is confined to one keyspace. The cluster state exists only on the leading placement
+//! driver: `Shared::term` fails on a follower.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -47,12 +51,12 @@ pub(crate) struct PdService {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Returns the keyspaces that the caller may access, by the configured grants and by the databases that list
-/// its identity.
+/// its identity. Unlike [`PdService::access`], this does not depend on the port.
 pub(crate) fn access<T>(shared: &Shared, grants: &Grants, request: &Request<T>) -> Result<Access, Status> {
-    access_of(shared, grants, request.extensions())
+    granted_access(shared, grants, request.extensions())
 }
 
-fn access_of(shared: &Shared, grants: &Grants, extensions: &Extensions) -> Result<Access, Status> {
+fn granted_access(shared: &Shared, grants: &Grants, extensions: &Extensions) -> Result<Access, Status> {
     if let Some(identity) = extensions.get::<PeerIdentity>() {
         return Ok(identity_access(shared, grants, &identity.path));
     }
@@ -65,16 +69,17 @@ fn access_of(shared: &Shared, grants: &Grants, extensions: &Extensions) -> Resul
 /// Returns the keyspaces that the certificate identity `path` may access. A follower knows only the
 /// configured grants.
 fn identity_access(shared: &Shared, grants: &Grants, path: &str) -> Access {
-    match (grants.access_for(path), shared.term()) {
-        (Access::Some(mut keyspaces), Ok(term)) => {
-            keyspaces.extend(term.cluster().access_index.get(path).into_iter().flatten());
-            Access::Some(keyspaces)
-        }
-        (access, _) => access,
+    let mut access = grants.access_for(path);
+    if let Access::Some(keyspaces) = &mut access
+        && let Ok(term) = shared.term()
+    {
+        keyspaces.extend(term.cluster().access_index.get(path).into_iter().flatten());
     }
+    access
 }
 
 impl PdService {
+    /// Returns the header of a successful response. On a follower, its cluster ID is 0.
     fn header(&self) -> Option<pb::ResponseHeader> {
         let cluster_id = self.shared.term().map_or(0, |term| term.cluster().record.id);
         Some(pb::ResponseHeader {
@@ -114,7 +119,7 @@ impl PdService {
     pub(crate) fn access(&self, caller: &Extensions) -> Result<Access, Status> {
         // Only the leader knows the databases.
         self.check_is_leader()?;
-        let access = access_of(&self.shared, &self.grants, caller)?;
+        let access = granted_access(&self.shared, &self.grants, caller)?;
         if !matches!(self.api, Api::V1(_)) {
             return Ok(access);
         }
@@ -123,7 +128,8 @@ impl PdService {
         Ok(Access::Some([keyspace].into()))
     }
 
-    /// Returns the caller's view of the region map, for a request with these keys.
+    /// Returns the caller's view of the region map. The request's `keys` serve only to recognize a V1 client
+    /// on the V2 port.
     pub(crate) fn lookup(&self, caller: &Extensions, keys: &[&[u8]]) -> Result<Lookup<'_>, Status> {
         Lookup::new(&self.shared, self.api, self.access(caller)?, keys)
     }
@@ -165,8 +171,8 @@ fn store_to_wire(service: &PdService, store: &Store) -> metapb::Store {
     metapb::Store {
         id: store.record.id,
         address: store.record.address.clone(),
-        // Tools read the API version from `/config` at this address, and the version depends on the port that
-        // they use.
+        // Tools request `/config` at the status address to learn the API version. The placement driver
+        // answers in the store's place, on the port that serves the caller's API version.
         status_address: service.this_member.endpoint(service.api).unwrap_or_default(),
         state: metapb::StoreState::Up.into(),
         node_state: metapb::NodeState::Serving.into(),
@@ -205,13 +211,15 @@ impl PdApi for PdService {
         request: Request<pb::GetMembersRequest>,
     ) -> RpcResult<pb::GetMembersResponse> {
         self.check_authenticated(&request)?;
-        if self.shared.term().is_ok() {
+        let is_leader = self.shared.term().is_ok();
+        if is_leader {
             // Make a V1 client without a database fail when it connects, not after the retries of its first
             // request.
             self.access(request.extensions())?;
         }
         let unavailable = |e: chainfire_client::Error| Status::unavailable(e.to_string());
         let membership = self.members().await?;
+
         // Clients choose TLS by their own settings, and Hearth's older releases expect this scheme.
         let Some(url) = membership.leader.url("http", self.api) else {
             return Err(Status::unavailable(format!(
@@ -225,9 +233,12 @@ impl PdApi for PdService {
             .into_iter()
             .map(|(member, url)| member_to_wire(member, url))
             .collect();
+
         let mut header = self.header();
-        if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
-            // A follower reads the cluster ID from Chainfire.
+        // A follower does not have the cluster ID in memory, so it reads the ID from Chainfire.
+        if let Some(header) = &mut header
+            && header.cluster_id == 0
+        {
             header.cluster_id = crate::storage::cluster_id(&self.client)
                 .await
                 .map_err(unavailable)?;
@@ -418,6 +429,8 @@ impl PdApi for PdService {
                 "this certificate has no access to the keyspace of this key",
             ));
         }
+
+        // Stores perform the split, so the placement driver acts as a client of its own cluster.
         let to_status = |error: flaredb_client::Error| {
             Status::new(hearth_service::error::grpc_code(error.kind()), error.to_string())
         };
@@ -440,6 +453,7 @@ impl PdApi for PdService {
     ) -> RpcResult<pb::ScatterRegionResponse> {
         let lookup = self.lookup(request.extensions(), &[])?;
         let mut ids = request.get_ref().regions_id.clone();
+        // A request names either a list of regions or a single region.
         if ids.is_empty() {
             ids.push(request.get_ref().region_id);
         }
@@ -456,22 +470,23 @@ impl PdApi for PdService {
         }))
     }
 
+    /// Returns the scheduling step that is planned for a region. TiKV calls such a step an operator.
     async fn get_operator(
         &self,
         request: Request<pb::GetOperatorRequest>,
     ) -> RpcResult<pb::GetOperatorResponse> {
         let region_id = request.get_ref().region_id;
-        let is_visible = self
+        let is_visible_to_caller = self
             .lookup(request.extensions(), &[])?
             .by_id(region_id)?
             .is_some();
         let term = self.shared.term()?;
         let planned = term.planned(&term.cluster());
 
-        // An item with `held_s` describes a suspension of scheduling, not a step.
+        // The plan also lists the regions whose scheduling is suspended. Only those items have a `held_s`.
         let step = planned
             .into_iter()
-            .find(|step| is_visible && step.region == region_id && step.held_s == 0);
+            .find(|step| is_visible_to_caller && step.region == region_id && step.held_s == 0);
         Ok(Response::new(match step {
             Some(step) => pb::GetOperatorResponse {
                 header: self.header(),
@@ -506,8 +521,10 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::UpdateGcSafePointRequest>,
     ) -> RpcResult<pb::UpdateGcSafePointResponse> {
+        // This request cannot name a keyspace, so it applies to all that the caller may access.
+        let keyspace_scope = None;
         let (_, new_safe_point) = self
-            .advance(request.extensions(), None, request.get_ref().safe_point)
+            .advance(request.extensions(), keyspace_scope, request.get_ref().safe_point)
             .await?;
         Ok(Response::new(pb::UpdateGcSafePointResponse {
             header: self.header(),
@@ -515,6 +532,8 @@ impl PdApi for PdService {
         }))
     }
 
+    /// FlareDB keeps one safe point where TiKV has two, so this moves the same value as
+    /// `advance_gc_safe_point`.
     async fn advance_txn_safe_point(
         &self,
         request: Request<pb::AdvanceTxnSafePointRequest>,
@@ -562,6 +581,7 @@ impl PdApi for PdService {
         }))
     }
 
+    /// Sets a service safe point, here called a barrier: GC must not pass it until its TTL ends.
     async fn update_service_gc_safe_point(
         &self,
         request: Request<pb::UpdateServiceGcSafePointRequest>,
@@ -573,13 +593,13 @@ impl PdApi for PdService {
             ts: request.safe_point,
             now: self.shared.timestamp().await?,
         };
-        let service = BarrierRequest {
+        let barrier = BarrierRequest {
             service: request.service_id.clone(),
             ttl_s: request.ttl,
         };
         let min_safe_point = self
             .shared
-            .submit(|reply| Event::Barrier(safe_point_request, service, reply))
+            .submit(|reply| Event::Barrier(safe_point_request, barrier, reply))
             .await?;
         Ok(Response::new(pb::UpdateServiceGcSafePointResponse {
             header: self.header(),

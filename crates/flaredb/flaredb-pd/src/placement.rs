@@ -74,6 +74,8 @@ impl Placement for PlacementService {
         Ok(Response::new(reply))
     }
 
+    /// Starts a store's round of garbage collection. The store reports how far its regions are settled (free
+    /// of old locks), and receives the safe points.
     async fn settle(&self, request: Request<SettleRequest>) -> Result<Response<SettleReply>, Status> {
         check_store(&request)?;
         let request = request.into_inner();
@@ -85,6 +87,8 @@ impl Placement for PlacementService {
         Ok(Response::new(reply))
     }
 
+    /// Detects deadlocks. A store reports that one transaction waits for another's lock. If that wait would
+    /// close a cycle, the reply lists the cycle; otherwise the reply is empty.
     async fn wait(&self, request: Request<WaitRequest>) -> Result<Response<WaitReply>, Status> {
         check_store(&request)?;
         let report = request.into_inner().wait;
@@ -125,9 +129,11 @@ impl Placement for PlacementService {
         Ok(Response::new(reply))
     }
 
+    /// Drains and removes the stores of a machine that leaves the cluster.
     async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
         let identity = request.extensions().get::<PeerIdentity>();
-        if identity.is_none_or(|identity| identity.path != KINDLING_IDENTITY) {
+        let is_kindling = identity.is_some_and(|identity| identity.path == KINDLING_IDENTITY);
+        if !is_kindling {
             self.check_operator(&request)?;
         }
         let request = request.into_inner();
@@ -137,6 +143,7 @@ impl Placement for PlacementService {
         ))
     }
 
+    /// Cancels a region's planned steps by suspending its scheduling for `hold_s` seconds.
     async fn cancel(&self, request: Request<CancelRequest>) -> Result<Response<CancelReply>, Status> {
         self.check_operator(&request)?;
         let request = request.into_inner();

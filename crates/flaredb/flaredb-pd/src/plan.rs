@@ -1,5 +1,5 @@
 //! Feeds the cluster state to the pure scheduler in `flaredb_core::schedule`, and converts its steps into
-//! operators for the stores.
+//! operators. An operator is a command for the store that leads a region, such as "add a replica".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +47,8 @@ impl Term {
         }
     }
 
-    /// Returns the lowest feature level among the stores that are not dead.
+    /// Returns the lowest feature level among the stores that are not dead. A store's feature level says
+    /// which commands its release understands.
     pub(crate) fn min_feature_level(&self, cluster: &Cluster) -> u32 {
         let stores = cluster
             .stores
@@ -59,20 +60,20 @@ impl Term {
     /// Returns the thresholds below which two regions are merged, or `None` if merging is disabled or not
     /// supported by every store.
     fn merge_thresholds(&self, cluster: &Cluster) -> Option<MergeThresholds> {
-        let after_ms = millis(self.settings.merge_after);
+        let min_age_ms = millis(self.settings.merge_after);
         let stores = cluster
             .stores
             .values()
             .filter(|store| !self.store_view(store).dead);
         let bytes = stores.clone().map(|store| store.region_max_bytes).min()?;
         let keys = stores.map(|store| store.region_max_keys).min()?;
-        if after_ms == 0 || self.min_feature_level(cluster) < MERGE_FEATURE_LEVEL {
+        if min_age_ms == 0 || self.min_feature_level(cluster) < MERGE_FEATURE_LEVEL {
             return None;
         }
         Some(MergeThresholds {
             max_bytes: bytes / MERGE_THRESHOLD_DIVISOR,
             max_keys: keys / MERGE_THRESHOLD_DIVISOR,
-            min_age_ms: after_ms,
+            min_age_ms,
         })
     }
 
@@ -91,13 +92,13 @@ impl Term {
     /// Returns the target number of replicas for a cluster with this many stores. An even number adds no
     /// availability, but with two stores a second replica survives the loss of a disk.
     pub(crate) fn replicas_on(&self, stores: usize) -> usize {
-        let useful = match stores {
+        let useful_replicas = match stores {
             0 => 1,
             2 => 2,
             even if even.is_multiple_of(2) => even - 1,
             odd => odd,
         };
-        self.settings.replicas.min(useful)
+        self.settings.replicas.min(useful_replicas)
     }
 
     fn plan(&self, cluster: &Cluster) -> Vec<schedule::Operator> {
@@ -126,7 +127,8 @@ impl Term {
         schedule(&store_views, &entries, &options)
     }
 
-    /// Returns the planned steps for display, followed by the regions whose scheduling is suspended.
+    /// Returns the planned steps for display, followed by the regions whose scheduling is suspended. For such
+    /// a region, `what` is empty and `held_s` is the remaining time; for a step, `held_s` is 0.
     pub(crate) fn planned(&self, cluster: &Cluster) -> Vec<Planned> {
         let now = Instant::now();
         let suspended = cluster.suspended_regions.iter().map(|(region, until)| Planned {
@@ -151,17 +153,15 @@ impl Term {
         let to_wire_operator = |operator: schedule::Operator| {
             let region = &cluster.regions.get(operator.region)?.region;
             let (act, target_store) = match operator.step {
-                Step::TransferLeader(to) => (Act::TransferLeaderTo(to), to),
-                Step::AddLearner(target_store) => (Act::AddLearnerOn(target_store), target_store),
-                Step::Promote(target_store) => (Act::PromoteOn(target_store), target_store),
-                Step::Remove(from) => (Act::RemoveFrom(from), from),
-                // A merge has no target store. No store has the ID 0, so the address stays empty.
-                Step::MergeInto(target) => (Act::MergeInto(target), 0),
+                Step::TransferLeader(to) => (Act::TransferLeaderTo(to), Some(to)),
+                Step::AddLearner(on) => (Act::AddLearnerOn(on), Some(on)),
+                Step::Promote(on) => (Act::PromoteOn(on), Some(on)),
+                Step::Remove(from) => (Act::RemoveFrom(from), Some(from)),
+                Step::MergeInto(neighbour) => (Act::MergeInto(neighbour), None),
             };
-            let address = cluster
-                .stores
-                .get(&target_store)
-                .map(|s| s.record.address.clone());
+            let address = target_store
+                .and_then(|id| cluster.stores.get(&id))
+                .map(|target| target.record.address.clone());
             Some(Operator {
                 region: operator.region,
                 conf_ver: region.epoch.conf_ver,

@@ -5,16 +5,20 @@
 //! without that record may or may not have been restored, so every step here is also harmless after a plain
 //! upgrade.
 //!
+//! Vocabulary:
+//!
+//! - A term is one leader's time in office. The lost terms are those after the backup.
+//! - A window is the span of timestamps that a leader has reserved.
+//! - The rules are each database's access and quotas. Every store keeps a copy.
+//! - A generation is a number in a database's client certificates. Changing it revokes them.
+//! - An orphan is a keyspace that the stores have but the records lacked.
+//!
 //! | Value | Why it is not reused |
 //! |---|---|
 //! | region and store IDs | They continue from the wall clock, in milliseconds. |
 //! | timestamps | They continue after every window that the lost terms can have opened. |
 //! | keyspace IDs | They continue after the last keyspace split that the regions' leaders report. |
 //! | certificate generations, owners | The newest rules on a store's disk replace those from the backup. |
-//!
-//! The rules are each database's access and quotas, of which every store keeps a copy. A term is one leader's
-//! time in office; the lost terms are those after the backup. A window is the span of timestamps that a leader
-//! has reserved. An orphan is a keyspace that the stores have but the records lacked.
 
 use chainfire_client::Client;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
@@ -33,8 +37,8 @@ use crate::storage::{RESTORE_KEY, Storage, StoredState, TermError};
 const VERSION: u32 = 1;
 /// A timestamp window that ends this far ahead of the clock was opened while the clock was wrong.
 const CLOCK_ERROR_MS: u64 = 60_000;
-/// How far such a window is advanced after a restore. Until the clock catches up, each lost term can have
-/// advanced it by only one window.
+/// How far such a window is advanced after a restore. While the window is ahead of the clock, each lost term
+/// can have extended it by only `WINDOW_MS`, so one day covers a great many terms.
 const CLOCK_ERROR_JUMP_MS: u64 = 24 * 3_600_000;
 
 /// Detects a restore at the start of a term, and advances the counters past everything that the lost terms
@@ -66,7 +70,7 @@ pub(crate) async fn begin_term(
             return Ok(());
         }
         Some(_) => Origin::Restored,
-        // The first leader assigns the cluster ID, so there has been none.
+        // The first leader assigns FlareDB's cluster ID. Without an ID, no leader has written anything yet.
         None if state.cluster.record.id == 0 => Origin::Fresh,
         None => Origin::Unknown,
     };
@@ -107,14 +111,15 @@ fn next_window(stored_until_ms: u64, now_ms: u64) -> u64 {
 impl Cluster {
     /// Returns the lowest keyspace ID that was never used, or the reason why it is not known yet.
     ///
-    /// Every database is split off the front of the last region of each mode. Those two regions are
-    /// replicated, so their leaders know the last split even when some stores are down.
+    /// The records may be out of date, so the regions are asked too. A new database's regions are split off
+    /// the front of the last raw region and the last transactional region. These two therefore start at the
+    /// first unused keyspace. They are replicated, so their leaders know that even when some stores are down.
     pub(crate) fn next_keyspace(&self) -> Result<u32, String> {
         if !self.record.bootstrapped {
             return Err("FlareDB is still waiting for its first stores".to_owned());
         }
-        let recorded = self.databases.keys().next_back().map_or(0, |id| id.0 + 1);
-        let mut next = recorded.max(BUILT_IN.len() as u32);
+        let after_last_record = self.databases.keys().next_back().map_or(0, |id| id.0 + 1);
+        let mut next = after_last_record.max(BUILT_IN.len() as u32);
         for mode in [Mode::Raw, Mode::Txn] {
             let last = self.regions.find(&prefix(mode, KeyspaceId(MAX_KEYSPACE_ID)));
             let Some(last) = last.filter(|entry| self.is_reconciled(entry.leader)) else {
@@ -128,58 +133,69 @@ impl Cluster {
 
     /// Whether the store has accepted rules from this term, which it does only after it has reported its own.
     fn is_reconciled(&self, store: u64) -> bool {
-        let this_term = self.first_rules_revision..=self.rules_revision;
+        let revisions_of_this_term = self.first_rules_revision..=self.rules_revision;
         let store = self.stores.get(&store);
-        store.is_some_and(|store| store.last_heartbeat.is_some() && this_term.contains(&store.rules_revision))
+        store.is_some_and(|store| {
+            store.last_heartbeat.is_some() && revisions_of_this_term.contains(&store.rules_revision)
+        })
     }
 
     /// Whether a store that has no record may be readmitted, because it may have joined after the backup was
     /// taken.
     fn may_readmit(&self, request: &ReconcileRequest, id: u64) -> bool {
-        let plausible = match self.restore.origin() {
+        let may_have_joined_after_backup = match self.restore.origin() {
             Origin::Fresh => false,
             // An older release kept no trace of the stores it removed, but it removed only empty ones.
             Origin::Unknown => request.replicas > 0,
             Origin::Restored => true,
         };
-        plausible && !self.restore.reconciled_stores.contains(&id)
+        // Removing a store also marks it as reconciled, so a removed store cannot come back.
+        may_have_joined_after_backup && !self.restore.reconciled_stores.contains(&id)
     }
 
-    /// Returns the records that must change because a store reports rules that are newer than the backup.
+    /// Returns corrected versions of the records that a store's `rules` show to be out of date.
     fn corrected_by(&self, rules: &Rules) -> Vec<DatabaseRecord> {
-        let from_backup = self.databases.values().filter(|record| {
-            record.stage() == Stage::Enabled
-                && record.changed_in_cluster != self.restore.chainfire_cluster_id
-                && record.changed_at_revision <= rules.revision
-        });
-        let corrected = from_backup.filter_map(|record| {
-            // A record with a known revision passed the filter above. For the others, compare the creation
-            // time, which works because revisions start from the wall clock.
-            let predates_rules = record.changed_at_revision > 0 || record.created_at_ms < rules.revision;
+        let mut corrections = Vec::new();
+        for record in self.databases.values() {
+            let changed_since_restore = record.changed_in_cluster == self.restore.chainfire_cluster_id;
+            let changed_after_rules = record.changed_at_revision > rules.revision;
+            if record.stage() != Stage::Enabled || changed_since_restore || changed_after_rules {
+                continue;
+            }
+
+            // A record with a revision predates the rules, as was just checked. For a record without one, the
+            // creation time decides. It is comparable because revisions start from the wall clock.
+            let has_revision = record.changed_at_revision > 0;
+            let predates_rules = has_revision || record.created_at_ms < rules.revision;
             let corrected = match rules.databases.iter().find(|rule| rule.keyspace == record.id) {
                 Some(rule) if rule.name == record.name => with_access_of(record, rule),
-                // The database was deleted after the backup. It comes back empty, but its certificates stay
-                // invalid.
+                // The rules lack the database, so it was deleted after the backup. It comes back empty, but
+                // its certificates must stay invalid.
                 None if predates_rules => DatabaseRecord {
                     generation: new_generation(),
                     identities: Vec::new(),
                     ..record.clone()
                 },
-                _ => return None,
+                _ => continue,
             };
-            (corrected != *record).then_some(corrected)
-        });
-        corrected.collect()
+            if corrected != *record {
+                corrections.push(corrected);
+            }
+        }
+        corrections
     }
 }
 
 /// Returns the record with the owner, certificate generation and identities taken from `rule`. Inverse of
 /// `DatabaseRecord::allowed_identities`.
+///
+/// A rule lists the record's own identities, then the identity in the database's client certificates
+/// (`database/PROJECT/NAME/GENERATION`), then the gateway's. A rule of another form changes nothing.
 fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
-    let [identities @ .., clients, _gateway] = rule.identities.as_slice() else {
+    let [identities @ .., client_identity, _gateway] = rule.identities.as_slice() else {
         return record.clone();
     };
-    let parts: Vec<&str> = clients.split('/').collect();
+    let parts: Vec<&str> = client_identity.split('/').collect();
     let ["database", project, _name, generation] = parts.as_slice() else {
         return record.clone();
     };
@@ -265,7 +281,8 @@ impl StateOwner {
                 .databases
                 .get(&KeyspaceId(rule.keyspace))
                 .cloned();
-            if existing.is_none_or(|existing| existing.orphan && existing.name.is_empty()) {
+            let needs_record = existing.is_none_or(|existing| existing.orphan && existing.name.is_empty());
+            if needs_record {
                 let record = DatabaseRecord {
                     name: rule.name.clone(),
                     quota_bytes: rule.quota_bytes,
@@ -334,6 +351,7 @@ mod tests {
 
     #[test]
     fn ids_continue_beyond_those_of_an_earlier_restore_of_the_same_backup() {
+        // In each case, the first restored cluster goes on to issue 10,000 IDs.
         let first = next_id(2_000, NOW_MS);
         assert!(next_id(2_000, NOW_MS + 60_000) > first + 10_000);
         assert!(next_id(first, NOW_MS - 60_000) > first + 10_000, "clock set back");
@@ -342,6 +360,7 @@ mod tests {
     #[test]
     fn timestamps_continue_beyond_the_lost_windows() {
         assert!(next_window(NOW_MS - 3_600_000, NOW_MS) > NOW_MS + WINDOW_MS);
+        // A window 40 days ahead of the clock must skip what a thousand lost terms could have reserved.
         let ahead = NOW_MS + 40 * 86_400_000;
         assert!(next_window(ahead, NOW_MS) > ahead + 1_000 * WINDOW_MS);
     }
@@ -352,6 +371,7 @@ mod tests {
         cluster.record.bootstrapped = true;
         cluster.first_rules_revision = 10;
         cluster.rules_revision = 10;
+        // The backup knows keyspaces 0 to 2.
         for region in initial_layout(&[0, 1, 2].map(KeyspaceId), &[1], 1) {
             cluster.regions.load(region);
         }
@@ -359,6 +379,8 @@ mod tests {
             cluster.next_keyspace().is_err(),
             "the backup's map is not trusted"
         );
+
+        // Store 1 leads all regions, and reports that keyspaces 3 and 4 were split off after the backup.
         for mut region in initial_layout(&[0, 1, 2, 3, 4].map(KeyspaceId), &[1], 100) {
             region.epoch.version = 5;
             cluster.regions.apply_report(Entry {
@@ -367,11 +389,12 @@ mod tests {
                 ..Entry::default()
             });
         }
-        let store = |rules| Store {
+        let store = |rules_revision| Store {
             last_heartbeat: Some(Instant::now()),
-            rules_revision: rules,
+            rules_revision,
             ..Store::default()
         };
+        // Revision 7 is from before this term, which began at revision 10.
         cluster.stores.insert(1, store(7));
         assert!(
             cluster.next_keyspace().is_err(),
@@ -387,6 +410,7 @@ mod tests {
             id: id.to_owned(),
             name: id.to_owned(),
         };
+        // The record in the backup was last changed in Chainfire cluster 7, at revision 100.
         let backup = DatabaseRecord {
             id: 3,
             name: "shop".to_owned(),
@@ -397,12 +421,14 @@ mod tests {
             changed_at_revision: 100,
             ..DatabaseRecord::default()
         };
+        // After the backup, the database was given to another project.
         let later = DatabaseRecord {
             identities: vec!["tenant/new".to_owned()],
             project: Some(project("red")),
             generation: 0xbeef,
             ..backup.clone()
         };
+        // Returns the rules that a store would hold for this database, or for no database.
         let rules = |record: Option<&DatabaseRecord>, revision| {
             let mut cluster = Cluster::default();
             if let Some(record) = record {
@@ -413,6 +439,8 @@ mod tests {
                 ..cluster.rules()
             }
         };
+
+        // The backup is restored into Chainfire cluster 8. Newer rules correct the record where they differ.
         let mut cluster = Cluster::default();
         cluster.set_database(backup.clone());
         cluster.restore.chainfire_cluster_id = 8;
@@ -426,8 +454,12 @@ mod tests {
             [],
             "rules older than the record"
         );
+
+        // Newer rules without the database revoke its credentials.
         let deleted = cluster.corrected_by(&rules(None, 101));
         assert!(deleted[0].generation != backup.generation && deleted[0].identities.is_empty());
+
+        // If the current Chainfire cluster is 7, the record's last change counts as made after the restore.
         cluster.restore.chainfire_cluster_id = 7;
         assert_eq!(
             cluster.corrected_by(&rules(Some(&later), 101)),
@@ -476,8 +508,8 @@ mod tests {
                 ..Entry::default()
             });
         }
-        // Only the revisions 10 to 12 are from this term.
-        for (has_heartbeat, rules, expected) in [
+        // Only the revisions 10 to 12 are from this term. The expected ID follows the record of keyspace 9.
+        for (has_heartbeat, revision, expected) in [
             (true, 9, None),
             (true, 12, Some(10)),
             (true, 13, None),
@@ -485,11 +517,15 @@ mod tests {
         ] {
             let store = Store {
                 last_heartbeat: has_heartbeat.then(Instant::now),
-                rules_revision: rules,
+                rules_revision: revision,
                 ..Store::default()
             };
             cluster.stores.insert(1, store);
-            assert_eq!(cluster.next_keyspace().ok(), expected, "{has_heartbeat}, {rules}");
+            assert_eq!(
+                cluster.next_keyspace().ok(),
+                expected,
+                "{has_heartbeat}, {revision}"
+            );
         }
     }
 
@@ -506,6 +542,7 @@ mod tests {
             ("other", Stage::Enabled, 0),
             ("shop", Stage::Deleting, 0),
         ] {
+            // A store's rules have generation 2 for the keyspace, and the restored record has generation 1.
             let mut later = Cluster::default();
             later.set_database(DatabaseRecord {
                 name: name.to_owned(),

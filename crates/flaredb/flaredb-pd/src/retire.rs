@@ -23,6 +23,9 @@ use crate::term::Term;
 const MAX_RETIRED_NAMES: usize = 64;
 /// How long a store must be silent before it counts as lost. Until then it may only be restarting.
 const STORE_LOST_AFTER: Duration = Duration::from_secs(20);
+/// The roles in the names of a machine's processes. Stores are numbered on each machine, starting at 1.
+const PD_ROLE: &str = "flaredb-pd";
+const FIRST_STORE_ROLE: &str = "flaredb-1";
 
 impl Cluster {
     /// Whether a store with this name was retired with its machine, and no current store has the name.
@@ -59,12 +62,14 @@ fn is_on_machine(role: &str, name: &str, address: &str, machine: &RetireRequest)
 }
 
 impl PlacementService {
-    /// Resigns if this leader's machine is being removed, and fails so that the client retries at the successor. Otherwise
-    /// FlareDB would have no leader from the revocation of the machine's certificates until the lease expires.
+    /// Resigns if this leader's machine is being removed, and fails so that the client retries at the
+    /// successor.
+    ///
+    /// Removing a machine revokes its certificates. If the leader did not resign first, FlareDB would have no
+    /// working leader until the lease expired.
     pub(crate) async fn hand_over_if_removed(&self, machine: &RetireRequest) -> Result<(), Status> {
         let term = self.shared.term()?;
-        let is_leaving =
-            |member: &Member| is_on_machine("flaredb-pd", &member.name, &member.address, machine);
+        let is_leaving = |member: &Member| is_on_machine(PD_ROLE, &member.name, &member.address, machine);
         if !machine.remove || !is_leaving(&self.this_member) {
             return Ok(());
         }
@@ -136,7 +141,7 @@ fn action_for_regions(
 
     // A region without a quorum cannot move its replicas, so it must be recovered from a complete copy.
     // With two voters, each has every acknowledged write.
-    let has_full_copy = |region: &&Region| {
+    let has_surviving_full_copy = |region: &&Region| {
         let voters = || region.replicas.iter().filter(|replica| !replica.learner);
         voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
     };
@@ -149,7 +154,7 @@ fn action_for_regions(
         if !all_down_are_lost {
             return Ok(Action::Wait);
         }
-        let can_recover = leaving_are_down && without_quorum.iter().all(has_full_copy);
+        let can_recover = leaving_are_down && without_quorum.iter().all(has_surviving_full_copy);
         if !can_recover {
             return Err(format!(
                 "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
@@ -190,25 +195,25 @@ impl StateOwner {
         &mut self,
         request: RetireRequest,
     ) -> Result<Result<RetireReply, Status>, TermError> {
-        let mut stores = Vec::from_iter(
-            self.term
-                .cluster()
-                .stores
-                .values()
-                .map(|store| store.record.clone()),
-        );
-        stores.retain(|store| is_on_machine("flaredb-1", &store.name, &store.address, &request));
+        let stores: Vec<StoreRecord> = self
+            .term
+            .cluster()
+            .stores
+            .values()
+            .map(|store| store.record.clone())
+            .filter(|store| is_on_machine(FIRST_STORE_ROLE, &store.name, &store.address, &request))
+            .collect();
         if stores.is_empty() {
             return Ok(Ok(RetireReply::default()));
         }
         let leaving: BTreeSet<u64> = stores.iter().map(|store| store.id).collect();
-        let (action, regions) = match decide_action(&self.term, &leaving) {
+        let (action, dependent_regions) = match decide_action(&self.term, &leaving) {
             Ok(decision) => decision,
             Err(reason) => return Ok(Err(Status::invalid_argument(reason))),
         };
         match action {
             Action::Wait => {}
-            Action::Drain if regions == 0 && request.remove => {
+            Action::Drain if dependent_regions == 0 && request.remove => {
                 self.record_retired_names(&stores).await?;
                 for store in stores {
                     self.remove_store(store.id).await?;
@@ -236,7 +241,7 @@ impl StateOwner {
             }
         }
         Ok(Ok(RetireReply {
-            regions: u32::try_from(regions).unwrap_or(u32::MAX),
+            regions: u32::try_from(dependent_regions).unwrap_or(u32::MAX),
         }))
     }
 
@@ -246,7 +251,8 @@ impl StateOwner {
         let mut record = self.term.cluster().record.clone();
         let names = stores.iter().map(|store| store.name.clone());
         record.retired = names.chain(record.retired).take(MAX_RETIRED_NAMES).collect();
-        self.storage.save_cluster(&record, &[]).await?;
+        let new_regions: &[Region] = &[];
+        self.storage.save_cluster(&record, new_regions).await?;
         self.term.cluster().record = record;
         Ok(())
     }

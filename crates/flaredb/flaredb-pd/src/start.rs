@@ -81,26 +81,26 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         if replicas.is_multiple_of(2) || replicas > MAX_REPLICAS {
             return Err(ServerError::Replicas(replicas));
         }
-        let port = Listener::bind_with(config.flaredb_pd.listen, config.service.address).await?;
+        let main_port = Listener::bind_with(config.flaredb_pd.listen, config.service.address).await?;
         let txn_port = bind_v1(&config, config.flaredb_pd.v1_txn_port).await;
         let raw_port = bind_v1(&config, config.flaredb_pd.v1_raw_port).await;
         let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let grants = Arc::new(configured_grants(&config));
 
         // Join the leader election.
-        let own_member = Member {
+        let this_member = Member {
             name: config.flaredb_pd.name.clone(),
             address: config.flaredb_pd.address(config.service.address),
             v1_txn_port: txn_port.as_ref().map(|port| port.local_addr().port()),
             v1_raw_port: raw_port.as_ref().map(|port| port.local_addr().port()),
         };
-        let value =
-            serde_json::to_string(&own_member).map_err(|_| ServerError::Name(own_member.name.clone()))?;
+        let election_value =
+            serde_json::to_string(&this_member).map_err(|_| ServerError::Name(this_member.name.clone()))?;
         let (shared, events) = Shared::new();
         let leader = Leader {
             client: client.clone(),
             shared: shared.clone(),
-            value,
+            value: election_value,
             settings: Settings {
                 replicas,
                 first_stores: config.flaredb_pd.first_stores.unwrap_or(replicas).max(1),
@@ -108,7 +108,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
                 merge_after: Duration::from_secs(config.flaredb_pd.merge_after_s),
             },
             gc_life: Duration::from_secs(config.flaredb_pd.gc_life_time_s.max(1)),
-            address: own_member.address.clone(),
+            address: this_member.address.clone(),
             identity: identity.clone(),
             tasks: tasks.clone(),
         };
@@ -121,18 +121,18 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let placement = PlacementService {
             shared: shared.clone(),
             client: client.clone(),
-            this_member: own_member.clone(),
+            this_member: this_member.clone(),
             grants: grants.clone(),
         };
         let databases = DatabaseService {
             shared: shared.clone(),
             grants: grants.clone(),
-            this_member: own_member.clone(),
+            this_member: this_member.clone(),
         };
         let service = PdService {
             shared: shared.clone(),
             client,
-            this_member: own_member,
+            this_member,
             identity: identity.clone(),
             grants,
             api: Api::V2 {
@@ -146,7 +146,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             .add_service(RecoveryServer::new(databases.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
             .add_service(DatabasesServer::new(databases))
             .add_service(PlacementServer::new(placement).max_decoding_message_size(MAX_MESSAGE_BYTES));
-        let mut ports = vec![(port, routes, service.clone())];
+        let mut ports = vec![(main_port, routes, service.clone())];
         for (port, mode) in [(txn_port, Mode::Txn), (raw_port, Mode::Raw)] {
             let Some(port) = port else { continue };
             let service = PdService {

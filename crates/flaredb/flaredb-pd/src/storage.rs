@@ -49,12 +49,14 @@ pub(crate) enum TermError {
 #[derive(Clone, Debug)]
 pub(crate) struct Storage {
     client: Client,
+    /// The condition on every write: this process is still the leader.
     guard: Compare,
 }
 
 /// The state that earlier terms persisted.
 pub(crate) struct StoredState {
     pub(crate) cluster: Cluster,
+    /// All issued timestamps are before this millisecond.
     pub(crate) tso_until_ms: u64,
     pub(crate) next_id: u64,
 }
@@ -73,6 +75,7 @@ impl Storage {
         }
     }
 
+    /// Reads a decimal number. A missing key counts as 0.
     async fn read_number(&self, key: &str, description: &'static str) -> Result<u64, TermError> {
         match self.client.get(key).await? {
             None => Ok(0),
@@ -195,7 +198,7 @@ impl Storage {
             .await
     }
 
-    /// Saves a barrier, or deletes it if `record` is `None`.
+    /// Saves a barrier (a service's hold on garbage collection), or deletes it if `record` is `None`.
     pub(crate) async fn save_barrier(
         &self,
         name: &str,

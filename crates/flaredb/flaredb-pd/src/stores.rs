@@ -58,6 +58,7 @@ impl StateOwner {
             draining: existing.is_some_and(|store| store.record.draining),
         })
         .await?;
+
         self.bootstrap().await?;
         let cluster = self.term.cluster();
         let store_regions = cluster
@@ -78,23 +79,28 @@ impl StateOwner {
 
     /// Creates the initial regions once enough stores have joined.
     async fn bootstrap(&mut self) -> Result<(), TermError> {
-        let (mut record, stores) = {
+        let (mut record, first_stores) = {
             let cluster = self.term.cluster();
             if cluster.record.bootstrapped {
                 return Ok(());
             }
-            let stores = cluster.first_stores(self.term.settings.first_stores);
-            (cluster.record.clone(), stores)
+            let first_stores = cluster.first_stores(self.term.settings.first_stores);
+            (cluster.record.clone(), first_stores)
         };
-        let Some(stores) = stores else { return Ok(()) };
+        let Some(stores) = first_stores else {
+            // Too few stores have joined so far.
+            return Ok(());
+        };
+
         let keyspaces = BUILT_IN.map(|(_, id)| id);
         // Lay the regions out with provisional IDs first, to learn how many IDs they need.
         let region_count = initial_layout(&keyspaces, &stores, 1).len();
         let count = u32::try_from(region_count).unwrap_or(MAX_IDS);
-        let Ok(last) = self.alloc(count).await? else {
+        // `alloc` refuses only a count that is out of range, and the initial regions are few.
+        let Ok(last_id) = self.alloc(count).await? else {
             return Ok(());
         };
-        let first_id = last + 1 - u64::from(count);
+        let first_id = last_id + 1 - u64::from(count);
         let regions = initial_layout(&keyspaces, &stores, first_id);
 
         // One write saves the flag and the regions, so a crash leaves both or neither.
@@ -136,6 +142,7 @@ impl StateOwner {
         &mut self,
         request: HeartbeatRequest,
     ) -> Result<Result<HeartbeatReply, Status>, TermError> {
+        // Record the store's own state. The block releases the lock before the first `await`.
         {
             let mut cluster = self.term.cluster();
             let Some(store) = cluster.stores.get_mut(&request.store) else {
@@ -154,6 +161,7 @@ impl StateOwner {
             store.region_max_keys = request.region_max_keys;
         }
 
+        // Record the regions that it leads.
         for report in request.regions {
             let Some(entry) = entry_from_report(request.store, report, self.term.now_ms()) else {
                 return Ok(Err(Status::invalid_argument("cannot decode a region report")));
@@ -177,8 +185,8 @@ impl StateOwner {
     }
 }
 
-/// A store creates its own replicas of the initial regions, and of those rebuilt after a loss of quorum. Its
-/// other replicas come from splits and snapshots.
+/// Whether a store must create its replica of this region itself. That holds for the initial regions, and for
+/// those rebuilt after a loss of quorum. Its other replicas come from splits and snapshots.
 fn is_created_by_store(region: &Region) -> bool {
     let is_initial = region.epoch.version == 1 && region.epoch.conf_ver == 1;
     is_initial || region.epoch.conf_ver == REBUILT_CONF_VER

@@ -1,5 +1,8 @@
 //! A term is the period for which this process is the leader. This module holds the term's in-memory state,
 //! gives request handlers access to it, and issues timestamps (TSO, for "timestamp oracle").
+//!
+//! Timestamps are issued only up to a limit that is persisted in Chainfire. The span up to that limit is the
+//! timestamp window.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -158,6 +161,7 @@ impl Shared {
                 // Check the lease again: the process may have been paused between the first check and the
                 // grant, and a new leader may have issued later timestamps meanwhile.
                 Ok(grant) if term.holds_lease() => return Ok(grant),
+                // The lease is no longer certain. Discard the grant; the next round checks the term again.
                 Ok(_) => {}
                 Err(error @ TsoError::Count) => return Err(Status::invalid_argument(error.to_string())),
                 Err(error @ TsoError::Window) if Instant::now() >= deadline => {
@@ -173,11 +177,13 @@ impl Shared {
 /// Keeps extending the timestamp window for as long as timestamps are requested.
 pub(crate) async fn maintain_tso_window(storage: &Storage, term: &Term) -> Result<(), TermError> {
     loop {
+        // Sleep until a timestamp is requested. Then renew until a whole interval passes without a request.
         term.tso_demand.notified().await;
         loop {
             renew_window(storage, term).await?;
             sleep(WINDOW_CHECK_INTERVAL).await;
-            if !term.tso_requested.swap(false, Ordering::Relaxed) {
+            let was_requested = term.tso_requested.swap(false, Ordering::Relaxed);
+            if !was_requested {
                 break;
             }
         }

@@ -25,17 +25,19 @@ pub(crate) enum Api {
 pub(crate) fn guess_v1_mode(lookups: &[&[u8]], access: &Access, last_keyspace: KeyspaceId) -> Option<Mode> {
     let has_full_access = *access == Access::All;
     let non_empty_keys = lookups.iter().filter(|key| !key.is_empty());
-    // Only V1 raw clients look up keys that are not encoded.
+    // V2 clients and V1 transactional clients send keys in the memcomparable encoding. Only V1 raw clients
+    // send keys that do not decode.
     let decoded: Result<Vec<_>, _> = non_empty_keys.map(|key| keys::decode_boundary(key)).collect();
     let Ok(decoded) = decoded else {
         return Some(Mode::Raw);
     };
     let Some(first) = decoded.first() else {
-        // An empty key is the start of the whole key space. It counts as a V2 lookup only for a client that
-        // may see the ranges between keyspaces.
+        // All keys are empty, which means the start of the whole key space. That position is outside all
+        // keyspaces, so it counts as a V2 lookup only for a client with full access.
         return if has_full_access { None } else { Some(Mode::Raw) };
     };
-    // A V1 key such as `xylophone` parses as a V2 prefix too, so the keyspace ID must be plausible.
+    // A V2 key starts with `r` (raw) or `x` (transactional) and a three-byte keyspace ID. A V1 key such as
+    // `xylophone` parses that way too, so the keyspace ID must also be plausible.
     let keyspace = first
         .get(..keys::PREFIX_BYTES)
         .and_then(|prefix| keys::keyspace_of(prefix).ok());
@@ -63,6 +65,7 @@ mod tests {
             assert_eq!(mode_of(&[&encode(key), b""]), Some(Mode::Txn), "{key:?}");
         }
         assert_eq!(mode_of(&[b"", &encode(b"k")]), Some(Mode::Txn));
+        // A key of keyspace 7 is V2, and so is the empty key from a client with full access.
         assert_eq!(mode_of(&[&encode(b"x\0\0\x07k")]), None);
         assert_eq!(guess_v1_mode(&[b""], &Access::All, KeyspaceId(7)), None);
     }

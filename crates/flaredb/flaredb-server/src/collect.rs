@@ -1,6 +1,10 @@
 //! Garbage collection of old versions in the regions that this store leads. `flaredb_core::safepoint`
 //! explains how far it may go and why that is safe.
 //!
+//! A keyspace's safe point is the oldest timestamp that may still be read. It trails the clock by the version
+//! lifetime. A region is *settled* up to a timestamp once no transaction that started by then holds a lock in
+//! it. Versions are removed only up to the timestamp to which all regions of the keyspace are settled.
+//!
 //! ```text
 //!   each round:  1. fetch the safe points from the placement driver
 //!                2. settle:  resolve the locks of transactions that started before them, and report that
@@ -84,9 +88,10 @@ impl RegionProgress {
         } else {
             self.next_garbage_ts.min(self.scan_started_ts)
         };
-        // The last scan ran about one version lifetime ahead of its safe point. Waiting for half of that
-        // distance limits scans to two per lifetime.
-        let halfway_ts = self.collected_ts + self.scan_started_ts.saturating_sub(self.collected_ts) / 2;
+        // The last scan's safe point was about one version lifetime before the scan started. Waiting until
+        // the safe point has covered half of that distance limits scans to two per lifetime.
+        let lifetime = self.scan_started_ts.saturating_sub(self.collected_ts);
+        let halfway_ts = self.collected_ts + lifetime / 2;
         safe_point > self.collected_ts && safe_point >= garbage_ts && safe_point >= halfway_ts
     }
 }
@@ -167,15 +172,15 @@ impl Collector {
         // Collect up to the timestamp that all regions of the keyspace have settled.
         let mut command_budget = MAX_COMMANDS_PER_ROUND;
         for (region, keyspace) in &led_regions {
-            let settled = points.get(keyspace).map_or(0, |point| point.settled);
-            self.collect(region, settled, &mut command_budget).await?;
+            let settled_ts = points.get(keyspace).map_or(0, |point| point.settled);
+            self.collect(region, settled_ts, &mut command_budget).await?;
         }
         Ok(())
     }
 
     /// Settles the region up to `safe_point` as far as possible. Returns whether it got further than before.
     async fn advance_settled_ts(&mut self, region: &Region, safe_point: u64) -> Result<bool, StorageError> {
-        // A new version can mean other keys, so the progress is no longer valid.
+        // A split or merge changes the epoch version and the region's keys, which invalidates the progress.
         let progress = self.regions.entry(region.id).or_default();
         if progress.version != region.epoch.version {
             *progress = RegionProgress {
@@ -196,7 +201,7 @@ impl Collector {
     }
 
     /// Reports each region's settled timestamp to the placement driver and returns the keyspaces' safe
-    /// points.
+    /// points. Returns `None` if the request fails.
     async fn exchange_safe_points(&self) -> Option<SafePoints> {
         let regions = self.regions.iter().map(|(id, progress)| Settled {
             region: *id,
@@ -259,6 +264,7 @@ impl Collector {
         Ok(NOT_SETTLED)
     }
 
+    /// Runs [`scan_old_locks`] on a blocking thread.
     async fn find_old_locks(
         &self,
         region: &Region,
@@ -353,8 +359,8 @@ impl Collector {
         }
     }
 
-    /// Starts or resumes a scan of the region, and removes the versions that are invisible at or after the
-    /// safe point.
+    /// Starts or resumes a scan of the region, and removes the versions that no read at or after `safe_point`
+    /// can see. The caller passes the keyspace's settled timestamp, which is 0 if nothing is settled yet.
     async fn collect(
         &mut self,
         region: &Region,
@@ -373,10 +379,11 @@ impl Collector {
         if safe_point == 0 || !progress.should_scan(safe_point, writes) {
             return Ok(());
         }
-        // The rest of an unfinished scan may have been split off into another region.
-        let mut from = match progress.resume_key.take().filter(|next| region.contains(next)) {
-            Some(next) => next,
-            None => {
+
+        // Resume an unfinished scan, unless its remaining keys were split off into another region.
+        let mut from = match progress.resume_key.take() {
+            Some(resume_key) if region.contains(&resume_key) => resume_key,
+            _ => {
                 progress.scan_safe_point = safe_point;
                 progress.writes_at_scan = writes;
                 progress.scan_next_garbage_ts = u64::MAX;
@@ -384,7 +391,9 @@ impl Collector {
                 region.start.clone()
             }
         };
+        // A resumed scan keeps the safe point with which it started.
         let safe_point = progress.scan_safe_point;
+
         let mut removed = 0;
         loop {
             let started_at = Instant::now();
@@ -441,6 +450,7 @@ fn scan_old_locks(
                 });
             }
         }
+        // Visit every lock, even with a full list, because any of them may be the oldest.
         true
     })?;
     Ok(Some(result))
@@ -469,8 +479,8 @@ fn scan_chunk_blocking(
     chunk_records: usize,
 ) -> Result<ScannedChunk, StorageError> {
     let snapshot = tables.engine.snapshot()?;
-    let encoded = true;
-    let range = Tables::table_bounds(from, &region.end, encoded);
+    let has_encoded_keys = true;
+    let range = Tables::table_bounds(from, &region.end, has_encoded_keys);
     let mut counter = GarbageCounter::new(safe_point);
     let mut keys = Vec::new();
     let mut finish_key = |key: Bytes, counter: &mut GarbageCounter| {
@@ -479,8 +489,11 @@ fn scan_chunk_blocking(
             keys.push((key, count));
         }
     };
+
+    // The records of one key are adjacent. The counter judges them together, so a chunk never ends within a
+    // key.
     let mut current: Option<Bytes> = None;
-    let mut next = None;
+    let mut next_key = None;
     for (index, pair) in snapshot.range(&tables.write, as_slices(&range))?.enumerate() {
         let (stored_key, stored) = pair?;
         let (key, commit_ts) = mvcc::decode_versioned_key(&stored_key)?;
@@ -489,7 +502,7 @@ fn scan_chunk_blocking(
                 finish_key(finished_key, &mut counter);
             }
             if index >= chunk_records {
-                next = Some(key);
+                next_key = Some(key);
                 break;
             }
             current = Some(key);
@@ -502,7 +515,7 @@ fn scan_chunk_blocking(
     }
     Ok(ScannedChunk {
         keys,
-        next_key: next,
+        next_key,
         next_garbage_ts: counter.next_garbage_ts(),
     })
 }
@@ -518,10 +531,10 @@ async fn remove_garbage(
 ) -> (u64, bool) {
     let mut removed = 0;
     for batch in split_into_batches(garbage) {
-        let Some(remaining) = command_budget.checked_sub(1) else {
+        if *command_budget == 0 {
             return (removed, false);
-        };
-        *command_budget = remaining;
+        }
+        *command_budget -= 1;
         let action = TxnAction::Collect(txn_record::Collect {
             safe_point,
             keys: batch,
@@ -530,8 +543,9 @@ async fn remove_garbage(
         let started_at = Instant::now();
         match propose_txn(store, region, action).await {
             Ok(outcome) => {
-                removed += outcome.number;
-                store.metrics.collected_versions.inc_by(outcome.number);
+                let removed_by_command = outcome.number;
+                removed += removed_by_command;
+                store.metrics.collected_versions.inc_by(removed_by_command);
             }
             Err(refusal) => {
                 tracing::debug!(
@@ -547,7 +561,8 @@ async fn remove_garbage(
     (removed, true)
 }
 
-/// Groups keys into commands of at most [`MAX_RECORDS_PER_COMMAND`] records. A key can appear in several consecutive commands.
+/// Groups keys into commands that each remove at most [`MAX_RECORDS_PER_COMMAND`] records. A key whose
+/// records do not fit into one command appears in the following commands too.
 fn split_into_batches(garbage: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();
@@ -579,6 +594,7 @@ mod tests {
 
     #[test]
     fn garbage_is_split_into_commands() {
+        // Takes each key's number of garbage records. Returns the number of keys in each command.
         let batch_sizes = |garbage: &[(&'static str, usize)]| {
             let garbage = garbage.iter().map(|(key, count)| (Bytes::from(*key), *count));
             let batches = split_into_batches(garbage.collect()).into_iter();
@@ -629,6 +645,8 @@ mod tests {
     fn region_is_scanned_only_when_garbage_is_likely() {
         let mut progress = RegionProgress::default();
         assert!(progress.should_scan(100, 0));
+
+        // A scan at time 200 collected up to 100 and saw no future garbage. Without writes, none can arise.
         progress.collected_ts = 100;
         progress.scan_started_ts = 200;
         progress.next_garbage_ts = u64::MAX;

@@ -59,6 +59,8 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
     };
     let view = store.read_view(Some(&context), access, mode).await?;
     store.check_keys(&view.region, [&request.start])?;
+
+    // Read up to the nearest of three ends: the keyspace's, the request's and the region's.
     let (_, keyspace_end) = keys::bounds(mode, keyspace);
     let range_end = if request.end.is_empty() {
         keyspace_end
@@ -93,7 +95,7 @@ struct Page {
 impl Page {
     /// Counts `key` as scanned and returns whether the page is already full. If so, the next page starts at
     /// `key`.
-    fn ends_at(&mut self, key: &Bytes) -> bool {
+    fn is_full_at(&mut self, key: &Bytes) -> bool {
         let full = self.bytes >= MAX_PAGE_BYTES || self.scanned_keys >= MAX_PAGE_KEYS;
         if full {
             self.reply.next = key.clone();
@@ -118,7 +120,7 @@ fn raw_page(store: &Store, view: &ReadView, start: &Bytes, end: &Bytes) -> Resul
     let range = key_bounds(start, end);
     for pair in view.snapshot.range(&store.tables.raw, as_slices(&range))? {
         let (key, stored) = pair?;
-        if page.ends_at(&key) {
+        if page.is_full_at(&key) {
             break;
         }
         let raw_value = RawValue::decode(stored).ok_or(StorageError::Corrupt("raw value"))?;
@@ -130,8 +132,8 @@ fn raw_page(store: &Store, view: &ReadView, start: &Bytes, end: &Bytes) -> Resul
 }
 
 /// Reads one page of transactional data as of `request.ts`. The page ends early at a lock that blocks the
-/// read; the response then lists the blocking locks, which the caller must resolve. The locks of the
-/// transactions in `request.passed` are ignored.
+/// read; the response then lists the blocking locks, which the caller must resolve. `request.passed` lists
+/// the transactions that the caller knows to be rolled back or committed after `ts`; their locks are ignored.
 fn txn_page(
     mvcc: &Mvcc<'_>,
     region: &Region,
@@ -151,7 +153,7 @@ fn txn_page(
     let no_expiry = 0;
     let mut keys = mvcc.keys(start, end, reverse)?;
     while let Some(key) = keys.next()? {
-        if page.ends_at(&key) {
+        if page.is_full_at(&key) {
             break;
         }
         match txn::get(mvcc, &key, ts, &request.passed)? {
@@ -204,6 +206,7 @@ mod tests {
     #[test]
     fn pages_end_at_size_limit_and_at_blocking_locks() {
         let tables = Tables::open(Engine::memory(&MemoryDisk::new())).unwrap();
+        // Commits a value of `bytes` bytes at `ts`.
         let put = |key: &str, ts, bytes| {
             let write = Write {
                 start_ts: ts,
@@ -247,11 +250,16 @@ mod tests {
             let locked: Vec<u64> = page.obstacles.into_iter().map(|lock| lock.start_ts).collect();
             (keys, page.next, locked)
         };
+        // The value of `a` fills the first page.
         assert_eq!(read("", &[]), (vec!["a".into()], "b".into(), vec![]));
-        // The value of `c` and the lock on `f` are newer than the read.
+        // The locks on `d` and `e` block the read. The value of `c` and the lock on `f` are newer than the
+        // read.
         assert_eq!(read("b", &[]), (vec!["b".into()], "d".into(), vec![5, 6]));
+        // Once the caller has passed transactions 5 and 6, the read reaches the end.
         let rest = read("d", &[5, 6]);
         assert_eq!(rest, (vec!["d".into()], Bytes::new(), vec![]));
+
+        // Versions up to timestamp 4 are collected, so a read at 3 fails.
         let old = ReadRequest {
             ts: 3,
             ..ReadRequest::default()

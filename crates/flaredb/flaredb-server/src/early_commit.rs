@@ -8,8 +8,8 @@
 //!   timestamp.
 //! - Above the limit, 1PC falls back to a two-phase commit by the client. Async commit fails.
 //!
-//! The locks are visible before the timestamp is fetched, so the timestamp is later than that of every reader
-//! that did not see them.
+//! The locks are visible before the timestamp is fetched. A reader that missed the locks therefore has an
+//! earlier timestamp, and is right not to see the transaction.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -59,10 +59,13 @@ impl EarlyCommit {
             if !self.is_async {
                 return None;
             }
-            // A reader that finds the primary lock sealed and these locks unsealed rolls the transaction
-            // back, so the client must not be allowed to commit it. Make the same check as that reader. It
-            // rolls the transaction back permanently, unless an earlier attempt has already sealed the locks.
-            return Some(TxnAction::Secondaries(Rollback { keys, start_ts }));
+            // An async commit cannot fall back. A reader that finds the primary lock sealed and these locks
+            // unsealed rolls the transaction back, so the client must not commit it afterwards.
+            //
+            // The store therefore proposes that reader's check of the secondary locks itself. The check rolls
+            // the transaction back for good, unless an earlier attempt of this prewrite has sealed the locks.
+            let check_secondaries = TxnAction::Secondaries(Rollback { keys, start_ts });
+            return Some(check_secondaries);
         }
         let commit = Commit {
             keys,
@@ -78,25 +81,28 @@ impl EarlyCommit {
 
     /// Derives the prewrite's outcome from `applied`, the outcome of the command from [`EarlyCommit::action`].
     pub(crate) fn outcome(&self, now_ts: u64, applied: TxnOutcome) -> TxnOutcome {
-        if applied
+        let is_commit_ts_expired = applied
             .errors
             .iter()
-            .any(|error| error.commit_ts_expired.is_some())
-        {
-            // A reader has pushed the minimum commit timestamp past `now_ts`. The client falls back to
-            // two-phase commit with a new timestamp.
+            .any(|error| error.commit_ts_expired.is_some());
+        if is_commit_ts_expired {
+            // A reader has pushed the minimum commit timestamp past `now_ts`. An empty outcome is that of a
+            // plain prewrite, so the client falls back to two-phase commit with a new timestamp.
             return TxnOutcome::default();
         }
         if !self.is_late(now_ts) {
             return applied;
         }
 
-        // A late async commit succeeds only if an earlier attempt has sealed or committed its keys.
+        // A late async commit succeeds only if an earlier attempt has sealed or committed its keys. The check
+        // reports a sealed lock with `use_async_commit`, and a `commit_ts` of 0 if nothing is committed.
         let sealed_locks = applied.locks.iter().filter(|lock| lock.use_async_commit);
-        let sealed_ts = sealed_locks.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
-        if sealed_ts != 0 {
+        let sealed_ts = sealed_locks.map(|lock| lock.min_commit_ts).max().unwrap_or(0);
+        let earlier_attempt_ts = sealed_ts.max(applied.commit_ts);
+        if earlier_attempt_ts != 0 {
+            // Reply as a successful seal does, with the minimum commit timestamp in `number`.
             return TxnOutcome {
-                number: sealed_ts,
+                number: earlier_attempt_ts,
                 ..TxnOutcome::default()
             };
         }

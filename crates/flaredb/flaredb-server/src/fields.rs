@@ -1,13 +1,15 @@
 //! Lists every field of kvproto's requests and how a store handles it. A field that is missing here fails the
 //! build.
 //!
+//! Each row of the `fields!` table names a message and sorts its fields into groups:
+//!
 //! - Fields in braces are supported.
 //! - `parts` are nested messages, which are checked recursively.
-//! - `hints` cannot change a result: they are for scheduling and diagnostics, or permit something that a
-//!   store need not do.
-//! - `refused` fields fail the request unless they have their default value.
 //! - `enums` fail the request if they have a value unknown to this release, which would otherwise be read as
 //!   the default.
+//! - `hints` are ignored, because they cannot change a result. They serve scheduling and diagnostics, or
+//!   allow an optimization that a store is free to skip.
+//! - `refused` fields fail the request unless they have their default value.
 //! - `and` names a function with additional checks.
 
 use flaredb_client::wire::kvrpcpb::{self as kv, prewrite_request::PessimisticAction};
@@ -32,20 +34,35 @@ fn check_enum_value<T: TryFrom<i32>>(name: &str, value: i32) -> Result<(), Strin
         .map_err(|_| unsupported(&format!("`{name}` {value}")))
 }
 
-// Implements `Fields` for each row of the table below. `check` first destructures the message without `..`,
-// so that an unlisted field does not compile. It then checks `parts`, `enums`, `refused` and `and`, in order.
+/// Implements [`Fields`] for each row of the table below.
 macro_rules! fields {
-    ($($kind:ident { $($served:ident)* } $(parts [$($part:ident)*])? $(enums [$($choice:ident: $of:ident)*])?
-       $(hints [$($hint:ident)*])? $(refused [$($refused:ident)*])? $(and $rule:ident)?;)*) => {
-        $(impl Fields for kv::$kind {
+    ($(
+        $message:ident { $($supported:ident)* }
+        $(parts [$($part:ident)*])?
+        $(enums [$($enum_field:ident: $enum_type:ident)*])?
+        $(hints [$($hint:ident)*])?
+        $(refused [$($refused:ident)*])?
+        $(and $extra_check:ident)?;
+    )*) => {
+        $(impl Fields for kv::$message {
             fn check(&self) -> Result<(), String> {
-                let Self { $($served: _,)* $($($part,)*)? $($($choice,)*)? $($($hint: _,)*)? $($($refused,)*)? } = self;
+                // The pattern has no `..`, so a field that the row omits does not compile.
+                let Self {
+                    $($supported: _,)*
+                    $($($part,)*)?
+                    $($($enum_field,)*)?
+                    $($($hint: _,)*)?
+                    $($($refused,)*)?
+                } = self;
+
+                // A part is an `Option` or a `Vec`; both have `iter`.
                 $($($part.iter().try_for_each(Fields::check)?;)*)?
-                $($(check_enum_value::<kv::$of>(stringify!($choice), *$choice)?;)*)?
+                $($(check_enum_value::<kv::$enum_type>(stringify!($enum_field), *$enum_field)?;)*)?
                 $($(if !is_default($refused) {
-                    return Err(unsupported(concat!("`", stringify!($kind), ".", stringify!($refused), "`")));
+                    let field = concat!("`", stringify!($message), ".", stringify!($refused), "`");
+                    return Err(unsupported(field));
                 })*)?
-                $($rule(self)?;)?
+                $($extra_check(self)?;)?
                 Ok(())
             }
         })*
@@ -53,9 +70,10 @@ macro_rules! fields {
 }
 
 fields! {
-    // Some hints are redundant here: every write is synced, every read is up to date, and a key's prefix
-    // identifies its keyspace.
-    Context { region_id region_epoch peer term replica_read stale_read resolved_locks committed_locks is_retry_request cluster_id }
+    // `sync_log`, `applied_index` and the keyspace fields can be ignored: every write is synced, every read
+    // is up to date, and a key's prefix identifies its keyspace.
+    Context { region_id region_epoch peer term replica_read stale_read resolved_locks committed_locks
+        is_retry_request cluster_id }
         enums [isolation_level: IsolationLevel api_version: ApiVersion]
         hints [sync_log applied_index keyspace keyspace_name priority not_fill_cache record_time_stat record_scan_stat
             max_execution_duration_ms task_id resource_group_tag disk_full_opt request_source txn_source busy_threshold_ms
@@ -66,7 +84,7 @@ fields! {
 
     RawGetRequest { key cf } parts [context];
     RawBatchGetRequest { keys cf } parts [context];
-    // Every write is atomic with respect to compare-and-swap.
+    // `for_cas` asks for a write that is atomic with respect to compare-and-swap. Every write is.
     RawPutRequest { key value cf ttl } parts [context] hints [for_cas];
     RawBatchPutRequest { pairs cf ttl ttls } parts [context] hints [for_cas];
     RawDeleteRequest { key cf } parts [context] hints [for_cas];
@@ -83,10 +101,16 @@ fields! {
     ScanRequest { start_key end_key limit version key_only reverse sample_step } parts [context];
     PrewriteRequest { primary_lock start_version lock_ttl skip_constraint_check pessimistic_actions txn_size for_update_ts
             min_commit_ts use_async_commit secondaries try_one_pc max_commit_ts for_update_ts_constraints }
-        parts [context mutations] enums [assertion_level: AssertionLevel] refused [txn_file_chunks] and check_per_mutation_fields;
+        parts [context mutations]
+        enums [assertion_level: AssertionLevel]
+        refused [txn_file_chunks]
+        and check_per_mutation_fields;
     PessimisticLockRequest { primary_lock start_version lock_ttl for_update_ts wait_timeout return_values min_commit_ts
             check_existence lock_only_if_exists }
-        parts [context mutations] enums [wake_up_mode: PessimisticLockWakeUpMode] hints [is_first_lock] refused [force]
+        parts [context mutations]
+        enums [wake_up_mode: PessimisticLockWakeUpMode]
+        hints [is_first_lock]
+        refused [force]
         and check_force_lock_has_one_key;
     PessimisticRollbackRequest { start_version for_update_ts keys } parts [context];
     CommitRequest { start_version keys commit_version } parts [context] hints [commit_role primary_key use_async_commit]
@@ -103,7 +127,7 @@ fields! {
     GcRequest {} parts [context] hints [safe_point];
     DeleteRangeRequest { start_key end_key notify_only } parts [context];
     UnsafeDestroyRangeRequest { start_key end_key } parts [context];
-    // The key mode follows from the region.
+    // `is_raw_kv` is not needed, because a region's keys are either all raw or all transactional.
     SplitRegionRequest { split_key split_keys } parts [context] hints [is_raw_kv];
 }
 

@@ -37,9 +37,10 @@ const MAX_CAMPAIGNS: u32 = 50;
 /// Returns whether this store may create a replica of `region`. All of these must hold:
 ///
 /// - The region lists this store as a member.
-/// - The description is newer than the last removal of the region's replica from this store.
-/// - No other local region overlaps it. An overlapping region will either create it by applying a split, or
-///   must be removed first.
+/// - The region's membership (`conf_ver`) is newer than the one in its tombstone, which records the last
+///   removal of its replica from this store.
+/// - No other local region overlaps it. Such a region is either the parent, which will create this one when
+///   it applies the split, or a leftover that must be removed first.
 pub(crate) fn may_join(
     tables: &Tables,
     registry: &RegionRegistry,
@@ -52,13 +53,16 @@ pub(crate) fn may_join(
     Ok(is_newer_than_removal && region.replica(store_id).is_some() && registry.matching(overlaps).is_empty())
 }
 
-/// Returns whether the frozen region `local` will be absorbed by this store's replica of its merge target. It
-/// will not be if the region has been thawed since, perhaps without this store. `pd_region` is the placement
-/// driver's record of the region.
+/// Returns whether `local` is a frozen region that this store's replica of its merge target will absorb.
+///
+/// `pd_region` is the placement driver's record of the region. If that has a newer version, the region was
+/// thawed and the local replica missed it.
 fn awaits_merge_target(registry: &RegionRegistry, local: &Region, pd_region: Option<&Region>) -> bool {
-    let target = local.merging.map(|merging| merging.target);
-    let has_advanced = pd_region.is_some_and(|pd_region| pd_region.epoch.version > local.epoch.version);
-    !has_advanced && target.is_some_and(|target| registry.get(target).is_some())
+    let Some(merging) = local.merging else {
+        return false;
+    };
+    let was_thawed = pd_region.is_some_and(|pd_region| pd_region.epoch.version > local.epoch.version);
+    !was_thawed && registry.get(merging.target).is_some()
 }
 
 /// Returns the configuration for opening a region's group. The initial members matter only for a new group;
@@ -118,6 +122,8 @@ pub(crate) struct GroupManager {
 }
 
 impl GroupManager {
+    /// Runs until the store stops. `unknown_groups` delivers the group and sender of each Raft message that
+    /// arrives for a group that is not open here.
     pub(crate) async fn run(
         mut self,
         tasks: Tasks,
@@ -169,21 +175,25 @@ impl GroupManager {
             store.raft.add_group(group).await?;
             self.running.insert(region.id);
             tracing::debug!(region = region.id, "a region runs");
-            // The leader of the parent region campaigns at once. Otherwise the new region would have no
-            // leader until the election timeout.
-            let parent = store.registry.matching(|r| r.end == region.start).pop();
-            let leads_or_campaigns_for_parent =
-                parent.is_some_and(|r| store.leader_term(r.id).is_ok() || self.campaigns.contains_key(&r.id));
+
+            // A new region is the upper half of a split, so its parent ends where it starts. The parent's
+            // leader campaigns at once; otherwise the new region would have no leader until the election
+            // timeout.
+            let parent = store.registry.matching(|other| other.end == region.start).pop();
+            let leads_or_campaigns_for_parent = parent.is_some_and(|parent| {
+                store.leader_term(parent.id).is_ok() || self.campaigns.contains_key(&parent.id)
+            });
             if leads_or_campaigns_for_parent {
-                self.campaigns.insert(region.id, 0);
+                let retries = 0;
+                self.campaigns.insert(region.id, retries);
                 store.raft.campaign(region.id);
             }
         }
         Ok(())
     }
 
-    /// Repeats the campaigns until a new term starts. Until then they are pre-votes, which cannot disrupt
-    /// another leader.
+    /// Repeats each campaign until the region has a leader or this store has become a candidate. Before that,
+    /// a campaign is only a pre-vote, which cannot disrupt another leader.
     fn campaign(&mut self) {
         let raft = &self.store.raft;
         let needs_campaign = |info: LeaderInfo| info.leader.is_none() && info.role != Role::Candidate;
@@ -199,6 +209,7 @@ impl GroupManager {
         }
     }
 
+    /// Removes a group. Returns whether the Raft host removed it.
     async fn remove(&mut self, id: GroupId) -> bool {
         let removed = self.store.raft.remove_group(id).await;
         if removed {
@@ -210,9 +221,11 @@ impl GroupManager {
 
     /// Removes replicas that are no longer members of their region.
     ///
-    /// A removed replica is not notified; its peers just stop sending to it. So this asks the placement
-    /// driver about leaderless regions. A hibernating replica does not notice that its leader is gone, so
-    /// while any hibernate, the other regions are checked in rotation too.
+    /// A removed replica is not notified; its peers just stop sending to it. It then looks leaderless, so the
+    /// placement driver is asked about leaderless regions.
+    ///
+    /// A hibernating replica expects no messages and keeps its leader. So while any region hibernates, a few
+    /// regions of any kind are checked as well, in rotation.
     async fn remove_leftovers(&mut self) {
         let is_leaderless = |id: &GroupId| {
             let leader = self.store.raft.leader(*id);
@@ -232,7 +245,7 @@ impl GroupManager {
             |_| true,
         );
         for id in leaderless.into_iter().chain(others) {
-            match self.is_left_over(id).await {
+            match self.is_leftover_replica(id).await {
                 Ok(true) => {
                     self.remove(id).await;
                 }
@@ -246,10 +259,10 @@ impl GroupManager {
         }
     }
 
-    async fn is_left_over(&self, id: GroupId) -> flaredb_client::Result<bool> {
+    async fn is_leftover_replica(&self, id: GroupId) -> flaredb_client::Result<bool> {
         let pd_region = self.pd.region_by_id(id).await?.map(|route| route.region);
         let Some(local) = self.store.registry.get(id) else {
-            // The replica never received its first snapshot.
+            // The replica has not received its first snapshot. It stays only while it is listed as a member.
             return Ok(pd_region.is_none_or(|pd_region| pd_region.replica(self.store.id).is_none()));
         };
         if awaits_merge_target(&self.store.registry, &local, pd_region.as_ref()) {
@@ -290,6 +303,7 @@ impl GroupManager {
         let machine = RegionMachine::open(group, store.tables.clone(), store.registry.clone())?;
         let joining = GroupConfig {
             id: group,
+            // The members arrive with the snapshot.
             initial: Vec::new(),
             machine: Box::new(machine),
         };
@@ -322,11 +336,13 @@ mod tests {
         };
         let thawed = frozen.thaw();
         let registry = RegionRegistry::default();
+        // The target is not on this store yet.
         assert!(!awaits_merge_target(&registry, &frozen, None));
 
         registry.set(&target);
         assert!(awaits_merge_target(&registry, &frozen, None));
         assert!(awaits_merge_target(&registry, &frozen, Some(&frozen)));
+        // The region was thawed, according to the placement driver or to the local replica.
         assert!(!awaits_merge_target(&registry, &frozen, Some(&thawed)));
         assert!(!awaits_merge_target(&registry, &thawed, None));
     }

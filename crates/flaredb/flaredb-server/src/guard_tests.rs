@@ -1,6 +1,10 @@
 //! Tests of the checks that a replica makes when it applies an entry or a snapshot. The leader makes most of
 //! them before it proposes the entry, so a client would notice a missing check only in a race with a split, a
 //! merge or a garbage collection.
+//!
+//! A command for the wrong version or keys has a *stale* outcome and no effect. In a merge, the source region
+//! is *frozen* until its target *absorbs* it. Keys that start with `r\0\0\0` are raw keys of the default
+//! keyspace.
 
 use std::sync::Arc;
 
@@ -20,6 +24,7 @@ use crate::record::{Command, CommandAction, Expire, KeyRange, Outcome, Put, RawC
 use crate::tables::Tables;
 use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 
+/// The epoch version of every test region. A split or a merge raises it by one.
 const VERSION: u64 = 5;
 const NOW_S: u64 = 100;
 const NO_EXPIRY: u64 = 0;
@@ -59,6 +64,7 @@ impl Replica {
         }
     }
 
+    /// Applies a command that was proposed for the epoch version `version`.
     fn apply_at_version(
         &mut self,
         version: u64,
@@ -90,24 +96,24 @@ impl Replica {
             .is_some()
     }
 
+    /// Returns the first chunk of a snapshot, which is all of it for these small regions.
     fn snapshot(&mut self) -> Bytes {
-        self.machine
-            .snapshot()
-            .unwrap()
-            .next_chunk(1 << 20)
-            .unwrap()
-            .unwrap()
+        let max_chunk_bytes = 1 << 20;
+        let mut source = self.machine.snapshot().unwrap();
+        source.next_chunk(max_chunk_bytes).unwrap().unwrap()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), MachineError> {
         let mut sink = self.machine.receive()?;
         sink.feed(snapshot)?;
-        self.machine.restore(50, sink)
+        let snapshot_index = 50;
+        self.machine.restore(snapshot_index, sink)
     }
 
     /// Simulates a power cut and returns the IDs of the regions that survive it.
     fn durable_regions(self) -> Vec<u64> {
-        self.disk.crash(0);
+        let surviving_unsynced_writes = 0;
+        self.disk.crash(surviving_unsynced_writes);
         let regions = Tables::open(Engine::memory(&self.disk))
             .unwrap()
             .regions()
@@ -116,9 +122,9 @@ impl Replica {
     }
 }
 
-fn put(key: &'static str, ends_at_s: u64) -> CommandAction {
+fn put(key: &'static str, expires_at_s: u64) -> CommandAction {
     let value = RawValue {
-        expires_at_s: ends_at_s,
+        expires_at_s,
         value: "value".into(),
     }
     .encode();
@@ -169,6 +175,7 @@ fn writes(key: &'static str) -> Vec<CommandAction> {
             value: None,
         }),
         txn(TxnAction::Prewrite(prewrite)),
+        // `Claim` takes a pessimistic lock.
         txn(TxnAction::Claim(PessimisticLock {
             keys: keys(),
             start_ts: START_TS,
@@ -239,10 +246,10 @@ fn transaction_at_or_before_safe_point_is_rejected() {
         };
         for action in writes("d").into_iter().filter(starts_transaction) {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
-            // The second, earlier safe point must not lower the region's timestamp again.
-            for safe_point in [safe_point, 1] {
+            // Collect twice. The second, earlier safe point must not lower the region's `collected` again.
+            for collect_ts in [safe_point, 1] {
                 replica.apply(txn(TxnAction::Collect(Collect {
-                    safe_point,
+                    safe_point: collect_ts,
                     keys: Vec::new(),
                     limit: 1,
                 })));
@@ -263,8 +270,8 @@ fn expiry_skips_renewed_values_and_keys_outside_the_region() {
     let mut replica = Replica::new(&[region(1, "b", "m")]);
     // `c` and `k` have expired, but the split below moves `k` to region 2.
     let keys = [("c", NOW_S), ("d", NOW_S + 1), ("e", NO_EXPIRY), ("k", NOW_S)];
-    for (key, ends_at_s) in keys {
-        replica.apply(put(key, ends_at_s));
+    for (key, expires_at_s) in keys {
+        replica.apply(put(key, expires_at_s));
     }
     replica.apply(CommandAction::Split(Split {
         split_key: "h".into(),
@@ -307,7 +314,9 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
         sender.apply(put("d", NO_EXPIRY));
         sender.snapshot().to_vec()
     };
+    // The source of the valid snapshot has the key `d`.
     let complete = snapshot_of(region(1, "b", "m"));
+    let end_frame = &complete[complete.len() - 9..];
     let mut invalid_snapshots = vec![
         // Of another region.
         snapshot_of(region(3, "b", "c")),
@@ -315,13 +324,14 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
         snapshot_of(region(1, "b", "z")),
         // With a trailing byte.
         [&complete[..], &[0]].concat(),
-        // With the end frame, which has 9 bytes, repeated.
-        [&complete[..], &complete[complete.len() - 9..]].concat(),
+        // With the end frame repeated.
+        [&complete[..], end_frame].concat(),
     ];
 
     // Truncated at every length.
     invalid_snapshots.extend((0..complete.len()).map(|length| complete[..length].to_vec()));
 
+    // The receiver has the key `e`. A rejected snapshot leaves its data unchanged.
     let mut replica = Replica::new(&[region(1, "c", "m"), region(2, "m", "z")]);
     replica.apply(put("e", NO_EXPIRY));
     for snapshot in &invalid_snapshots {
@@ -329,6 +339,8 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
         assert!(replica.has_key("e"));
         assert!(!replica.has_key("d"));
     }
+
+    // The valid snapshot replaces the data, durably.
     replica.restore(&complete).unwrap();
     assert!(replica.has_key("d"));
     assert!(!replica.has_key("e"));
@@ -348,23 +360,26 @@ fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
         merging: Some(merging),
         ..source.clone()
     };
+    // The command always says that the source is frozen. Only the local replica of the source differs.
     for (local, is_absorbed) in [(&frozen, true), (&source, false)] {
         let mut replica = Replica::new(&[target.clone(), local.clone()]);
         let outcome = replica.apply_at_version(VERSION, Some(CommandAction::Absorb(frozen.clone())));
         assert_eq!(outcome.is_ok(), is_absorbed, "{outcome:?}");
         replica.machine.persist().unwrap();
-        assert_eq!(replica.durable_regions() == [1], is_absorbed);
+        let only_target_remains = replica.durable_regions() == [1];
+        assert_eq!(only_target_remains, is_absorbed);
     }
 }
 
 #[test]
 fn store_does_not_join_a_region_from_an_outdated_description() {
-    let store = flaredb_core::region::Replica {
+    // Store 7 has removed its replica of region 1 at `conf_ver` 1, and still has region 2.
+    let member = flaredb_core::region::Replica {
         store: 7,
         learner: false,
     };
     let removed = Region {
-        replicas: vec![store],
+        replicas: vec![member],
         ..region(1, "b", "m")
     };
     let mut replica = Replica::new(std::slice::from_ref(&removed));
@@ -409,8 +424,8 @@ fn store_does_not_join_a_region_from_an_outdated_description() {
 
 #[test]
 fn one_key_outside_the_region_rejects_the_whole_batch() {
-    for (second, is_stale) in [("e", false), ("x", true)] {
-        let keys = [Bytes::from("d"), Bytes::from(second)];
+    for (second_key, is_stale) in [("e", false), ("x", true)] {
+        let keys = [Bytes::from("d"), Bytes::from(second_key)];
         let puts = keys.clone().map(|key| Put {
             key,
             value: Bytes::new(),
@@ -462,10 +477,12 @@ fn conditional_removals() -> [CommandAction; 2] {
 #[test]
 fn conditional_removal_sees_a_renewal_in_the_same_apply_batch() {
     for removal in conditional_removals() {
-        for (ends_at_s, is_kept) in [(NOW_S + 1, true), (NOW_S, false)] {
+        for (expires_at_s, is_kept) in [(NOW_S + 1, true), (NOW_S, false)] {
             let mut replica = Replica::new(&[region(1, "b", "m")]);
+            // `d` has expired. One batch then rewrites it, with or without a later expiry, and tries the
+            // removal.
             replica.apply(put("d", NOW_S));
-            let commands = [put("d", ends_at_s), removal.clone()].map(|action| {
+            let commands = [put("d", expires_at_s), removal.clone()].map(|action| {
                 let command = Command {
                     version: VERSION,
                     now_s: NOW_S,
@@ -513,7 +530,8 @@ fn a_region_with_a_learner_does_not_split() {
             split_key: "h".into(),
             new_region_id: 2,
         }));
-        assert_eq!(outcome.refused.is_empty(), !learner);
+        let is_refused = !outcome.refused.is_empty();
+        assert_eq!(is_refused, learner);
     }
 }
 
@@ -528,16 +546,21 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
         ..region(2, "r\0\0\0m", "r\0\0\0z")
     };
     let absorb = Some(CommandAction::Absorb(frozen.clone()));
+
+    // A store that lacks the source cannot absorb it.
     let mut without_source = Replica::new(std::slice::from_ref(&target));
     without_source
         .apply_at_version(VERSION, absorb.clone())
         .unwrap_err();
 
+    // Both state machines share a registry, through which the source learns that it was absorbed.
     let mut replica = Replica::new(&[target, frozen]);
     let registry = Arc::new(crate::machine::RegionRegistry::default());
     replica.machine = RegionMachine::open(1, replica.tables.clone(), registry.clone()).unwrap();
     let mut source = RegionMachine::open(2, replica.tables.clone(), registry).unwrap();
     replica.apply_at_version(VERSION, absorb).unwrap();
+
+    // The target writes a key in the source's former range. Removing the source must not delete it.
     replica
         .apply_at_version(VERSION + 1, Some(put("r\0\0\0n", NO_EXPIRY)))
         .unwrap();

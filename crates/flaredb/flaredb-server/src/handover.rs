@@ -52,22 +52,26 @@ impl WriteGate {
 /// Transfers leadership of all regions and drains the writes in flight.
 pub(crate) async fn run(store: &Store) {
     let deadline = Instant::now() + TRANSFER_TIMEOUT + REDIRECT_GRACE_PERIOD;
-    // `maybe_done` lets the future be awaited again below, even if it finishes in this first period.
-    let mut handover = pin!(maybe_done(hand_over_all(store)));
-    let _ = timeout(ACCEPT_WRITES_PERIOD, &mut handover).await;
-    // Writes must be drained even after the transfers: one proposed earlier may still await its outcome. This
-    // store may also still lead a region, because a transfer can fail, or one that the placement driver
-    // ordered earlier can still arrive.
-    tokio::join!(handover, store.writes.close(deadline));
+
+    // First, transfer leadership while writes are still accepted. `maybe_done` lets the future be awaited
+    // again below, even if it finishes in this period.
+    let mut transfers = pin!(maybe_done(hand_over_all(store)));
+    let _ = timeout(ACCEPT_WRITES_PERIOD, &mut transfers).await;
+
+    // Then close the gate while any remaining transfers go on. Draining is needed even if all are done:
+    // - A write that was proposed before a transfer may still await its outcome.
+    // - This store may still lead a region, because a transfer can fail, or because the placement driver had
+    //   already ordered a transfer to this store.
+    tokio::join!(transfers, store.writes.close(deadline));
 }
 
 async fn hand_over_all(store: &Store) {
     let transfers = stream::iter(store.registry.all()).map(|region| hand_over(store, region.id));
     let all_transfers = transfers
         .buffer_unordered(MAX_CONCURRENT_TRANSFERS)
-        .collect::<Vec<_>>();
+        .collect::<Vec<bool>>();
     let results = timeout(TRANSFER_TIMEOUT, all_transfers).await;
-    let transferred_count = results.map(|outcomes| outcomes.into_iter().flatten().count());
+    let transferred_count = results.map(|outcomes| outcomes.into_iter().filter(|moved| *moved).count());
     match transferred_count {
         Ok(0) => {}
         Ok(regions) => {
@@ -78,11 +82,15 @@ async fn hand_over_all(store: &Store) {
     }
 }
 
-/// Transfers leadership to the voter with the most up-to-date log. Returns `None` if this store is not the
-/// leader or no transfer succeeded.
-async fn hand_over(store: &Store, region: u64) -> Option<()> {
-    store.leader_term(region).ok()?;
-    let status = store.raft.status(region).await?;
+/// Transfers leadership to the voter with the most up-to-date log. Returns whether that happened.
+async fn hand_over(store: &Store, region: u64) -> bool {
+    let is_leader = store.leader_term(region).is_ok();
+    if !is_leader {
+        return false;
+    }
+    let Some(status) = store.raft.status(region).await else {
+        return false;
+    };
     let voters: Vec<u64> = status.membership.voters().collect();
     let candidates: Vec<_> = status
         .progress
@@ -91,11 +99,14 @@ async fn hand_over(store: &Store, region: u64) -> Option<()> {
         .collect();
     // A transfer is pointless if the region has no quorum once this store stops.
     if candidates.len() * 2 <= voters.len() {
-        return None;
+        return false;
     }
     // The XOR breaks ties differently for each region, which spreads the leaders over the stores.
-    let new_leader = candidates
+    let best_candidate = candidates
         .into_iter()
-        .max_by_key(|peer| (peer.matched, peer.id ^ region))?;
-    store.raft.transfer_leader(region, new_leader.id).await.ok()
+        .max_by_key(|peer| (peer.matched, peer.id ^ region));
+    let Some(new_leader) = best_candidate else {
+        return false;
+    };
+    store.raft.transfer_leader(region, new_leader.id).await.is_ok()
 }

@@ -73,8 +73,8 @@ struct SentReports {
 struct HeartbeatState {
     is_registered: bool,
     sent: SentReports,
-    /// The last heartbeat's error, so that a repeated one is logged once. Empty after a success.
-    last_error: String,
+    /// The last heartbeat's error, so that a repeated one is logged only once.
+    last_error: Option<String>,
 }
 
 pub(crate) struct HeartbeatTask {
@@ -109,7 +109,7 @@ impl HeartbeatTask {
 
     async fn heartbeat_loop(&self) -> Result<(), StorageError> {
         let mut state = HeartbeatState::default();
-        let mut fast_heartbeats_left = 0;
+        let mut fast_heartbeats_left: u32 = 0;
         loop {
             let sleeping = i64::try_from(self.store.raft.sleeping_groups());
             self.store
@@ -127,14 +127,15 @@ impl HeartbeatTask {
                 self.bootstrap().await?;
                 BOOTSTRAP_POLL_INTERVAL
             };
-            // Regular heartbeats use the shared tick, so that an idle process wakes up less often.
+            // `next_tick` aligns with the process's other periodic tasks, so that an idle process wakes less
+            // often.
             let due = if interval == HEARTBEAT_INTERVAL {
                 next_tick(HEARTBEAT_INTERVAL)
             } else {
                 sleep(interval)
             };
             tokio::select! {
-                () = due => fast_heartbeats_left = u32::saturating_sub(fast_heartbeats_left, 1),
+                () = due => fast_heartbeats_left = fast_heartbeats_left.saturating_sub(1),
                 () = self.store.registry.boundaries_changed.notified() => {
                     fast_heartbeats_left = FAST_HEARTBEAT_COUNT;
                     sleep(FAST_HEARTBEAT_INTERVAL).await;
@@ -147,6 +148,7 @@ impl HeartbeatTask {
     async fn bootstrap(&self) -> Result<(), StorageError> {
         let reply = match self.pd.join(&self.join).await {
             Ok(reply) if reply.bootstrapped => reply,
+            // Too few stores have joined so far.
             Ok(_) => return Ok(()),
             Err(error) => {
                 tracing::debug!(%error, "no first regions yet");
@@ -172,55 +174,55 @@ impl HeartbeatTask {
     /// Sends a heartbeat. After a failure, the next one registers the store and reports its regions again,
     /// because the placement driver may be restored from a backup that does not know this store.
     async fn send_heartbeat_or_reset(&self, state: &mut HeartbeatState) {
-        let result = self
-            .send_heartbeat(&mut state.is_registered, &mut state.sent)
-            .await;
+        let result = self.send_heartbeat(state).await;
         let Err(error) = result else {
-            state.last_error.clear();
+            state.last_error = None;
             return;
         };
         state.sent.regions.clear();
         state.is_registered = false;
         let error = error.to_string();
-        if state.last_error != error {
+        if state.last_error.as_ref() != Some(&error) {
             tracing::warn!(%error, "cannot send a heartbeat to the placement driver");
         }
-        state.last_error = error;
+        state.last_error = Some(error);
     }
 
-    async fn send_heartbeat(
-        &self,
-        is_registered: &mut bool,
-        sent: &mut SentReports,
-    ) -> flaredb_client::Result<()> {
-        if !*is_registered {
-            self.reconcile(None).await?;
+    async fn send_heartbeat(&self, state: &mut HeartbeatState) -> flaredb_client::Result<()> {
+        if !state.is_registered {
+            let fallback_rules = None;
+            self.exchange_rules(fallback_rules).await?;
             // The store's address may have changed across a restart, and heartbeats do not carry it.
             self.pd.join(&self.join).await?;
-            *is_registered = true;
+            state.is_registered = true;
         }
-        let request = self.request(self.build_reports_and_share_rates(sent));
+        let reports = self.build_reports_and_share_rates(&mut state.sent);
+        let request = self.request(reports);
         let reply = self.pd.heartbeat(&request).await?;
-        if reply.rules.is_some() {
+
+        let has_new_rules = reply.rules.is_some();
+        if has_new_rules {
             // A newly elected placement driver always sends new rules. It does not know the regions' leaders
             // yet, so report all regions again.
-            sent.regions.clear();
+            state.sent.regions.clear();
         }
         for store in &reply.stores {
             self.addresses.set(store.store, &store.address);
         }
-        if reply.rules.is_some() {
-            self.reconcile(reply.rules.clone()).await?;
+        if has_new_rules {
+            self.exchange_rules(reply.rules.clone()).await?;
         }
         self.execute_operators(reply).await;
         Ok(())
     }
 
-    /// Reports the stored rules to the placement driver, then replaces them with the ones it returns. The
-    /// report comes first because, after a restore of Chainfire, the stored rules are the only record of
-    /// newer databases and revocations. `offered` is used if the placement driver is too old to accept the
-    /// report.
-    async fn reconcile(&self, offered: Option<Rules>) -> flaredb_client::Result<()> {
+    /// Reports the stored rules to the placement driver, then replaces them with the ones it returns.
+    ///
+    /// The report comes first because the placement driver's state may have been restored from a backup. The
+    /// stored rules are then the only record of newer databases and revocations.
+    ///
+    /// A placement driver of an older release returns no rules. `fallback_rules` are used in that case.
+    async fn exchange_rules(&self, fallback_rules: Option<Rules>) -> flaredb_client::Result<()> {
         let request = ReconcileRequest {
             cluster: self.cluster,
             store: Some(self.join.clone()),
@@ -228,7 +230,7 @@ impl HeartbeatTask {
             rules: Some(self.store.rules.to_wire()),
         };
         let returned = self.pd.reconcile(&request).await?;
-        let Some(rules) = returned.or(offered) else {
+        let Some(rules) = returned.or(fallback_rules) else {
             return Ok(());
         };
         if let Err(error) = self.store.rules.set(rules) {
@@ -241,12 +243,14 @@ impl HeartbeatTask {
     /// `REPEATED_REPORTS` in rotation. Also updates this store's share of each keyspace's rate limits.
     fn build_reports_and_share_rates(&self, sent: &mut SentReports) -> Vec<RegionReport> {
         let now = Instant::now();
+        // Pairs of region ID and Raft term, sorted by ID. Start after the last repeated region and wrap
+        // around.
         let led = self.store.raft.led_groups();
-        // `led` is sorted by region ID. Start after the last repeated region and wrap around.
         let resume_index = led.partition_point(|(id, _)| *id <= sent.last_repeated);
         let (before, after) = led.split_at(resume_index);
-        let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
-        let is_limited = self.store.rules.has_rate_limits();
+
+        let mut led_per_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
+        let has_rate_limits = self.store.rules.has_rate_limits();
         let mut reports = Vec::new();
         let mut regions = self.store.registry.lock();
         for (position, (id, term)) in after.iter().chain(before).enumerate() {
@@ -254,9 +258,10 @@ impl HeartbeatTask {
                 continue;
             };
             entry.load.tick(now);
-            if is_limited && let Some((_, keyspace)) = entry.region.keyspace() {
-                *by_keyspace.entry(keyspace).or_default() += 1;
+            if has_rate_limits && let Some((_, keyspace)) = entry.region.keyspace() {
+                *led_per_keyspace.entry(keyspace).or_default() += 1;
             }
+
             let keys = entry.keys;
             let bytes = entry.estimated_bytes();
             let measured = entry.is_measured();
@@ -269,14 +274,15 @@ impl HeartbeatTask {
                 measured,
                 load,
             };
-            if position < REPEATED_REPORTS {
+            let is_due_for_repeat = position < REPEATED_REPORTS;
+            if is_due_for_repeat {
                 sent.last_repeated = *id;
             } else if reports.len() >= MAX_REPORTS || sent.regions.get(id) == Some(&fingerprint) {
                 continue;
             }
             sent.regions.insert(*id, fingerprint);
             let region = Region {
-                // This field changes often, and the placement driver does not need to store it.
+                // The GC timestamp changes often, and the placement driver does not need to store it.
                 collected: 0,
                 ..entry.region.clone()
             };
@@ -297,7 +303,7 @@ impl HeartbeatTask {
             sent.regions
                 .retain(|id, _| led.binary_search_by_key(id, |(id, _)| *id).is_ok());
         }
-        self.store.rules.update_rate_shares(&by_keyspace);
+        self.store.rules.update_rate_shares(&led_per_keyspace);
         reports
     }
 
@@ -351,9 +357,9 @@ impl HeartbeatTask {
     /// Fails unless `store` confirms that it has no replica of the region.
     ///
     /// A replica that was removed while its store was offline still has its old log, and would resume from it
-    /// if added again. That log may contain a merge for which the store was never checked to have the frozen
-    /// source. Applying it would stop the store at every start. So the old replica must be removed first (see
-    /// `groups.rs`).
+    /// if added again. A merge in that log requires the source region on the same store, but nobody checked
+    /// that for a store that was no longer a member. Applying such a merge would stop the store at every
+    /// start. So the old replica must be removed first (see `groups.rs`).
     async fn check_no_replica(&self, region: u64, store: u64) -> Result<(), String> {
         let mut peers = PeerClients::new(self.identity.clone(), self.addresses.clone());
         check_absent(peers.store_has_replica(store, region).await, store)
@@ -375,51 +381,52 @@ impl HeartbeatTask {
             target: target.id,
             epoch: target.epoch,
         };
-        let result = self
-            .store
-            .write(region, record::CommandAction::Freeze(merging))
-            .await;
+        self.propose(region, record::CommandAction::Freeze(merging)).await
+    }
+
+    /// Writes a command through the region's Raft log.
+    async fn propose(&self, region: &Region, action: record::CommandAction) -> Result<(), String> {
+        let result = self.store.write(region, action).await;
         result.map(drop).map_err(|refusal| format!("{refusal:?}"))
+    }
+
+    async fn change_membership(&self, region: u64, change: ConfChange) -> Result<(), String> {
+        let result = self.store.raft.conf_change(region, change).await;
+        result.map(drop).map_err(|e| e.to_string())
     }
 
     async fn execute_operator(&self, operator: &Operator) -> Result<(), String> {
         let id = operator.region;
         let region = self.store.registry.get(id).ok_or("the region is not here")?;
         check_current(&region, operator)?;
-        let peer = |store: u64| Peer {
-            id: store,
-            address: operator.address.clone(),
-        };
-        let change = match operator.act {
+        match operator.act {
             Some(Act::SplitAt(ref at)) => {
                 let split = Split {
                     split_key: at.clone(),
                     new_region_id: operator.id,
                 };
-                let result = self
-                    .store
-                    .write(&region, record::CommandAction::Split(split))
-                    .await;
-                return result.map(drop).map_err(|refusal| format!("{refusal:?}"));
+                self.propose(&region, record::CommandAction::Split(split)).await
             }
-            Some(Act::MergeInto(target)) => return self.freeze(&region, target).await,
+            Some(Act::MergeInto(target)) => self.freeze(&region, target).await,
             Some(Act::TransferLeaderTo(to)) => {
                 let result = self.store.raft.transfer_leader(id, to).await;
-                return result.map_err(|e| e.to_string());
+                result.map_err(|e| e.to_string())
             }
             Some(Act::AddLearnerOn(store)) => {
                 self.check_no_replica(id, store).await?;
-                ConfChange::AddLearner(peer(store))
+                let learner = Peer {
+                    id: store,
+                    address: operator.address.clone(),
+                };
+                self.change_membership(id, ConfChange::AddLearner(learner)).await
             }
             Some(Act::PromoteOn(store)) => {
                 self.check_caught_up(id, store).await?;
-                ConfChange::Promote(store)
+                self.change_membership(id, ConfChange::Promote(store)).await
             }
-            Some(Act::RemoveFrom(store)) => ConfChange::Remove(store),
-            None => return Err("this release does not know it".to_owned()),
-        };
-        let result = self.store.raft.conf_change(id, change).await;
-        result.map(drop).map_err(|e| e.to_string())
+            Some(Act::RemoveFrom(store)) => self.change_membership(id, ConfChange::Remove(store)).await,
+            None => Err("this release does not know it".to_owned()),
+        }
     }
 }
 
@@ -439,7 +446,7 @@ fn is_behind(matched: u64, commit: u64) -> bool {
     matched == 0 || matched + MAX_LAG_ENTRIES < commit
 }
 
-/// Fails unless the store has confirmed that it has no replica.
+/// Fails unless the store has confirmed that it has no replica. `None` means that it gave no usable answer.
 fn check_absent(has_replica: Option<bool>, store: u64) -> Result<(), String> {
     match has_replica {
         Some(false) => Ok(()),

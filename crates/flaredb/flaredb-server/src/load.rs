@@ -48,11 +48,11 @@ impl Load {
             return;
         }
         let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        let rate = (self.requests - self.requests_before_window).saturating_mul(1_000) / millis;
-        self.rate = u64::midpoint(self.rate, rate);
+        let window_rate = (self.requests - self.requests_before_window).saturating_mul(1_000) / millis;
+        self.rate = u64::midpoint(self.rate, window_rate);
         self.requests_before_window = self.requests;
         self.window_start = Some(now);
-        if rate == 0 {
+        if window_rate == 0 {
             self.samples.clear();
         }
     }
@@ -99,10 +99,11 @@ mod tests {
         };
         assert_eq!(median((10..74).collect()), Some(42));
 
-        // Old samples are evicted, samples outside the region are ignored, and too few samples give no
-        // result.
+        // Only the last 64 samples, 116 to 179, are kept.
         assert_eq!(median((20..180).collect()), Some(148));
+        // Samples outside the region are ignored.
         assert_eq!(median((200..=255).collect()), None);
+        // Twenty samples are too few.
         assert_eq!(median((10..30).collect()), None);
 
         // A single hot key cannot be split.
@@ -126,6 +127,7 @@ mod tests {
                 load.count_request();
             }
         }
+        // Two windows have 1,000 requests per second, then none. Each moves the rate halfway to its own.
         assert_eq!(rates, [0, 500, 750, 375, 187]);
     }
 }

@@ -1,7 +1,9 @@
-//! A request for a pessimistic lock that another transaction holds waits in the store until that lock is released.
+//! Lets a request for a pessimistic lock wait in the store until the transaction that holds the lock releases
+//! it.
 //!
-//! Waiting writes nothing to the log. It ends after [`MAX_WAIT`], as in TiKV, so that the client can check whether the holder is
-//! still alive. That also covers a release that this store does not serve, after a change of leader.
+//! Waiting writes nothing to the log. It ends after [`MAX_WAIT`], as in TiKV, so that the client can check
+//! whether the holder is still alive. The limit also ends the wait after a change of leader, when the release
+//! goes to another store and wakes nobody here.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -90,9 +92,11 @@ pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Insta
     let Some(lock) = errors.first().and_then(|error| error.locked.as_ref()) else {
         return Ok(false);
     };
+    // kvproto calls the holder's start timestamp `lock_version`.
+    let holder = lock.lock_version;
     while Instant::now() < deadline {
         // Subscribe before checking the lock, so that a release in between is not missed.
-        let mut released = store.waiters.releases.subscribe(lock.lock_version);
+        let mut released = store.waiters.releases.subscribe(holder);
         if !is_held(store, lock)? {
             return Ok(true);
         }

@@ -4,7 +4,11 @@
 //! A region's data, description and applied index are written in one engine batch, so they agree after a
 //! crash. Entries that were applied but not yet synced are then applied again from the log.
 //!
-//! In a merge, a source region is *frozen* until its target *absorbs* it, or until it is *thawed* again.
+//! In a merge, a source region is *frozen* until its target *absorbs* it. To abort the merge, the target is
+//! *fenced*, so that it can no longer absorb the source, and the source is *thawed*.
+//!
+//! The `bug_*` methods belong to the `planted-bugs` feature, with which tests inject bugs to prove that the
+//! simulator finds them. They do nothing in production builds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,8 +31,8 @@ use crate::tables::{StorageError, Tables, as_slices};
 use crate::txn_apply::evaluate;
 use crate::txn_record::{Collect, TxnAction, TxnCommand, TxnOutcome};
 
-/// Sentinel for the write counters of a region whose size is unknown. It exceeds every threshold, so the
-/// region is measured soon.
+/// The value of a write counter when the size of the change is unknown. It exceeds every threshold, so the
+/// region is soon measured (scanned for its size) again.
 const UNMEASURED: u64 = u64::MAX / 2;
 
 /// The applied state of this store's regions, shared by the state machines, request handlers and background
@@ -57,7 +61,7 @@ pub(crate) struct RegionEntry {
     pub(crate) written_keys: u64,
     /// Keys deleted since the last measurement.
     pub(crate) deleted_keys: u64,
-    /// Whether `bytes` and `keys` come from a measurement. False while the region is being measured again.
+    /// Whether a measurement has completed. False before the first one, and while another is running.
     pub(crate) measured: bool,
     /// The size at the last measurement. See [`RegionEntry::estimated_bytes`] for the current size.
     pub(crate) bytes: u64,
@@ -68,7 +72,8 @@ pub(crate) struct RegionEntry {
 }
 
 impl RegionEntry {
-    /// Returns whether the region has been measured since it was created or its size was last invalidated.
+    /// Returns whether `bytes` and `keys` are valid: a measurement has completed, and no change of unknown
+    /// size has happened since.
     pub(crate) fn is_measured(&self) -> bool {
         self.measured && self.written_bytes < UNMEASURED
     }
@@ -258,8 +263,6 @@ impl RegionMachine {
         self.planted = planted;
     }
 
-    /// This method and the following ones report whether a test has planted a bug. They do nothing in
-    /// production builds.
     fn bug_cas_skips_flush(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.planted == Some(crate::planted::PlantedBug::SwapUnseen);
@@ -281,8 +284,8 @@ impl RegionMachine {
         false
     }
 
-    /// Returns `region` unchanged, unless a planted bug drops its list of absorbed regions.
-    fn apply_forgotten_merge_bug(&self, region: Region) -> Region {
+    /// Returns `region` unchanged, unless the planted bug drops its list of absorbed regions.
+    fn bug_forgets_merge(&self, region: Region) -> Region {
         #[cfg(feature = "planted-bugs")]
         if self.planted == Some(crate::planted::PlantedBug::ForgottenMerge) {
             return Region {
@@ -339,18 +342,20 @@ impl RegionMachine {
         if command.version != region.epoch.version || (is_frozen && !is_thaw) {
             return Ok(Outcome::stale());
         }
+
+        // Every command but a raw write reads from the engine or changes the region. The earlier entries of
+        // this batch are therefore flushed before it.
+        let previous_index = index - 1;
         let outcome = match command.action {
             Some(CommandAction::Raw(write)) => self.apply_raw_write(write, pending),
             Some(CommandAction::Cas(cas)) => {
-                // This command reads from the engine, so earlier entries of the same batch must be written
-                // first. The same holds for the commands below.
                 if !self.bug_cas_skips_flush() {
-                    self.flush(pending, index - 1)?;
+                    self.flush(pending, previous_index)?;
                 }
                 self.apply_cas(cas, command.now_s, pending)?
             }
             Some(CommandAction::Split(split)) => {
-                self.flush(pending, index - 1)?;
+                self.flush(pending, previous_index)?;
                 self.apply_split(&split, pending)
             }
             Some(
@@ -359,15 +364,15 @@ impl RegionMachine {
                 | CommandAction::Fence(_)
                 | CommandAction::Thaw(_)),
             ) => {
-                self.flush(pending, index - 1)?;
+                self.flush(pending, previous_index)?;
                 self.apply_merge_step(&action, pending)?
             }
             Some(CommandAction::Expire(expire)) => {
-                self.flush(pending, index - 1)?;
+                self.flush(pending, previous_index)?;
                 self.apply_expire(expire, command.now_s, pending)?
             }
             Some(CommandAction::Txn(command)) => {
-                self.flush(pending, index - 1)?;
+                self.flush(pending, previous_index)?;
                 self.apply_txn(command, pending)?
             }
             None => {
@@ -394,8 +399,8 @@ impl RegionMachine {
             return Outcome::stale();
         }
         for range in write.ranges {
-            let encoded = false;
-            let range = Tables::table_bounds(&range.start, &range.end, encoded);
+            let has_encoded_keys = false;
+            let range = Tables::table_bounds(&range.start, &range.end, has_encoded_keys);
             pending.batch.delete_range(&self.tables.raw, as_slices(&range));
             pending.written_keys += 1;
             // The number of deleted keys is unknown.
@@ -504,6 +509,9 @@ impl RegionMachine {
                 ..Outcome::default()
             });
         }
+
+        // The remaining actions follow the transaction rules. `evaluate` returns `None` for a key outside the
+        // region.
         let snapshot = self.tables.engine.snapshot()?;
         let evaluation = evaluate(&Mvcc::new(&self.tables, &snapshot), region, &action)?;
         let Some((changes, outcome)) = evaluation else {
@@ -581,14 +589,14 @@ impl RegionMachine {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
         };
-        let next = match action {
+        let transition = match action {
             CommandAction::Freeze(merging) => region.freeze(*merging),
             CommandAction::Absorb(source) => region.absorb(source),
-            // `Thaw` and `Fence` have the same effect: an unfrozen region with the next version.
+            // Only `Thaw` and `Fence` remain. Both result in an unfrozen region with the next version.
             _ => Ok(region.thaw()),
         };
-        let next = match next {
-            Ok(next) => self.apply_forgotten_merge_bug(next),
+        let next = match transition {
+            Ok(next) => self.bug_forgets_merge(next),
             Err(error) => return Ok(Outcome::refused(error)),
         };
         pending.region_event = Some(RegionEvent::Changed);
@@ -634,9 +642,10 @@ impl RegionMachine {
                     if let Some(event) = pending.region_event.take() {
                         self.flush(&mut pending, entry.index)?;
                         if matches!(event, RegionEvent::SplitOff(_)) {
-                            // Sync before the new region starts, because its log assumes that its keys are
-                            // here. If a power cut lost the split and a snapshot of the parent then skipped
-                            // it, that log would be applied to missing data.
+                            // Sync before the new region starts, because its log assumes that the split left
+                            // its keys here. Otherwise a power cut could lose the split. The parent might
+                            // then catch up by a snapshot that lacks those keys, and the new log would be
+                            // applied to missing data.
                             self.tables.engine.persist()?;
                         }
                         self.publish(&event);
@@ -671,7 +680,8 @@ impl RegionMachine {
         if let RegionEvent::SplitOff(upper) = event {
             self.registry.set(upper);
         }
-        if !matches!(event, RegionEvent::Changed) {
+        let has_new_boundaries = !matches!(event, RegionEvent::Changed);
+        if has_new_boundaries {
             self.registry.invalidate_size(region.id);
         }
         self.registry.boundaries_changed.notify_one();
@@ -698,6 +708,7 @@ impl StateMachine for RegionMachine {
             .clone()
             .ok_or(StorageError::Corrupt("description of a region"))?;
         let snapshot = self.tables.engine.snapshot()?;
+        // With the planted bug, the snapshot omits every third pair.
         let skip_every = self.bug_sends_incomplete_snapshot().then_some(3);
         Ok(Box::new(RegionSnapshotSource::new(
             self.tables.clone(),

@@ -44,6 +44,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct PeerClients {
     identity: Identity,
     addresses: Addresses,
+    /// By store ID: the address for which the client was created, and the client.
     clients: BTreeMap<u64, (String, PeerClient<Channel>)>,
 }
 
@@ -84,19 +85,19 @@ impl PeerClients {
         }
     }
 
-    /// Returns the region's durable state on each of the given stores that responds. A store on which the
-    /// region was merged away returns the absorbing region.
+    /// Returns the region's durable state on each of `store_ids` that responds, with the store's ID. A store
+    /// on which the region was merged away returns the absorbing region. `local_store` is read directly.
     async fn query_region(
         &mut self,
-        store: &Store,
+        local_store: &Store,
         store_ids: &BTreeSet<u64>,
         region: u64,
     ) -> Vec<(u64, Region)> {
         let mut states = Vec::new();
         let mut requests = Vec::new();
         for id in store_ids {
-            if *id == store.id {
-                let tables = store.tables.clone();
+            if *id == local_store.id {
+                let tables = local_store.tables.clone();
                 let local = tokio::task::spawn_blocking(move || tables.durable_region(region)).await;
                 if let Ok(Ok(Some(state))) = local {
                     states.push((*id, state));
@@ -115,11 +116,13 @@ impl PeerClients {
     }
 }
 
-/// Interprets a store's reply to `Look`. Returns `None` if the reply is inconclusive.
+/// Interprets a store's reply to `Look`, which holds the region, the region that absorbed it, or nothing.
+/// Returns `None` if the reply is inconclusive.
 fn has_replica(reply: Result<&[u8], Code>, region: u64) -> Option<bool> {
     match reply {
         Ok(encoded) => Some(Region::decode(encoded).ok()?.id == region),
-        // The store runs a release that predates merges.
+        // The store runs a release that predates merges. Its old replica cannot hold a merge, so it is
+        // harmless.
         Err(Code::Unimplemented) => Some(false),
         Err(_) => None,
     }
@@ -175,10 +178,12 @@ impl Merger {
             let ready_stores = self.ready_stores(source, merging.target, target.as_ref()).await;
             let overdue = frozen_since.elapsed() >= FREEZE_TIMEOUT;
             let step = merge::next_action(source, target.as_ref(), &ready_stores, overdue);
+            // Absorbing and fencing are written to the target's log, and thawing to the source's.
             let (region, action) = match (step, &target) {
                 (MergeAction::Absorb, Some(target)) => (target, CommandAction::Absorb(source.clone())),
                 (MergeAction::Fence, Some(target)) => (target, CommandAction::Fence(Empty {})),
                 (MergeAction::Thaw, _) => (source, CommandAction::Thaw(Empty {})),
+                // No step is possible yet.
                 _ => {
                     sleep(POLL_INTERVAL).await;
                     continue;
@@ -208,6 +213,8 @@ impl Merger {
         let Some(target) = target else {
             return BTreeSet::new();
         };
+
+        // Find the stores that have the target itself, rather than a region that has absorbed it.
         let target_stores = target.replicas.iter().map(|replica| replica.store).collect();
         let target_states = self
             .peers
@@ -219,6 +226,7 @@ impl Merger {
             .map(|(store, _)| *store)
             .collect();
 
+        // Of those, keep the stores whose source is frozen for this very merge.
         let source_states = self
             .peers
             .query_region(&self.store, &stores_with_target, source.id)

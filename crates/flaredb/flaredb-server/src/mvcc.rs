@@ -1,5 +1,9 @@
 //! Reads the transaction tables (`lock`, `write` and `default`) from an engine snapshot, and stages changes
 //! to them.
+//!
+//! As in TiKV, `lock` holds each key's current lock, `write` holds commit and rollback records by key and
+//! commit timestamp, and `default` holds larger values by key and start timestamp. Keys with a timestamp are
+//! stored in an order-preserving encoding; the keys of `lock` are stored as they are.
 
 use std::ops::Bound;
 
@@ -69,8 +73,8 @@ impl<'a> Mvcc<'a> {
         let locks = self
             .snapshot
             .range(&self.tables.lock, as_slices(&key_bounds(start, end)))?;
-        let encoded = true;
-        let range = Tables::table_bounds(start, end, encoded);
+        let has_encoded_keys = true;
+        let range = Tables::table_bounds(start, end, has_encoded_keys);
         let writes = self.snapshot.range(&self.tables.write, as_slices(&range))?;
         Ok(MergedKeys {
             locks,
@@ -134,11 +138,11 @@ impl MergedKeys {
             if self.next_lock.is_none() {
                 self.next_lock = MergedKeys::next_key(&mut self.locks, self.reverse)?;
             }
-            if self.next_write.is_none() {
-                let stored = MergedKeys::next_key(&mut self.writes, self.reverse)?;
-                self.next_write = stored
-                    .map(|stored| decode_versioned_key(&stored).map(|(key, _)| key))
-                    .transpose()?;
+            if self.next_write.is_none()
+                && let Some(stored) = MergedKeys::next_key(&mut self.writes, self.reverse)?
+            {
+                let (key, _commit_ts) = decode_versioned_key(&stored)?;
+                self.next_write = Some(key);
             }
             let lock_first = match (&self.next_lock, &self.next_write) {
                 (None, None) => return Ok(None),
@@ -152,6 +156,7 @@ impl MergedKeys {
             } else {
                 self.next_write.take()
             };
+            // A key occurs once for its lock and once for each of its records. Skip the repeats.
             if key.is_some() && key != self.last_returned {
                 self.last_returned.clone_from(&key);
                 return Ok(key);
@@ -163,7 +168,7 @@ impl MergedKeys {
 /// Adds the changes to a batch. Returns the number of bytes and of write records that they add.
 pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) -> (u64, u64) {
     let mut bytes = 0;
-    let mut count = 0;
+    let mut write_records = 0;
     for change in changes {
         match change {
             Change::PutLock(key, lock) => batch.put(&tables.lock, key.to_vec(), lock.encode_to_vec()),
@@ -171,7 +176,7 @@ pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) ->
             Change::PutWrite(key, ts, write) => {
                 let record = write.encode_to_vec();
                 bytes += (key.len() + record.len()) as u64;
-                count += 1;
+                write_records += 1;
                 batch.put(&tables.write, encode_versioned_key(&key, ts), record);
             }
             Change::DeleteWrite(key, ts) => batch.delete(&tables.write, encode_versioned_key(&key, ts)),
@@ -183,18 +188,18 @@ pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) ->
             Change::DeleteValue(key, ts) => batch.delete(&tables.default, encode_versioned_key(&key, ts)),
         }
     }
-    (bytes, count)
+    (bytes, write_records)
 }
 
 /// Removes a range from the transaction tables.
 pub(crate) fn destroy(tables: &Tables, batch: &mut Batch, start: &[u8], end: &[u8]) {
-    for (keyspace, encoded) in [
+    for (table, has_encoded_keys) in [
         (&tables.lock, false),
         (&tables.write, true),
         (&tables.default, true),
     ] {
-        let range = Tables::table_bounds(start, end, encoded);
-        batch.delete_range(keyspace, as_slices(&range));
+        let range = Tables::table_bounds(start, end, has_encoded_keys);
+        batch.delete_range(table, as_slices(&range));
     }
 }
 

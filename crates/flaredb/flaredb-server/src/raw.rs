@@ -24,7 +24,8 @@ fn live_value(view: &ReadView, store: &Store, key: &Bytes, now_s: u64) -> Result
     let Some(stored) = view.snapshot.get(&store.tables.raw, key)? else {
         return Ok(None);
     };
-    Ok(Some(decode_value(stored)?).filter(|value| value.is_alive(now_s)))
+    let value = decode_value(stored)?;
+    Ok(value.is_alive(now_s).then_some(value))
 }
 
 pub(crate) async fn get(
@@ -87,13 +88,14 @@ pub(crate) async fn write(
     }
     let now = now_s();
     let to_put = |(key, value, ttl_s): (Bytes, Bytes, u64)| {
-        let ends_at_s = expiry_time(ttl_s, now);
-        let value = RawValue {
-            expires_at_s: ends_at_s,
+        let raw_value = RawValue {
+            expires_at_s: expiry_time(ttl_s, now),
             value,
+        };
+        Put {
+            key,
+            value: raw_value.encode(),
         }
-        .encode();
-        Put { key, value }
     };
     let write = RawWrite {
         ranges: Vec::new(),
@@ -111,6 +113,7 @@ pub(crate) async fn delete_range(
 ) -> Result<(), Refusal> {
     let region = store.admit(request.context.as_ref(), access, Mode::Raw)?;
     let (start, end) = region.clip(&request.start_key, &request.end_key);
+    // An empty `end` means that the range is unbounded.
     if !end.is_empty() && start >= end {
         return Ok(());
     }
@@ -138,10 +141,20 @@ pub(crate) async fn compare_and_swap(
         expires_at_s: expiry_time(request.ttl, now_s()),
         value: request.value,
     };
+    let expected = if request.previous_not_exist {
+        None
+    } else {
+        Some(request.previous_value)
+    };
+    let new_value = if request.delete {
+        None
+    } else {
+        Some(value.encode())
+    };
     let cas = RawCas {
         key: request.key,
-        expected: (!request.previous_not_exist).then_some(request.previous_value),
-        value: (!request.delete).then(|| value.encode()),
+        expected,
+        value: new_value,
     };
     let outcome = store.write(&region, CommandAction::Cas(cas)).await?;
     Ok((outcome.swapped, outcome.previous))
@@ -234,6 +247,13 @@ fn scan_range(
     Ok(pairs)
 }
 
+/// Decodes a stored pair. Returns `None` if its value has expired.
+fn live_pair(stored: Result<(Bytes, Bytes), Refusal>, now_s: u64) -> Result<Option<(Bytes, Bytes)>, Refusal> {
+    let (key, encoded) = stored?;
+    let raw_value = decode_value(encoded)?;
+    Ok(raw_value.is_alive(now_s).then_some((key, raw_value.value)))
+}
+
 type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Refusal>> + 'a>;
 
 /// Returns the unexpired pairs of the region in `low..high`.
@@ -252,13 +272,7 @@ pub(crate) fn live_pairs<'a>(
         .snapshot
         .range(&store.tables.raw, as_slices(&key_bounds(&low, &high)))?;
     let now = now_s();
-    let live = range.filter_map(move |pair| {
-        let decoded = pair.map_err(Refusal::from).and_then(|(key, stored)| {
-            let raw_value = decode_value(stored)?;
-            Ok(raw_value.is_alive(now).then_some((key, raw_value.value)))
-        });
-        decoded.transpose()
-    });
+    let live = range.filter_map(move |pair| live_pair(pair.map_err(Refusal::from), now).transpose());
     Ok(if reverse {
         Box::new(live.rev())
     } else {

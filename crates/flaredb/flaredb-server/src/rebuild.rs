@@ -1,12 +1,13 @@
 //! Creates the regions that `hearth db recover` has placed on this store. Each replaces a region that lost its
 //! quorum.
 //!
-//! ```text
-//!   no replica of those keys here --> the region is created at once, empty
-//!   an old replica is here -------> file `rebuild` --restart--> its whole log is applied --> the new region takes over its data
-//! ```
+//! - If this store has no replica of those keys, the replacement is created at once, empty.
+//! - If it has an old replica, that replica's log may hold acknowledged writes that it never saw committed.
+//!   Only a stopped Raft host can apply those. The store therefore saves the request in the file `rebuild`
+//!   and restarts. It then applies the whole log, and the replacement takes over the data.
 //!
-//! The old replica's log may hold acknowledged writes that it never saw committed. Only a stopped Raft host can apply those.
+//! A replacement is recognized by its epoch: `conf_ver` is `REBUILT_CONF_VER`, and `version` encodes how
+//! often its keys have been rebuilt.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,8 +60,9 @@ fn pending_replacements(
     let mut new = Vec::new();
     for bytes in &reply.regions {
         let region = Region::decode(bytes.clone()).map_err(|_| StorageError::Corrupt("recovered region"))?;
-        // A region that was split off a replacement looks like a replacement too, and the placement driver
-        // may know of it before this store does.
+        // A region that was split off a replacement has a replacement's epoch too, and the placement driver
+        // may list it before this store has applied the split. An overlapping replica that was rebuilt at
+        // least as often reveals that case.
         let is_already_rebuilt = |replica: &Region| {
             overlap(replica, &region)
                 && rebuild_count(replica.epoch.version) >= rebuild_count(region.epoch.version)
@@ -84,18 +86,13 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
     }
     for region in new {
         // Keep the garbage collection timestamp, so that reads of removed versions are still rejected.
-        let collected = old
-            .iter()
-            .filter(|replica| overlap(replica, region))
-            .map(|replica| replica.collected)
-            .max();
-        tables.put_region(
-            &mut batch,
-            &Region {
-                collected: collected.unwrap_or(0),
-                ..region.clone()
-            },
-        );
+        let overlapping = old.iter().filter(|replica| overlap(replica, region));
+        let collected = overlapping.map(|replica| replica.collected).max().unwrap_or(0);
+        let replacement = Region {
+            collected,
+            ..region.clone()
+        };
+        tables.put_region(&mut batch, &replacement);
     }
     tables.engine.write(batch)?;
     tracing::warn!(
@@ -118,25 +115,26 @@ pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: P
                 () = next_tick(POLL_INTERVAL) => {}
                 () = stop.stopping() => break,
             }
-            let revision = Some(store.rules.revision());
-            if revision == handled_revision || !store.tables.is_bootstrapped()? {
+            let revision = store.rules.revision();
+            if handled_revision == Some(revision) || !store.tables.is_bootstrapped()? {
                 continue;
             }
+            // The reply to a join lists the regions that this store must create itself.
             let reply = tokio::select! {
                 reply = store.pd.join(&join) => reply,
                 () = stop.stopping() => break,
             };
             if let Ok(reply) = reply {
                 create_or_restart(&store, &reply, &directory)?;
-                handled_revision = revision;
+                handled_revision = Some(revision);
             }
         }
         Ok(())
     });
 }
 
-/// Creates the replacement regions. If they overlap old replicas, saves the reply instead and requests a
-/// restart, after which [`finish`] creates them.
+/// Creates the replacement regions. If they overlap old replicas, saves the reply instead and fails with
+/// [`RebuildError::Restart`], which ends the process. [`finish`] creates them at the next start.
 fn create_or_restart(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), RebuildError> {
     if reply.regions.is_empty() {
         return Ok(());
@@ -147,7 +145,7 @@ fn create_or_restart(store: &Store, reply: &JoinReply, directory: &Path) -> Resu
         return Err(RebuildError::Restart);
     }
     if !new.is_empty() {
-        replace(&store.tables, &new, &[])?;
+        replace(&store.tables, &new, &old)?;
         for region in &new {
             store.registry.set(region);
         }
@@ -158,10 +156,15 @@ fn create_or_restart(store: &Store, reply: &JoinReply, directory: &Path) -> Resu
 /// Completes a recovery that needed a restart. Call it before any Raft group is opened.
 pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<(), RebuildError> {
     let path = directory.join(FILE);
-    let reply = match fs::read(&path) {
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        bytes => JoinReply::decode(bytes?.as_slice()).map_err(io::Error::other)?,
+        Err(error) => return Err(error.into()),
     };
+    let reply = JoinReply::decode(bytes.as_slice()).map_err(io::Error::other)?;
+
+    // Apply the whole log of each old replica. Nothing else runs, so an empty registry and no addresses
+    // suffice.
     let host = HostConfig {
         node: store,
         log_dir: directory.join("raft"),
@@ -179,6 +182,7 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
             Err(error) => tracing::error!(region = region.id, %error, "the last writes to a region are lost"),
         }
     }
+
     // Compute the replacements again, because the logs may have split or merged regions.
     let (new, old) = pending_replacements(tables, &reply)?;
     replace(tables, &new, &old)?;
@@ -195,6 +199,7 @@ mod tests {
 
     #[test]
     fn recovered_regions_are_durable_before_the_request_is_removed() {
+        // `begin` runs this test again under a tracer, which checks that all is synced at each `acknowledge`.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
@@ -236,6 +241,7 @@ mod tests {
             conf_ver: REBUILT_CONF_VER,
             version: rebuilt_version(1),
         };
+        // The store has a region that lost its quorum, and a neighbor that was rebuilt earlier.
         let old = Region {
             collected: 9,
             ..region(1, "b", "m", first)
@@ -261,6 +267,7 @@ mod tests {
             assert!(new.is_empty() && replaced.is_empty(), "{ignored:?}");
         }
 
+        // The replacement takes the old region's place and inherits its GC timestamp.
         let replacement = region(5, "b", "m", rebuilt);
         let (new, replaced) = offer(&replacement);
         assert_eq!(new, std::slice::from_ref(&replacement));
@@ -274,7 +281,8 @@ mod tests {
         regions.sort_by_key(|region| region.id);
         assert_eq!(regions, [neighbor, expected]);
 
-        // A replacement that has moved to other stores must not be recreated here as an empty region.
+        // Remove the replacement, as if it had moved to other stores. It must not come back as an empty
+        // region.
         replace(&tables, &[], &new).unwrap();
         let (recreated, _) = offer(&replacement);
         assert!(recreated.is_empty());

@@ -58,16 +58,19 @@ pub(crate) async fn split_if_exceeded(store: &Store, region: &Region, refusal: R
         Refusal::Status(status) if status.code() == Code::ResourceExhausted => status.message().to_owned(),
         other => return other,
     };
-    match split::split_if_larger(store, region, MAX_BYTES, MAX_PAIRS).await {
-        Err(error) => error.into(),
+    let attempted_split = match split::split_if_larger(store, region, MAX_BYTES, MAX_PAIRS).await {
+        Ok(attempted) => attempted,
+        Err(error) => return error.into(),
+    };
+    if !attempted_split {
         // The region is small enough, so the request must name the same keys many times.
-        Ok(false) => Refusal::LimitReached(message),
-        // A split was attempted. If it has not taken effect, the client backs off and retries.
-        Ok(true) => match store.registry.get(region.id) {
-            Some(current) if current.epoch.version == region.epoch.version => {
-                convert::busy("the region is being split").into()
-            }
-            _ => store.stale_epoch_error(region),
-        },
+        return Refusal::LimitReached(message);
+    }
+    match store.registry.get(region.id) {
+        // The split has not taken effect yet. The client backs off and retries.
+        Some(current) if current.epoch.version == region.epoch.version => {
+            convert::busy("the region is being split").into()
+        }
+        _ => store.stale_epoch_error(region),
     }
 }

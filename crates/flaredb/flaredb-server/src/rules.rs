@@ -45,14 +45,14 @@ struct RuleSet {
 
 impl RuleSet {
     fn new(rules: own::Rules) -> RuleSet {
-        let mut current = RuleSet {
+        let mut rule_set = RuleSet {
             revision: rules.revision,
             ..RuleSet::default()
         };
         for rule in rules.databases {
             let id = KeyspaceId(rule.keyspace);
             for identity in &rule.identities {
-                current
+                rule_set
                     .keyspaces_by_identity
                     .entry(identity.clone())
                     .or_default()
@@ -60,9 +60,9 @@ impl RuleSet {
             }
             let limited = rule.quota_rps > 0;
             let bucket = limited.then(|| Mutex::new(TokenBucket::new(rule.quota_rps, now_ms())));
-            current.databases.insert(id, Database { rule, bucket });
+            rule_set.databases.insert(id, Database { rule, bucket });
         }
-        current
+        rule_set
     }
 }
 
@@ -134,13 +134,8 @@ impl Rules {
             let mut access = self.configured.access_for(&identity.path);
             if let Access::Some(keyspaces) = &mut access {
                 let current = self.current();
-                keyspaces.extend(
-                    current
-                        .keyspaces_by_identity
-                        .get(&identity.path)
-                        .into_iter()
-                        .flatten(),
-                );
+                let granted_by_rules = current.keyspaces_by_identity.get(&identity.path);
+                keyspaces.extend(granted_by_rules.into_iter().flatten());
             }
             return Ok(access);
         }
@@ -160,10 +155,10 @@ impl Rules {
 
     /// Sets this store's share of each database's rate limit, in proportion to the number of its regions that
     /// the store leads.
-    pub(crate) fn update_rate_shares(&self, led: &BTreeMap<KeyspaceId, usize>) {
+    pub(crate) fn update_rate_shares(&self, led_per_keyspace: &BTreeMap<KeyspaceId, usize>) {
         for (id, database) in &self.current().databases {
             if let Some(bucket) = &database.bucket {
-                let led_regions = led.get(id).copied().unwrap_or(0);
+                let led_regions = led_per_keyspace.get(id).copied().unwrap_or(0);
                 let rate = rate_share(
                     database.rule.quota_rps,
                     led_regions,
@@ -251,6 +246,7 @@ mod tests {
             full,
             regions: 2,
         };
+        // Database 3 is full and database 4 is not. Keyspace 0 has no rule.
         let new_rules = own::Rules {
             revision: 9,
             databases: vec![rule(3, true), rule(4, false)],
@@ -277,19 +273,20 @@ mod tests {
         assert!(check_quota(0, &tenant).is_ok());
         assert!(check_quota(3, &Access::All).is_ok());
 
-        // The rate limit has the same scope.
-        let count = |id, access| {
+        // The rate limit, too, applies only to its database and exempts a caller with full access.
+        let admitted_of_ten = |id, access| {
             (0..10)
                 .filter(|_| rules.check_rate_limit(&region(id), access).is_ok())
                 .count()
         };
-        assert!(count(3, &tenant) < 10);
-        assert_eq!(count(3, &Access::All), 10);
-        assert_eq!(count(0, &tenant), 10);
+        assert!(admitted_of_ten(3, &tenant) < 10);
+        assert_eq!(admitted_of_ten(3, &Access::All), 10);
+        assert_eq!(admitted_of_ten(0, &tenant), 10);
     }
 
     #[test]
     fn rules_survive_a_power_cut() {
+        // `begin` runs this test again under a tracer, which checks that all is synced at each `acknowledge`.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
@@ -308,11 +305,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let rules = Rules::load(dir.path(), &[]).unwrap();
         let mut caller = Extensions::new();
+        // A caller without a certificate is rejected.
         rules.access(&caller).unwrap_err();
         caller.insert(PeerIdentity {
             trust_domain: "hearth.internal".to_owned(),
             path: "tenant/acme".to_owned(),
         });
+        // The first rules grant the caller keyspace 3. The next ones grant it to someone else.
         for (identity, has_access) in [("tenant/acme", true), ("tenant/other", false)] {
             let rule = own::Rule {
                 keyspace: 3,
