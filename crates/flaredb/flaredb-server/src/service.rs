@@ -29,17 +29,18 @@ impl TikvService {
     }
 }
 
-/// Builds the response from a handler's result. A region error goes into the `region_error` field, which
-/// tells the client to refresh its routing.
+/// Builds a response of the type `kv::$response` from a handler's result. On success, `$reply` builds the
+/// response from `$value`. A region error goes into the `region_error` field, which tells the client to
+/// refresh its routing.
 macro_rules! respond {
-    ($outcome:expr, $kind:ident, |$value:pat_param| $reply:expr) => {
+    ($outcome:expr, $response:ident, |$value:pat_param| $reply:expr) => {
         match $outcome {
             Ok($value) => Ok(Response::new($reply)),
-            Err(Refusal::Region(error)) => Ok(Response::new(kv::$kind {
+            Err(Refusal::Region(error)) => Ok(Response::new(kv::$response {
                 region_error: Some(*error),
                 ..Default::default()
             })),
-            Err(Refusal::LimitReached(reason)) => Ok(Response::new(kv::$kind::refused(reason))),
+            Err(Refusal::LimitReached(reason)) => Ok(Response::new(kv::$response::refused(reason))),
             Err(Refusal::Status(status)) => Err(status),
         }
     };
@@ -64,7 +65,8 @@ fn check_cf(cf: &str) -> Result<(), Status> {
     }
 }
 
-/// Returns the pairs of a batch with their TTLs. A request has one TTL per pair, one for all pairs, or none.
+/// Returns the key, value and TTL of each pair in a batch. `request.ttls` has one TTL per pair or one for all
+/// pairs. If it is empty, `request.ttl` applies to all pairs.
 fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)>, Status> {
     let ttls = &request.ttls;
     let pairs = &request.pairs;
@@ -113,8 +115,9 @@ impl TikvService {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let put = vec![(request.key, request.value, request.ttl)];
-        let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), put).await;
+        let puts = vec![(request.key, request.value, request.ttl)];
+        let deletes = Vec::new();
+        let result = raw::write(&self.store, &access, request.context.as_ref(), deletes, puts).await;
         respond!(result, RawPutResponse, |()| kv::RawPutResponse::default())
     }
 
@@ -127,7 +130,8 @@ impl TikvService {
         check_cf(&request.cf)?;
         check_batch(request.pairs.len())?;
         let puts = with_ttls(&request)?;
-        let result = raw::write(&self.store, &access, request.context.as_ref(), Vec::new(), puts).await;
+        let deletes = Vec::new();
+        let result = raw::write(&self.store, &access, request.context.as_ref(), deletes, puts).await;
         respond!(
             result,
             RawBatchPutResponse,
@@ -142,8 +146,9 @@ impl TikvService {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        let keys = vec![request.key];
-        let result = raw::write(&self.store, &access, request.context.as_ref(), keys, Vec::new()).await;
+        let deletes = vec![request.key];
+        let puts = Vec::new();
+        let result = raw::write(&self.store, &access, request.context.as_ref(), deletes, puts).await;
         respond!(result, RawDeleteResponse, |()| kv::RawDeleteResponse::default())
     }
 
@@ -155,8 +160,9 @@ impl TikvService {
         let request = request.into_inner();
         check_cf(&request.cf)?;
         check_batch(request.keys.len())?;
-        let context = request.context.as_ref();
-        let result = raw::write(&self.store, &access, context, request.keys, Vec::new()).await;
+        let deletes = request.keys;
+        let puts = Vec::new();
+        let result = raw::write(&self.store, &access, request.context.as_ref(), deletes, puts).await;
         respond!(result, RawBatchDeleteResponse, |()| {
             kv::RawBatchDeleteResponse::default()
         })

@@ -15,7 +15,7 @@ use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flaredb_core::region::Region;
-use kv_engine::{Batch, Range, Snapshot};
+use kv_engine::{Batch, Keyspace, Range, Snapshot};
 use prost::Message;
 use raft_host::{MachineError, SnapshotSink, SnapshotSource};
 
@@ -24,6 +24,10 @@ use crate::tables::{StorageError, Tables, as_slices};
 const KIND_DESCRIPTION: u8 = 0;
 const KIND_END: u8 = 255;
 const FRAME_HEADER_BYTES: usize = 9;
+
+fn damaged() -> StorageError {
+    StorageError::Corrupt("snapshot")
+}
 
 fn write_frame(out: &mut BytesMut, kind: u8, key: &[u8], value: &[u8]) {
     out.put_u8(kind);
@@ -43,10 +47,10 @@ pub(crate) struct RegionSnapshotSource {
     /// The frame kind and iterator of the table being read.
     current_table: Option<(u8, Range)>,
     finished: bool,
-    /// For a planted bug: omits every n-th pair.
+    /// If set to n, every n-th pair is omitted. Tests inject this bug to prove that it is detected.
     skip_every: Option<u64>,
     /// Number of pairs read so far, for `skip_every`.
-    pairs: u64,
+    pairs_read: u64,
 }
 
 impl RegionSnapshotSource {
@@ -64,17 +68,17 @@ impl RegionSnapshotSource {
             current_table: None,
             finished: false,
             skip_every,
-            pairs: 0,
+            pairs_read: 0,
         }
     }
 
-    /// Appends frames until `out` has at least `max` bytes or the snapshot ends.
-    fn fill(&mut self, out: &mut BytesMut, max: usize) -> Result<(), StorageError> {
+    /// Appends frames until `out` has at least `target_bytes` bytes or the snapshot ends.
+    fn fill(&mut self, out: &mut BytesMut, target_bytes: usize) -> Result<(), StorageError> {
         if self.next_table.is_none() {
             write_frame(out, KIND_DESCRIPTION, &[], &self.region.encode_to_vec());
             self.next_table = Some(0);
         }
-        while out.len() < max && !self.finished {
+        while out.len() < target_bytes && !self.finished {
             let Some((kind, range)) = &mut self.current_table else {
                 self.open_next_table_or_finish(out)?;
                 continue;
@@ -84,8 +88,8 @@ impl RegionSnapshotSource {
                 continue;
             };
             let (key, value) = pair?;
-            self.pairs += 1;
-            let is_skipped = self.skip_every.is_some_and(|n| self.pairs.is_multiple_of(n));
+            self.pairs_read += 1;
+            let is_skipped = self.skip_every.is_some_and(|n| self.pairs_read.is_multiple_of(n));
             if !is_skipped {
                 write_frame(out, *kind, &key, &value);
             }
@@ -100,8 +104,8 @@ impl RegionSnapshotSource {
                 write_frame(out, KIND_END, &[], &[]);
                 self.finished = true;
             }
-            Some((keyspace, encoded)) => {
-                let range = Tables::table_bounds(&self.region.start, &self.region.end, *encoded);
+            Some((keyspace, has_encoded_keys)) => {
+                let range = Tables::table_bounds(&self.region.start, &self.region.end, *has_encoded_keys);
                 let range = self.snapshot.range(keyspace, as_slices(&range))?;
                 let frame_kind = u8::try_from(table_index + 1).unwrap_or(KIND_END);
                 self.current_table = Some((frame_kind, range));
@@ -113,13 +117,13 @@ impl RegionSnapshotSource {
 }
 
 impl SnapshotSource for RegionSnapshotSource {
-    fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, MachineError> {
+    fn next_chunk(&mut self, target_bytes: usize) -> Result<Option<Bytes>, MachineError> {
         if self.finished {
             return Ok(None);
         }
-        // Leave room for the last frame, which may go past `max`.
-        let mut out = BytesMut::with_capacity(max + max / 4);
-        self.fill(&mut out, max)?;
+        // Leave room for the last frame, which may go past `target_bytes`.
+        let mut out = BytesMut::with_capacity(target_bytes + target_bytes / 4);
+        self.fill(&mut out, target_bytes)?;
         Ok(Some(out.freeze()))
     }
 }
@@ -169,36 +173,36 @@ impl RegionSnapshotSink {
             if let Some((kind, _, value)) = take_frame(&mut buffer) {
                 return match Region::decode(value) {
                     Ok(region) if kind == KIND_DESCRIPTION && region.id == self.region => Ok(region),
-                    _ => Err(StorageError::Corrupt("snapshot")),
+                    _ => Err(damaged()),
                 };
             }
         }
-        Err(StorageError::Corrupt("snapshot"))
+        Err(damaged())
     }
 
-    /// Returns the local regions that `description` has absorbed. Returns `None` if any other local region overlaps
-    /// it; that region must be updated or removed before the snapshot can be installed.
+    /// Returns the local regions that the incoming region, `description`, has absorbed in merges.
+    ///
+    /// Returns `None` if any other local region overlaps the incoming one. That region must be updated or
+    /// removed before the snapshot can be installed.
     fn absorbed_regions(&self, description: &Region) -> Result<Option<Vec<Region>>, StorageError> {
-        let others = self.tables.regions()?.into_iter();
-        let (absorbed, others): (Vec<Region>, Vec<Region>) = others
-            .filter(|other| other.id != description.id)
-            .partition(|other| {
-                let is_frozen_for_target = other
-                    .merging
-                    .is_some_and(|merging| merging.target == description.id);
-                is_frozen_for_target && description.absorbed.contains(&other.id)
-            });
-        let blocked = others
-            .iter()
-            .any(|other| other.overlaps(&description.start, &description.end));
-        if blocked {
-            return Ok(None);
+        let mut absorbed = Vec::new();
+        for local in self.tables.regions()? {
+            if local.id == description.id {
+                continue;
+            }
+            let is_merging_into_incoming = local.merging.is_some_and(|merge| merge.target == description.id);
+            if is_merging_into_incoming && description.absorbed.contains(&local.id) {
+                absorbed.push(local);
+            } else if local.overlaps(&description.start, &description.end) {
+                return Ok(None);
+            }
         }
         Ok(Some(absorbed))
     }
 
-    /// Stages the deletion of everything that the snapshot of `description` replaces: the data in the region's
-    /// previous and new ranges, and the local regions that it has absorbed. Returns the IDs of those regions.
+    /// Adds to `batch` the deletion of everything that the snapshot of `description` replaces: the data in
+    /// the region's previous and new ranges, and the local regions that it has absorbed. Returns the IDs of
+    /// those regions.
     fn delete_replaced(
         &self,
         batch: &mut Batch,
@@ -210,9 +214,7 @@ impl RegionSnapshotSink {
         }
         self.tables
             .delete_data(batch, &description.start, &description.end);
-        let absorbed = self
-            .absorbed_regions(description)?
-            .ok_or(StorageError::Corrupt("snapshot"))?;
+        let absorbed = self.absorbed_regions(description)?.ok_or_else(damaged)?;
         for region in &absorbed {
             self.tables.delete_data(batch, &region.start, &region.end);
             self.tables.delete_region(batch, region);
@@ -220,16 +222,25 @@ impl RegionSnapshotSink {
         Ok(absorbed.iter().map(|region| region.id).collect())
     }
 
-    /// Replaces the local replica with the snapshot and syncs it. Everything is written in one batch, so a
+    /// Returns the table that the pair in a frame of this kind belongs to. Kind 1 is the first data table.
+    fn table_for_kind(&self, kind: u8) -> Result<&Keyspace, StorageError> {
+        let data_tables = self.tables.data_tables();
+        let table_index = usize::from(kind).checked_sub(1).ok_or_else(damaged)?;
+        let &(keyspace, _) = data_tables.get(table_index).ok_or_else(damaged)?;
+        Ok(keyspace)
+    }
+
+    /// Replaces the local replica, `previous`, with the snapshot. Everything is written in one batch, so a
     /// crash leaves either the old replica or the new one. Returns the region and the IDs of the local
-    /// regions that it has absorbed in merges. `sync` is false only when a test injects that bug.
+    /// regions that it has absorbed in merges.
+    ///
+    /// `sync` is false only when a test injects the bug of not syncing the installed snapshot.
     pub(crate) fn install(
         &self,
         previous: Option<&Region>,
-        index: u64,
+        applied_index: u64,
         sync: bool,
     ) -> Result<(Region, Vec<u64>), StorageError> {
-        let damaged = || StorageError::Corrupt("snapshot");
         let snapshot = self.tables.engine.snapshot()?;
         let prefix = self.region.to_be_bytes();
         let mut batch = Batch::new();
@@ -241,24 +252,24 @@ impl RegionSnapshotSink {
             let (_, chunk_bytes) = chunk?;
             buffer.extend_from_slice(&chunk_bytes);
             while let Some((kind, key, value)) = take_frame(&mut buffer) {
-                match (kind, &region) {
-                    _ if saw_end => return Err(damaged()),
-                    (KIND_DESCRIPTION, None) => {
-                        let description = Region::decode(value).map_err(|_| damaged())?;
-                        if description.id != self.region {
-                            return Err(damaged());
-                        }
-                        absorbed = self.delete_replaced(&mut batch, previous, &description)?;
-                        region = Some(description);
+                if saw_end {
+                    return Err(damaged());
+                }
+                let is_first_frame = region.is_none();
+                if is_first_frame {
+                    if kind != KIND_DESCRIPTION {
+                        return Err(damaged());
                     }
-                    (KIND_END, Some(_)) => saw_end = true,
-                    (table_number, Some(_)) => {
-                        let data = self.tables.data_tables();
-                        let table = usize::from(table_number).checked_sub(1).and_then(|i| data.get(i));
-                        let (keyspace, _) = table.ok_or_else(damaged)?;
-                        batch.put(keyspace, key, value);
+                    let description = Region::decode(value).map_err(|_| damaged())?;
+                    if description.id != self.region {
+                        return Err(damaged());
                     }
-                    (_, None) => return Err(damaged()),
+                    absorbed = self.delete_replaced(&mut batch, previous, &description)?;
+                    region = Some(description);
+                } else if kind == KIND_END {
+                    saw_end = true;
+                } else {
+                    batch.put(self.table_for_kind(kind)?, key, value);
                 }
             }
         }
@@ -268,7 +279,7 @@ impl RegionSnapshotSink {
 
         let region = region.ok_or_else(damaged)?;
         self.tables.put_region(&mut batch, &region);
-        self.tables.put_applied(&mut batch, region.id, index);
+        self.tables.put_applied(&mut batch, region.id, applied_index);
         self.tables.clear_tombstone(&mut batch, region.id);
         self.delete_staged_chunks(&mut batch);
         self.tables.engine.write(batch)?;

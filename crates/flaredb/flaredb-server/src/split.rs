@@ -1,5 +1,8 @@
 //! Measures the regions that this store leads, and splits those that are too large or receive too many
 //! requests.
+//!
+//! To *measure* a region is to scan it and count its bytes and keys. A scan is expensive, so it is repeated
+//! only after enough writes. Only regions within one database's keyspace are split.
 
 use std::time::Duration;
 
@@ -17,9 +20,9 @@ use crate::tables::{StorageError, Tables, as_slices};
 
 /// Maximum number of splits of one region per check. The rest follow in the next check.
 const MAX_SPLIT_KEYS: usize = 128;
-/// A region near a split limit is measured again after writes of more than the limit divided by this.
+/// A region near a split limit is measured again once the writes exceed the limit divided by this.
 const REMEASURE_LIMIT_DIVISOR: u64 = 8;
-/// A region under a size quota is measured again after writes of more than the quota divided by this.
+/// A region under a size quota is measured again once the writes exceed the quota divided by this.
 const REMEASURE_QUOTA_DIVISOR: u64 = 16;
 
 /// The thresholds above which a region is split, and the interval between checks.
@@ -48,12 +51,18 @@ pub(crate) async fn run(store: Store, pd: Pd, limits: SplitLimits, tasks: Tasks)
             () = tasks.stopping() => return Ok(()),
             () = sleep(limits.period) => {}
         }
-        let due =
-            |entry: &RegionEntry| needs_measurement(&store, entry, limits).then(|| entry.region.clone());
-        for region in filter_led_regions(&store, due) {
+
+        // Split by size.
+        let regions_to_measure = filter_led_regions(&store, |entry| {
+            needs_measurement(&store, entry, limits).then(|| entry.region.clone())
+        });
+        for region in regions_to_measure {
             measure_and_split(&store, &pd, region, limits).await?;
         }
-        for (region, median_key) in filter_led_regions(&store, |entry| hot_region_split(entry, limits)) {
+
+        // Split by load.
+        let hot_regions = filter_led_regions(&store, |entry| hot_region_split(entry, limits));
+        for (region, median_key) in hot_regions {
             split_at(&store, &pd, &region, vec![median_key]).await;
         }
     }
@@ -63,7 +72,10 @@ pub(crate) async fn run(store: Store, pd: Pd, limits: SplitLimits, tasks: Tasks)
 fn filter_led_regions<T>(store: &Store, pick: impl Fn(&RegionEntry) -> Option<T>) -> Vec<T> {
     let led = store.raft.led_groups();
     let entries = store.registry.lock();
-    led.iter().filter_map(|(id, _)| pick(entries.get(id)?)).collect()
+    led.iter()
+        .filter_map(|(id, _term)| entries.get(id))
+        .filter_map(pick)
+        .collect()
 }
 
 /// Returns whether a region has changed enough since its last measurement to be measured again.
@@ -82,14 +94,21 @@ fn needs_measurement(store: &Store, entry: &RegionEntry, limits: SplitLimits) ->
 
 /// Returns the region and its median requested key if it exceeds the request limit.
 fn hot_region_split(entry: &RegionEntry, limits: SplitLimits) -> Option<(Region, Bytes)> {
-    if limits.requests == 0 || entry.load.rate() <= limits.requests || entry.region.keyspace().is_none() {
+    let is_hot = limits.requests != 0 && entry.load.rate() > limits.requests;
+    if !is_hot || !is_splittable(&entry.region) {
         return None;
     }
-    Some((entry.region.clone(), entry.load.median_key(&entry.region)?))
+    let median_key = entry.load.median_key(&entry.region)?;
+    Some((entry.region.clone(), median_key))
 }
 
-/// Returns whether a region that was written to must be measured again for its database's size quota. Only a
-/// measurement discounts overwritten and deleted data.
+/// Returns whether the region is within one database's keyspace.
+fn is_splittable(region: &Region) -> bool {
+    region.keyspace().is_some()
+}
+
+/// Returns whether a region that was written to must be measured again for its database's size quota. Between
+/// measurements every write counts as growth, even if it overwrites or deletes data.
 fn quota_needs_measurement(store: &Store, entry: &RegionEntry) -> bool {
     match store.rules.size_quota(&entry.region) {
         Some((quota_bytes, is_full)) => {
@@ -119,7 +138,7 @@ async fn measure_and_split(
         entry.keys = measurement.keys;
         entry.measured = true;
     }
-    if measurement.split_keys.is_empty() || region.keyspace().is_none() {
+    if measurement.split_keys.is_empty() || !is_splittable(&region) {
         return Ok(());
     }
     split_at(store, pd, &region, measurement.split_keys).await;
@@ -141,7 +160,7 @@ pub(crate) async fn split_if_larger(
         period: Duration::ZERO,
     };
     let split_keys = measure_blocking(store, region, limits).await?.split_keys;
-    if split_keys.is_empty() || region.keyspace().is_none() {
+    if split_keys.is_empty() || !is_splittable(region) {
         return Ok(false);
     }
     split_at(store, &store.pd, region, split_keys).await;
@@ -194,30 +213,29 @@ fn measure(tables: &Tables, region: &Region, limits: SplitLimits) -> Result<Meas
     let mut measurement = Measurement::default();
     let max_part_bytes = limits.bytes / 2 + 1;
     let max_part_keys = limits.keys / 2 + 1;
-    // Splits fall only between user keys, so all versions of a key stay together. A region has either raw or
-    // transactional data. Long transactional values are in `default`, separate from their write records, and
-    // count only as bytes.
-    for (keyspace, encoded) in [
-        (&tables.raw, false),
-        (&tables.write, true),
-        (&tables.default, true),
-    ] {
-        let is_value_table = keyspace == &tables.default;
-        let range = Tables::table_bounds(&region.start, &region.end, encoded);
+    // A region has either raw or transactional data. Long transactional values are in `default`, separate
+    // from their write records, and count only as bytes.
+    let raw_tables = [(&tables.raw, false)];
+    let txn_tables = [(&tables.write, true), (&tables.default, true)];
+    for (table, has_encoded_keys) in raw_tables.into_iter().chain(txn_tables) {
+        let is_value_table = table == &tables.default;
+        let range = Tables::table_bounds(&region.start, &region.end, has_encoded_keys);
         let mut last_user_key = Bytes::new();
         let mut part_bytes = 0;
         let mut part_keys = 0;
-        for pair in snapshot.range(keyspace, as_slices(&range))? {
+        for pair in snapshot.range(table, as_slices(&range))? {
             let (key, value) = pair?;
             let size = (key.len() + value.len()) as u64;
-            let user_key = if encoded {
+            let user_key = if has_encoded_keys {
                 let (decoded, _timestamp) = keys::decode(&key).map_err(|_| StorageError::Corrupt("key"))?;
                 decoded
             } else {
                 key
             };
             let is_part_full = part_bytes >= max_part_bytes || part_keys >= max_part_keys;
-            if is_part_full && user_key != last_user_key && user_key > region.start {
+            // Splits fall only between user keys, so that all versions of a key stay together.
+            let can_split_here = user_key != last_user_key && user_key > region.start;
+            if is_part_full && can_split_here {
                 if measurement.split_keys.len() < MAX_SPLIT_KEYS {
                     measurement.split_keys.push(user_key.clone());
                 }
@@ -233,6 +251,8 @@ fn measure(tables: &Tables, region: &Region, limits: SplitLimits) -> Result<Meas
             }
         }
     }
+
+    // Each table has contributed its own ascending run of split keys.
     measurement.split_keys.sort();
     measurement.split_keys.dedup();
     if measurement.bytes <= limits.bytes && measurement.keys <= limits.keys {

@@ -44,19 +44,20 @@ const MAX_CONNECTIONS: usize = 4096;
 /// Maximum size of a gRPC message. It is far above the largest write, because one message carries many
 /// requests, and an oversized message ends its stream along with all other requests on it.
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
-/// Time for requests to finish at shutdown. It always runs out, because the streams from other stores never
-/// end.
+/// Time for requests to finish at shutdown. A shutdown always waits this long, because the streams from other
+/// stores never end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to get a store ID from the placement driver.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Length of a Raft tick. It is long because ten heartbeats per second for each region would be most of an
-/// idle store's work.
+/// Length of a Raft tick. A shorter tick would mean more heartbeats for each region, and those would be most
+/// of an idle store's work.
 const TICK: Duration = Duration::from_millis(200);
 const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 4;
 const LEASE_TICKS: u64 = 6;
 const REQUEST_TIMEOUT_TICKS: u64 = 25;
 const MEMTABLE_BYTES: u64 = 8 << 20;
+// Lower bounds for the configured intervals of two periodic tasks.
 const MIN_SPLIT_CHECK_MS: u64 = 100;
 const MIN_SWEEP_MS: u64 = 1_000;
 
@@ -106,67 +107,76 @@ impl From<StorageError> for ServerError {
 /// The returned error covers only startup. A later error fails one of the group's critical tasks.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
-        let identity = Identity::load(&config.tls)?;
-        let found = identity.local_identity().path;
-        if found != STORE_IDENTITY {
-            return Err(ServerError::Identity { found });
+        let tls_identity = Identity::load(&config.tls)?;
+        let tls_name = tls_identity.local_identity().path;
+        if tls_name != STORE_IDENTITY {
+            return Err(ServerError::Identity { found: tls_name });
         }
         let listener = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
 
-        // Load the store's ID. A new store must get one from the placement driver first.
+        // Load the IDs of the store, its disk and its cluster. A new store must register with the placement
+        // driver first.
         let dir = config.service.data_dir.clone();
-        let data_dir_error = |path: PathBuf| move |source| ServerError::DataDir { path, source };
-        let mut file = identity::load(&dir, rand::random()).map_err(data_dir_error(dir.join("store")))?;
-        let pd = Pd::connect(&config.flaredb.pd, Some(identity.clone()))?;
-        let mut join = JoinRequest {
+        let file_error = |name: &str, source| ServerError::DataDir {
+            path: dir.join(name),
+            source,
+        };
+        let disk_id_if_new = rand::random();
+        let mut ids = identity::load(&dir, disk_id_if_new).map_err(|error| file_error("store", error))?;
+        let pd = Pd::connect(&config.flaredb.pd, Some(tls_identity.clone()))?;
+        let mut join_request = JoinRequest {
             name: config.flaredb.store.clone(),
-            disk: file.disk,
+            disk: ids.disk,
             address: config.flaredb.address(config.service.address),
-            store: file.store,
+            store: ids.store,
             zone: config.flaredb.zone.clone(),
         };
-        let addresses = Addresses::default();
-        if file.store == 0 {
-            let Some(reply) = register_store(&pd, &join, &tasks).await? else {
+        let is_new_store = ids.store == 0;
+        if is_new_store {
+            let Some(reply) = register_store(&pd, &join_request, &tasks).await? else {
+                // The process is shutting down.
                 return Ok(());
             };
-            file.store = reply.store;
-            file.cluster = reply.cluster;
-            identity::save(&dir, &file).map_err(data_dir_error(dir.join("store")))?;
-            join.store = file.store;
+            ids.store = reply.store;
+            ids.cluster = reply.cluster;
+            identity::save(&dir, &ids).map_err(|error| file_error("store", error))?;
+            join_request.store = ids.store;
         }
 
         // Open the stored state.
+        let addresses = Addresses::default();
         let (outbox, receivers) = Outbox::new(addresses.clone());
-        let opened = open(&config, &file, outbox, &addresses).await?;
-        let rules = Rules::load(&dir, &config.flaredb.access).map_err(data_dir_error(dir.join("rules")))?;
+        let opened = open(&config, &ids, outbox, &addresses).await?;
+        let rules = Rules::load(&dir, &config.flaredb.access).map_err(|error| file_error("rules", error))?;
         let store = Store::new(StoreInner {
-            id: file.store,
-            cluster: file.cluster,
+            id: ids.store,
+            cluster: ids.cluster,
             tables: opened.tables,
             registry: opened.registry,
             raft: opened.raft,
             rules,
             pd: pd.clone(),
-            txn_resolver: LockResolver::new(pd.clone(), Some(identity.clone())),
+            txn_resolver: LockResolver::new(pd.clone(), Some(tls_identity.clone())),
             metrics: Metrics::default(),
             waiters: Waiters::default(),
             writes: WriteGate::new(),
             checked_keys: AtomicU64::new(0),
         });
-        let sender = Sender {
-            cluster: file.cluster,
-            store: file.store,
+        // The IDs by which this store identifies itself to other stores.
+        let local_sender = Sender {
+            cluster: ids.cluster,
+            store: ids.store,
         };
         let health = Health::new(&config.service.name);
         store.metrics.register(&health);
+
         // Raft, the router and the listener must keep running during shutdown until leadership has been
         // transferred.
         let transport_tasks = tasks.dependency_group();
         supervise_raft(&transport_tasks, &store, &health);
         let router = Router {
-            sender,
-            identity: identity.clone(),
+            sender: local_sender,
+            identity: tls_identity.clone(),
             addresses: addresses.clone(),
             raft: store.raft.clone(),
             tasks: transport_tasks.clone(),
@@ -177,20 +187,20 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             store: store.clone(),
             addresses: addresses.clone(),
             pd: pd.clone(),
-            running: opened.running,
+            running: opened.running_groups,
             campaigns: BTreeMap::new(),
             leaderless_cursor: 0,
             hibernating_cursor: 0,
         };
-        let merger = Merger::new(store.clone(), identity.clone(), addresses.clone());
-        crate::rebuild::spawn(&tasks, store.clone(), join.clone(), dir.clone());
+        let merger = Merger::new(store.clone(), tls_identity.clone(), addresses.clone());
+        crate::rebuild::spawn(&tasks, store.clone(), join_request.clone(), dir.clone());
         let heartbeat = HeartbeatTask {
             store: store.clone(),
             pd: pd.clone(),
             addresses,
-            identity: identity.clone(),
-            join,
-            cluster: file.cluster,
+            identity: tls_identity.clone(),
+            join: join_request,
+            cluster: ids.cluster,
             data_dir: dir,
             region_max_bytes: config.flaredb.region_max_bytes,
             region_max_keys: config.flaredb.region_max_keys,
@@ -207,14 +217,14 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             &transport_tasks,
             listener,
             &config,
-            identity,
+            tls_identity,
             store,
-            sender,
+            local_sender,
             health,
         )
         .await;
         tracing::info!(
-            store = file.store,
+            store = ids.store,
             name = config.flaredb.store,
             "FlareDB store started"
         );
@@ -237,6 +247,7 @@ async fn register_store(
         };
         match joined {
             Ok(reply) if reply.store != 0 => return Ok(Some(reply)),
+            // The reply has no store ID, so ask again.
             Ok(_) => {}
             Err(flaredb_client::Error::Refused(reason) | flaredb_client::Error::Invalid(reason)) => {
                 return Err(ServerError::Refused(reason));
@@ -261,7 +272,8 @@ struct OpenedStorage {
     tables: Tables,
     registry: std::sync::Arc<RegionRegistry>,
     raft: HostHandle,
-    running: BTreeSet<u64>,
+    /// The IDs of the Raft groups that were started, one for each local region.
+    running_groups: BTreeSet<u64>,
 }
 
 /// Opens the engine and the Raft log. Both may replay for a long time, so this runs on a blocking thread.
@@ -281,20 +293,26 @@ async fn open(
     } else {
         0
     };
-    let sleep_ticks = (!sleep_after.is_zero()).then(|| ticks(sleep_after));
-    let engine = EngineConfig {
+    // A Raft group hibernates after it has been idle for this long. Zero disables hibernation.
+    let sleep_ticks = if sleep_after.is_zero() {
+        None
+    } else {
+        Some(ticks(sleep_after))
+    };
+    let engine_config = EngineConfig {
         cache_bytes: config.flaredb.cache_bytes,
         memtable_bytes: MEMTABLE_BYTES,
         ..EngineConfig::default()
     };
     let opened = tokio::task::spawn_blocking(move || {
-        let state = dir.join("state");
-        let engine = Engine::open(&state, &engine).map_err(StorageError::from)?;
+        let engine = Engine::open(&dir.join("state"), &engine_config).map_err(StorageError::from)?;
         let tables = Tables::open(engine)?;
+        // A recovery from a lost quorum may have needed this restart. Complete it before any group opens.
         crate::rebuild::finish(&dir, node, &tables).map_err(|error| ServerError::State(error.to_string()))?;
+
         let registry = std::sync::Arc::new(RegionRegistry::default());
         let regions = tables.regions()?;
-        let running = regions.iter().map(|region| region.id).collect();
+        let running_groups = regions.iter().map(|region| region.id).collect();
         let groups = regions
             .iter()
             .map(|region| groups::config(region, &tables, &registry, &addresses))
@@ -302,6 +320,7 @@ async fn open(
         let host = HostConfig {
             node,
             log_dir: dir.join("raft"),
+            // A new number for each start keeps request IDs unique across restarts.
             incarnation: rand::random(),
             seed: rand::random(),
             tick: TICK,
@@ -320,7 +339,7 @@ async fn open(
             tables,
             registry,
             raft,
-            running,
+            running_groups,
         })
     });
     opened
@@ -328,8 +347,8 @@ async fn open(
         .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
 }
 
-/// Spawns a critical task that fails when the Raft host stops unexpectedly, which ends the process. At
-/// shutdown it stops the host.
+/// Spawns a critical task that watches the Raft host. If the host stops unexpectedly, the task fails and so
+/// ends the process. At shutdown, the task stops the host.
 fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health) {
     let stop = tasks.clone();
     let raft = store.raft.clone();
@@ -360,6 +379,7 @@ fn supervise_raft(tasks: &Tasks, store: &Store, health: &Health) {
     });
 }
 
+/// Spawns the tasks that route Raft messages, manage Raft groups, and report to the placement driver.
 fn spawn_cluster_tasks(
     tasks: &Tasks,
     router: Router,
@@ -439,7 +459,7 @@ async fn spawn_server(
         TikvServer::new(ApiV1Adapter(TikvService { store })).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let routes = Routes::new(clients)
         .add_service(ContentServer::new(content))
-        // After a failed request client-go does not use a store again until this says SERVING.
+        // After a failed request, TiKV's Go client avoids a store until this service reports SERVING.
         .add_service(health::grpc("tikvpb.Tikv", tasks).await)
         .add_service(PeerServer::new(peers).max_decoding_message_size(MAX_FRAME_BYTES));
     health.set_ready();

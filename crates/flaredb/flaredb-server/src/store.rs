@@ -114,7 +114,7 @@ impl Store {
     }
 
     /// Returns the current term if this store believes that it leads the region. Otherwise the error holds
-    /// the leader, if known.
+    /// the ID of the store that leads it, if known.
     pub(crate) fn leader_term(&self, region: u64) -> Result<u64, Option<u64>> {
         let Some(watch) = self.raft.leader(region) else {
             return Err(None);
@@ -123,13 +123,20 @@ impl Store {
         if info.role == Role::Leader {
             Ok(info.term)
         } else {
-            Err(info.leader.filter(|id| *id != self.id))
+            Err(self.leader_hint(info.leader))
         }
+    }
+
+    /// Returns the leader that a `NotLeader` error names. This store never names itself, because the client
+    /// should try another store.
+    fn leader_hint(&self, leader: Option<u64>) -> Option<u64> {
+        leader.filter(|id| *id != self.id)
     }
 
     /// Returns the key mode and keyspace of the region that a request names, if it has a replica here.
     pub(crate) fn keyspace_of(&self, context: Option<&Context>) -> Option<(Mode, KeyspaceId)> {
-        self.registry.lock().get(&context?.region_id)?.region.keyspace()
+        let region_id = context?.region_id;
+        self.registry.lock().get(&region_id)?.region.keyspace()
     }
 
     /// Returns the region that a request targets, after checking the cluster and store IDs, authorization,
@@ -154,6 +161,7 @@ impl Store {
         if requested_store != 0 && requested_store != self.id {
             return Err(convert::store_not_match(requested_store, self.id).into());
         }
+
         let id = context.region_id;
         let region = self
             .registry
@@ -168,19 +176,24 @@ impl Store {
         if region.merging.is_some() {
             return Err(convert::busy("the region is being merged").into());
         }
+
         match self.leader_term(id) {
-            // Followers may serve replica reads and stale reads. A stale read gets the current state, which
-            // includes all older versions.
-            Err(leader) if !context.replica_read && !context.stale_read => {
-                Err(convert::not_leader(id, leader).into())
+            Ok(term) => {
+                // A term of 0 means that the client did not set it. Being one term behind is tolerated.
+                let is_term_stale = context.term != 0 && context.term < term.saturating_sub(1);
+                if is_term_stale {
+                    return Err(convert::stale_command().into());
+                }
             }
-            // Reject a request whose term is more than one behind. A term of 0 means that the client did not
-            // set it.
-            Ok(term) if context.term != 0 && context.term < term.saturating_sub(1) => {
-                Err(convert::stale_command().into())
+            Err(leader) => {
+                // A stale read asks for an older version. The current state includes all older versions.
+                let may_use_follower = context.replica_read || context.stale_read;
+                if !may_use_follower {
+                    return Err(convert::not_leader(id, leader).into());
+                }
             }
-            _ => Ok(region),
         }
+        Ok(region)
     }
 
     /// Returns an `EpochNotMatch` error with the current region and its right neighbour, which may have been
@@ -188,11 +201,10 @@ impl Store {
     pub(crate) fn stale_epoch_error(&self, region: &Region) -> Refusal {
         let current = self.registry.get(region.id).unwrap_or_else(|| region.clone());
         let mut regions = vec![current.clone()];
-        let next = self.registry.matching(|r| r.start == current.end).pop();
-        if let Some(next) = next
-            && !current.end.is_empty()
-        {
-            regions.push(next);
+        let right_neighbour = self.registry.matching(|other| other.start == current.end).pop();
+        let is_last_region = current.end.is_empty();
+        if !is_last_region && let Some(right_neighbour) = right_neighbour {
+            regions.push(right_neighbour);
         }
         convert::epoch_not_match(&regions).into()
     }
@@ -236,7 +248,7 @@ impl Store {
         match self.raft.read_barrier(id).await {
             Ok(()) => {}
             Err(ReadError::TimedOut { leader }) => {
-                return Err(convert::not_leader(id, leader.filter(|l| *l != self.id)).into());
+                return Err(convert::not_leader(id, self.leader_hint(leader)).into());
             }
             Err(ReadError::Busy) => return Err(convert::busy("too many pending reads").into()),
             Err(ReadError::NoGroup(_)) => return Err(convert::region_not_found(id).into()),
@@ -286,7 +298,7 @@ impl Store {
         let applied = match self.raft.propose(region.id, data).await {
             Ok(applied) => applied,
             Err(ProposeError::NotLeader { leader }) => {
-                return Err(convert::not_leader(region.id, leader.filter(|l| *l != self.id)).into());
+                return Err(convert::not_leader(region.id, self.leader_hint(leader)).into());
             }
             Err(ProposeError::Dropped) => return Err(convert::not_leader(region.id, None).into()),
             Err(ProposeError::Busy) => return Err(convert::busy("too many pending writes").into()),
@@ -305,7 +317,8 @@ impl Store {
         if outcome.stale {
             return Err(self.stale_epoch_error(region));
         }
-        if !outcome.refused.is_empty() {
+        let is_refused = !outcome.refused.is_empty();
+        if is_refused {
             return Err(Status::failed_precondition(outcome.refused).into());
         }
         Ok(outcome)

@@ -26,11 +26,14 @@ const MAX_BATCHES: usize = 256;
 /// The regions that had no value with a TTL, by ID. A region is not scanned again until its state changes.
 type RegionsWithoutTtl = BTreeMap<u64, ScannedState>;
 
-/// The state of a region at the time of a scan.
+/// The state of a region at the time of a scan. While it stays the same, the region's data is unchanged.
 #[derive(PartialEq, Eq)]
 struct ScannedState {
+    /// The Raft term in which this store led the region.
     term: u64,
+    /// The region's version, which changes with each split or merge.
     version: u64,
+    /// Number of write batches applied to the region.
     writes: u64,
 }
 
@@ -43,7 +46,10 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
             () = tasks.stopping() => return Ok(()),
             () = sleep(period) => {}
         }
-        let previous = std::mem::take(&mut without_ttl);
+
+        // Delete expired raw values. The map is rebuilt in each sweep, so that it drops the regions that
+        // this store no longer leads.
+        let previously_without_ttl = std::mem::take(&mut without_ttl);
         for (id, term) in store.raft.led_groups() {
             if tasks.is_stopping() {
                 return Ok(());
@@ -63,7 +69,7 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
             if !is_raw {
                 continue;
             }
-            if previous.get(&id) == Some(&state) {
+            if previously_without_ttl.get(&id) == Some(&state) {
                 without_ttl.insert(id, state);
                 continue;
             }
@@ -72,6 +78,8 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
                 without_ttl.insert(id, state);
             }
         }
+
+        // Garbage-collect old versions of transactional data.
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
             result = collector.run_round() => result?,
@@ -83,8 +91,11 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
 async fn delete_expired(store: &Store, region: &Region) -> Result<bool, StorageError> {
     let scan_store = store.clone();
     let scan_region = region.clone();
-    let scan = tokio::task::spawn_blocking(move || find_expired(&scan_store, &scan_region)).await;
-    let (expired_keys, has_ttl) = scan.map_err(|_| StorageError::Corrupt("look for ended values"))??;
+    let scan = tokio::task::spawn_blocking(move || find_expired(&scan_store, &scan_region));
+    let scan_result = scan
+        .await
+        .map_err(|_| StorageError::Corrupt("look for ended values"))?;
+    let (expired_keys, has_ttl) = scan_result?;
     for keys in expired_keys.chunks(MAX_BATCH_KEYS) {
         let action = CommandAction::Expire(Expire { keys: keys.to_vec() });
         if let Err(refusal) = store.write(region, action).await {

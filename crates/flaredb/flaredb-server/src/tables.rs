@@ -13,6 +13,9 @@
 //!   incoming  region ID, chunk number -> chunk of a snapshot that is being received
 //! ```
 //!
+//! An *encoded* key is a user key in a form that keeps its sort order when a timestamp is appended. `!ts` is
+//! the bitwise complement of a timestamp, so that newer versions sort first.
+//!
 //! Regions do not overlap, so all regions of a store share these tables, and a split moves no data.
 
 use std::ops::Bound;
@@ -109,10 +112,9 @@ impl Tables {
         ]
     }
 
-    /// Returns the bounds of a range of user keys in a data table. `encoded` says whether the table's keys
-    /// are encoded.
-    pub(crate) fn table_bounds(start: &[u8], end: &[u8], encoded: bool) -> KeyBounds {
-        if encoded {
+    /// Returns the bounds of a range of user keys in a data table.
+    pub(crate) fn table_bounds(start: &[u8], end: &[u8], has_encoded_keys: bool) -> KeyBounds {
+        if has_encoded_keys {
             key_bounds(&encode_boundary(start), &encode_boundary(end))
         } else {
             key_bounds(start, end)
@@ -120,8 +122,8 @@ impl Tables {
     }
 
     pub(crate) fn delete_data(&self, batch: &mut Batch, start: &[u8], end: &[u8]) {
-        for (keyspace, encoded) in self.data_tables() {
-            let range = Tables::table_bounds(start, end, encoded);
+        for (keyspace, has_encoded_keys) in self.data_tables() {
+            let range = Tables::table_bounds(start, end, has_encoded_keys);
             batch.delete_range(keyspace, as_slices(&range));
         }
     }
@@ -174,16 +176,15 @@ impl Tables {
         let mut ids = Vec::new();
         for pair in snapshot.prefix(&self.meta, &[TOMBSTONE_PREFIX])? {
             let (key, _) = pair?;
-            let id = key.get(1..).and_then(|id| id.try_into().ok());
-            ids.push(u64::from_be_bytes(
-                id.ok_or(StorageError::Corrupt("number of a region"))?,
-            ));
+            let id_bytes = key.get(1..).and_then(|after_prefix| after_prefix.try_into().ok());
+            let id_bytes = id_bytes.ok_or(StorageError::Corrupt("number of a region"))?;
+            ids.push(u64::from_be_bytes(id_bytes));
         }
         Ok(ids)
     }
 
-    /// Returns the region's description, or that of the region which absorbed it. The engine is synced after
-    /// the read, because other stores decide merges on this result and a crash must not undo it.
+    /// Returns the description of the region, or of the region that absorbed it in a merge. The engine is
+    /// synced after the read, because other stores decide merges on this result and a crash must not undo it.
     pub(crate) fn durable_region(&self, id: u64) -> Result<Option<Region>, StorageError> {
         let description = match self.region_in(&self.engine.snapshot()?, id)? {
             Some(region) => Some(region),
@@ -213,15 +214,14 @@ impl Tables {
     }
 
     pub(crate) fn applied_index(&self, region: u64) -> Result<u64, StorageError> {
-        match self.engine.get(&self.meta, &meta_key(APPLIED_PREFIX, region))? {
-            None => Ok(0),
-            Some(bytes) => {
-                let bytes = bytes.as_ref().try_into();
-                Ok(u64::from_be_bytes(
-                    bytes.map_err(|_| StorageError::Corrupt("applied index"))?,
-                ))
-            }
-        }
+        let Some(stored) = self.engine.get(&self.meta, &meta_key(APPLIED_PREFIX, region))? else {
+            return Ok(0);
+        };
+        let bytes = stored
+            .as_ref()
+            .try_into()
+            .map_err(|_| StorageError::Corrupt("applied index"))?;
+        Ok(u64::from_be_bytes(bytes))
     }
 
     pub(crate) fn is_bootstrapped(&self) -> Result<bool, StorageError> {
@@ -248,11 +248,13 @@ mod tests {
 
     #[test]
     fn the_first_regions_and_a_reported_region_survive_a_power_cut() {
+        // The test runs again under `strace`, which checks that each acknowledged step is durable.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
 
-        // fjall writes this file while it creates a keyspace, which holds nothing yet.
+        // The engine (fjall) writes this file while it creates a keyspace. The keyspace is still empty then,
+        // so the order in which those writes reach the disk does not matter.
         scenario.allow_any_order("keyspaces/*/current");
         let engine = Engine::open(&scenario.dir().join("state"), &EngineConfig::default()).unwrap();
         let tables = Tables::open(engine).unwrap();

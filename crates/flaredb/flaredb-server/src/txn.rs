@@ -5,6 +5,7 @@
 //! keys that the transaction has locked.
 //!
 //! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
+//! kvproto shows a sealed lock as `use_async_commit`. Its requests call timestamps *versions*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,17 +42,17 @@ const DESTROY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of regions that are emptied concurrently.
 const MAX_CONCURRENT_DESTROYS: usize = 256;
 
-/// Proposes a transaction command and waits until it is applied. Then wakes the requests that wait for locks
-/// it may have released.
+/// Proposes a transaction command and waits until it is applied. The command may have released locks, so the
+/// requests that wait for those locks are then woken.
 pub(crate) async fn propose_txn(
     store: &Store,
     region: &Region,
     action: TxnAction,
 ) -> Result<TxnOutcome, Refusal> {
-    let holders = lock_wait::may_release(&action);
+    let releasing_txns = lock_wait::may_release(&action);
     let command = TxnCommand { action: Some(action) };
     let outcome = store.write(region, CommandAction::Txn(command)).await?;
-    store.waiters.releases.notify(&holders);
+    store.waiters.releases.notify(&releasing_txns);
     outcome
         .txn
         .ok_or_else(|| Status::internal("the state machine did not answer").into())
@@ -69,8 +70,8 @@ fn admit_keys(
     Ok(region)
 }
 
-/// Fails unless the keys that decide a transaction's outcome are in the region's keyspace. A client that
-/// encounters a lock looks up those keys, and so does the store when it resolves old transactions.
+/// Fails unless the keys that decide a transaction's outcome (its primary key, and the secondary keys of an
+/// async commit) are in the region's keyspace. Whoever resolves a lock must be able to look up those keys.
 fn check_same_keyspace<'a>(
     region: &Region,
     deciding_keys: impl IntoIterator<Item = &'a Bytes>,
@@ -118,12 +119,8 @@ pub(crate) async fn cleanup(
     access: &Access,
     request: kv::CleanupRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let region = admit_keys(
-        store,
-        access,
-        request.context.as_ref(),
-        std::slice::from_ref(&request.key),
-    )?;
+    let key = std::slice::from_ref(&request.key);
+    let region = admit_keys(store, access, request.context.as_ref(), key)?;
     let action = TxnAction::Cleanup(Cleanup {
         key: request.key,
         start_ts: request.start_version,
@@ -132,6 +129,7 @@ pub(crate) async fn cleanup(
     propose_txn(store, &region, action).await
 }
 
+/// Extends the TTL of a transaction's primary lock, and raises the lock's `min_commit_ts` if requested.
 pub(crate) async fn heart_beat(
     store: &Store,
     access: &Access,
@@ -140,17 +138,19 @@ pub(crate) async fn heart_beat(
     let primary = std::slice::from_ref(&request.primary_lock);
     let region = admit_keys(store, access, request.context.as_ref(), primary)?;
     let lock = store.read_applied(|mvcc| mvcc.lock(&request.primary_lock))?;
-    // A `min_commit_ts` of 0 means that the transaction does not support raising it.
-    if lock.is_some_and(|lock| lock.min_commit_ts != 0 && lock.min_commit_ts < request.min_commit_ts) {
-        // Raise the lock's `min_commit_ts` by checking its status, as a reader just below the requested
-        // timestamp would.
-        let push = CheckStatus {
+    // A lock whose `min_commit_ts` is 0 does not support raising it.
+    let must_raise_min_commit_ts =
+        lock.is_some_and(|lock| lock.min_commit_ts != 0 && lock.min_commit_ts < request.min_commit_ts);
+    if must_raise_min_commit_ts {
+        // The heartbeat command cannot do this, but a status check can: it raises `min_commit_ts` to just
+        // above the caller's timestamp. So check as a reader just below the requested timestamp.
+        let check = CheckStatus {
             primary: request.primary_lock.clone(),
             start_ts: request.start_version,
             caller_start_ts: request.min_commit_ts - 1,
             ..CheckStatus::default()
         };
-        propose_txn(store, &region, TxnAction::Check(push)).await?;
+        propose_txn(store, &region, TxnAction::Check(check)).await?;
     }
     let action = TxnAction::HeartBeat(HeartBeat {
         primary: request.primary_lock,
@@ -167,7 +167,7 @@ pub(crate) async fn check_status(
 ) -> Result<TxnOutcome, Refusal> {
     let primary = std::slice::from_ref(&request.primary_key);
     let region = admit_keys(store, access, request.context.as_ref(), primary)?;
-    let action = TxnAction::Check(CheckStatus {
+    let check = TxnAction::Check(CheckStatus {
         primary: request.primary_key.clone(),
         start_ts: request.lock_ts,
         caller_start_ts: request.caller_start_ts,
@@ -176,7 +176,11 @@ pub(crate) async fn check_status(
         for_pessimistic: request.resolving_pessimistic_lock,
         verify_primary: request.verify_is_primary,
     });
-    let status = propose_txn(store, &region, action.clone()).await?;
+    let status = propose_txn(store, &region, check.clone()).await?;
+
+    // An expired lock that is sealed may belong to a committed transaction, so the check leaves it in place.
+    // But `force_sync_commit` means that the caller has seen an unsealed lock of this transaction. The sealed
+    // locks therefore do not commit it, and it must be rolled back here.
     let lock_ttl_ms = status.number;
     let is_expired =
         physical_ms(request.lock_ts).saturating_add(lock_ttl_ms) < physical_ms(request.current_ts);
@@ -185,8 +189,7 @@ pub(crate) async fn check_status(
     if !must_roll_back {
         return Ok(status);
     }
-    // `force_sync_commit` means that the caller has seen an ordinary lock of this transaction. The sealed
-    // locks therefore do not commit it, and it can be rolled back once it has expired.
+
     let rollback = Rollback {
         keys: vec![request.primary_key],
         start_ts: request.lock_ts,
@@ -194,7 +197,7 @@ pub(crate) async fn check_status(
     let mut outcome = propose_txn(store, &region, TxnAction::Rollback(rollback)).await?;
     if !outcome.errors.is_empty() {
         // The transaction was committed in the meantime, so return its new status.
-        return propose_txn(store, &region, action).await;
+        return propose_txn(store, &region, check).await;
     }
     outcome.set_action(kv::Action::TtlExpireRollback);
     Ok(outcome)
@@ -206,7 +209,8 @@ pub(crate) async fn check_secondaries(
     request: kv::CheckSecondaryLocksRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
-    // The check shares the `Rollback` message. It rolls back only a key that is not validly locked or committed.
+    // The check needs the same arguments as a rollback, and so shares its message type. It rolls back only
+    // the keys that the transaction has neither validly locked nor committed.
     let action = TxnAction::Secondaries(Rollback {
         keys: request.keys,
         start_ts: request.start_version,
@@ -248,6 +252,7 @@ pub(crate) async fn delete_range(
 ) -> Result<(), Refusal> {
     let region = store.admit(request.context.as_ref(), access, Mode::Txn)?;
     let (start, end) = region.clip(&request.start_key, &request.end_key);
+    // An empty `end` means that the range has no upper bound.
     let is_empty_range = !end.is_empty() && start >= end;
     if is_empty_range || request.notify_only {
         return Ok(());
@@ -266,8 +271,8 @@ pub(crate) async fn destroy_range(
     request: &kv::UnsafeDestroyRangeRequest,
 ) -> Result<(), Refusal> {
     let invalid_key = |e: keys::KeyError| Status::invalid_argument(e.to_string());
-    let (mode, id) = keys::keyspace_of(&request.start_key).map_err(invalid_key)?;
-    if !access.allows(Some(id)) {
+    let (mode, keyspace_id) = keys::keyspace_of(&request.start_key).map_err(invalid_key)?;
+    if !access.allows(Some(keyspace_id)) {
         return Err(
             Status::permission_denied("this certificate has no access to the keyspace of this key").into(),
         );
@@ -275,7 +280,7 @@ pub(crate) async fn destroy_range(
     if mode != Mode::Txn {
         return Err(Status::invalid_argument("for raw keys, use a raw delete range").into());
     }
-    let (_, keyspace_end) = keys::bounds(mode, id);
+    let (_, keyspace_end) = keys::bounds(mode, keyspace_id);
     let end = if request.end_key.is_empty() {
         keyspace_end.clone()
     } else {
@@ -290,16 +295,18 @@ pub(crate) async fn destroy_range(
 
 /// Empties `start..end` in passes over the local regions, which may split or merge meanwhile.
 async fn destroy_in_local_regions(store: &Store, start: &[u8], end: &[u8]) -> Result<(), Refusal> {
-    // The ID and version of each emptied region. A new version can mean other keys, so it is emptied again.
-    let mut completed = BTreeSet::new();
+    // The ID and version of each emptied region. A region with a new version may cover other keys, so it is
+    // emptied again.
+    let mut emptied = BTreeSet::new();
     for _ in 0..MAX_DESTROY_PASSES {
-        let regions = store.registry.all().into_iter();
-        let remaining: Vec<Region> = regions
-            .filter(|r| r.overlaps(start, end) && !completed.contains(&(r.id, r.epoch.version)))
-            .collect();
+        let mut remaining = store.registry.all();
+        remaining.retain(|region| {
+            region.overlaps(start, end) && !emptied.contains(&(region.id, region.epoch.version))
+        });
         if remaining.is_empty() {
             return Ok(());
         }
+
         // Concurrent proposals share log writes. That matters because clients wait only two seconds for the
         // whole request.
         let destroy = |region: Region| {
@@ -316,7 +323,7 @@ async fn destroy_in_local_regions(store: &Store, start: &[u8], end: &[u8]) -> Re
         while let Some((region, result)) = results.next().await {
             match result {
                 Ok(_) => {
-                    completed.insert((region.id, region.epoch.version));
+                    emptied.insert((region.id, region.epoch.version));
                 }
                 // The region was split or has no leader at the moment. The next pass retries it.
                 Err(Refusal::Region(_)) => needs_retry = true,

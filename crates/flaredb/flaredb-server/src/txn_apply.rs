@@ -4,6 +4,8 @@
 //!
 //! `Claim` and `Unclaim` take and release pessimistic locks. `Seal` fixes the minimum commit timestamp of an
 //! async commit's locks. An outcome's `number` holds a different value for each kind of command.
+//!
+//! `region.collected` is the timestamp up to which the region's old versions have been garbage-collected.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -14,7 +16,7 @@ use flaredb_core::txn::{
 
 use crate::mvcc::Mvcc;
 use crate::tables::StorageError;
-use crate::txn_record::{Commit, OptionalValue, Resolve, TxnAction, TxnOutcome};
+use crate::txn_record::{Cleanup, Commit, OptionalValue, Resolve, TxnAction, TxnOutcome};
 
 /// Maximum number of locks that one command resolves. Clients repeat the request until none are left.
 const MAX_RESOLVED_LOCKS: usize = 65_536;
@@ -38,7 +40,7 @@ pub(crate) fn evaluate(
     {
         return Ok(Some(failed(too_old(region, start_ts))));
     }
-    Ok(Some(match action {
+    let evaluation = match action {
         TxnAction::Prewrite(request) => match txn::prewrite(mvcc, request)? {
             Ok(changes) => succeeded(changes),
             Err(errors) => failed_all(&errors),
@@ -46,77 +48,65 @@ pub(crate) fn evaluate(
         TxnAction::Commit(request) => commit(mvcc, region, request)?,
         TxnAction::Seal(request) => {
             match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
-                Ok((min_commit_ts, changes)) => {
-                    let outcome = TxnOutcome {
-                        number: min_commit_ts,
-                        ..TxnOutcome::default()
-                    };
-                    (changes, outcome)
-                }
+                Ok((min_commit_ts, changes)) => succeeded_with_number(changes, min_commit_ts),
                 Err(error) => failed(error),
             }
         }
         TxnAction::Rollback(request) => from_result(txn::rollback(mvcc, &request.keys, request.start_ts)?),
-        TxnAction::Cleanup(request) => {
-            match txn::cleanup(mvcc, &request.key, request.start_ts, request.now_ts)? {
-                // For a cleanup, a committed transaction is a result and not an error.
-                Err(KeyError::Committed(_, _, committed_ts)) => {
-                    let outcome = TxnOutcome {
-                        commit_ts: committed_ts,
-                        ..TxnOutcome::default()
-                    };
-                    (Vec::new(), outcome)
-                }
-                result => from_result(result),
-            }
-        }
+        TxnAction::Cleanup(request) => cleanup(mvcc, request)?,
         TxnAction::Claim(request) => pessimistic_lock(mvcc, request)?,
         TxnAction::Unclaim(request) => {
-            let start_ts = request.start_ts;
-            let for_update_ts = request.for_update_ts;
-            succeeded(txn::pessimistic_rollback(
-                mvcc,
-                &request.keys,
-                start_ts,
-                for_update_ts,
-            )?)
+            let changes =
+                txn::pessimistic_rollback(mvcc, &request.keys, request.start_ts, request.for_update_ts)?;
+            succeeded(changes)
         }
         TxnAction::Resolve(request) => succeeded(resolve(mvcc, region, request)?),
         TxnAction::HeartBeat(request) => {
             match txn::heartbeat(mvcc, &request.primary, request.start_ts, request.ttl_ms)? {
-                Ok((ttl_ms, changes)) => {
-                    let outcome = TxnOutcome {
-                        number: ttl_ms,
-                        ..TxnOutcome::default()
-                    };
-                    (changes, outcome)
-                }
+                Ok((ttl_ms, changes)) => succeeded_with_number(changes, ttl_ms),
                 Err(error) => failed(error),
             }
         }
         TxnAction::Check(request) => check_status(mvcc, request)?,
-        TxnAction::Secondaries(request) => {
-            let secondaries = txn::check_secondaries(mvcc, &request.keys, request.start_ts)?;
-            let locks = secondaries
-                .locks
-                .iter()
-                .map(|(key, lock)| lock_to_wire(key, lock));
-            let outcome = TxnOutcome {
-                locks: locks.collect(),
-                commit_ts: secondaries.commit_ts,
-                ..TxnOutcome::default()
-            };
-            (secondaries.changes, outcome)
-        }
+        TxnAction::Secondaries(request) => check_secondaries(mvcc, &request.keys, request.start_ts)?,
         // The state machine applies these itself, because they concern the whole region and not one
         // transaction's keys.
         TxnAction::Destroy(_) | TxnAction::Collect(_) => succeeded(Vec::new()),
-    }))
+    };
+    Ok(Some(evaluation))
+}
+
+fn cleanup(mvcc: &Mvcc<'_>, request: &Cleanup) -> Result<Evaluation, StorageError> {
+    match txn::cleanup(mvcc, &request.key, request.start_ts, request.now_ts)? {
+        // For a cleanup, a committed transaction is a result and not an error.
+        Err(KeyError::Committed(_, _, commit_ts)) => {
+            let outcome = TxnOutcome {
+                commit_ts,
+                ..TxnOutcome::default()
+            };
+            Ok((Vec::new(), outcome))
+        }
+        result => Ok(from_result(result)),
+    }
+}
+
+fn check_secondaries(mvcc: &Mvcc<'_>, keys: &[Bytes], start_ts: u64) -> Result<Evaluation, StorageError> {
+    let secondaries = txn::check_secondaries(mvcc, keys, start_ts)?;
+    let locks = secondaries
+        .locks
+        .iter()
+        .map(|(key, lock)| lock_to_wire(key, lock));
+    let outcome = TxnOutcome {
+        locks: locks.collect(),
+        commit_ts: secondaries.commit_ts,
+        ..TxnOutcome::default()
+    };
+    Ok((secondaries.changes, outcome))
 }
 
 fn commit(mvcc: &Mvcc<'_>, region: &Region, request: &Commit) -> Result<Evaluation, StorageError> {
-    let (changes, mut outcome) = match txn::commit(mvcc, &request.keys, request.start_ts, request.commit_ts)?
-    {
+    let result = txn::commit(mvcc, &request.keys, request.start_ts, request.commit_ts)?;
+    let (changes, mut outcome) = match result {
         // The transaction may have been committed and its record garbage-collected, so do not report it as
         // rolled back.
         Err(KeyError::NoLock(_, start_ts)) if start_ts <= region.collected => {
@@ -139,12 +129,14 @@ fn pessimistic_lock(mvcc: &Mvcc<'_>, request: &txn::PessimisticLock) -> Result<E
         Err(errors) => return Ok(failed_all(&errors)),
     };
     let values = acquired.values.into_iter().map(|value| OptionalValue { value });
+    // 0 tells the proposer that no lock was written.
+    let written_for_update_ts = match acquired.changes.first() {
+        Some(Change::PutLock(_, lock)) => lock.for_update_ts,
+        _ => 0,
+    };
     let outcome = TxnOutcome {
         values: values.collect(),
-        number: match acquired.changes.first() {
-            Some(Change::PutLock(_, lock)) => lock.for_update_ts,
-            _ => 0,
-        },
+        number: written_for_update_ts,
         ..TxnOutcome::default()
     };
     Ok((acquired.changes, outcome))
@@ -159,8 +151,9 @@ fn check_status(mvcc: &Mvcc<'_>, request: &txn::CheckStatus) -> Result<Evaluatio
         .lock
         .iter()
         .map(|lock| lock_to_wire(&request.primary, lock));
+    let lock_ttl_ms = status.lock.as_ref().map_or(0, |lock| lock.ttl_ms);
     let outcome = TxnOutcome {
-        number: status.lock.as_ref().map_or(0, |lock| lock.ttl_ms),
+        number: lock_ttl_ms,
         locks: locks.collect(),
         action: action_to_wire(status.action).into(),
         commit_ts: status.commit_ts,
@@ -212,6 +205,14 @@ fn succeeded(changes: Vec<Change>) -> Evaluation {
     (changes, TxnOutcome::default())
 }
 
+fn succeeded_with_number(changes: Vec<Change>, number: u64) -> Evaluation {
+    let outcome = TxnOutcome {
+        number,
+        ..TxnOutcome::default()
+    };
+    (changes, outcome)
+}
+
 fn failed(error: KeyError) -> Evaluation {
     failed_all(&[error])
 }
@@ -227,12 +228,17 @@ fn failed_all(errors: &[KeyError]) -> Evaluation {
 /// Commits or rolls back the listed transactions' locks on the given keys, or in the whole region if there
 /// are no keys.
 fn resolve(mvcc: &Mvcc<'_>, region: &Region, request: &Resolve) -> Result<Vec<Change>, StorageError> {
+    // Returns `None` for a transaction that is not listed, and 0 for one that was rolled back.
     let commit_ts_of = |start_ts: u64| {
-        let decision = request.decisions.iter().find(|txn| txn.start_ts == start_ts);
-        decision.map(|txn| txn.commit_ts)
+        let decision = request
+            .decisions
+            .iter()
+            .find(|decision| decision.start_ts == start_ts);
+        decision.map(|decision| decision.commit_ts)
     };
     let mut locked: Vec<(Bytes, Lock)> = Vec::new();
     if request.keys.is_empty() {
+        // The scan continues while the closure returns true.
         mvcc.locks(&region.start, &region.end, |key, lock| {
             if commit_ts_of(lock.start_ts).is_some() {
                 locked.push((key, lock));

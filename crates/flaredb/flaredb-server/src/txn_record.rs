@@ -34,16 +34,17 @@ pub(crate) enum TxnAction {
     /// Checks a transaction's status at its primary key.
     #[prost(message, tag = "9")]
     Check(CheckStatus),
-    /// Checks the secondary locks of an async commit.
+    /// Checks the secondary locks of an async commit. It has the same arguments as a rollback.
     #[prost(message, tag = "10")]
     Secondaries(Rollback),
     /// Deletes all transactional data in a range.
     #[prost(message, tag = "11")]
     Destroy(super::record::KeyRange),
-    /// Fixes the minimum commit timestamp of an async commit's locks (see [`crate::early_commit`]).
+    /// Fixes the minimum commit timestamp of an async commit's locks (see [`crate::early_commit`]). It has
+    /// the same arguments as a commit.
     #[prost(message, tag = "12")]
     Seal(Commit),
-    /// Garbage-collects old versions. Requires feature level 1.
+    /// Garbage-collects old versions. Older releases cannot apply it, so it requires feature level 1.
     #[prost(message, tag = "13")]
     Collect(Collect),
 }
@@ -78,6 +79,7 @@ pub(crate) struct Rollback {
     pub(crate) start_ts: u64,
 }
 
+/// Rolls back a transaction at one key, if its lock has expired at `now_ts`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Cleanup {
     #[prost(bytes = "bytes", tag = "1")]
@@ -139,10 +141,13 @@ pub(crate) struct TxnOutcome {
     /// collection).
     #[prost(uint64, tag = "2")]
     pub(crate) number: u64,
+    /// The current value of each key of a pessimistic lock.
     #[prost(message, repeated, tag = "3")]
     pub(crate) values: Vec<OptionalValue>,
+    /// The locks that a check of a primary or secondary keys has found.
     #[prost(message, repeated, tag = "4")]
     pub(crate) locks: Vec<kv::LockInfo>,
+    /// What a status check did to the primary lock.
     #[prost(enumeration = "kv::Action", tag = "5")]
     pub(crate) action: i32,
     #[prost(uint64, tag = "6")]

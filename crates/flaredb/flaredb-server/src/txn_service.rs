@@ -70,31 +70,40 @@ pub(crate) async fn pessimistic_lock(
     access: &Access,
     request: kv::PessimisticLockRequest,
 ) -> ResponseResult<kv::PessimisticLockResponse> {
-    let return_values = request.return_values;
-    let check_existence = request.check_existence;
     let handler_result = txn::pessimistic_lock(store, access, &request).await;
     let on_success = |outcome: TxnOutcome| {
         if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock {
-            return force_lock_response(&request, outcome);
-        }
-        let reports_existence = outcome.errors.is_empty() && (return_values || check_existence);
-        let current_values = outcome.values.iter().map(|v| v.value.clone());
-        kv::PessimisticLockResponse {
-            values: if reports_existence && return_values {
-                current_values.clone().map(Option::unwrap_or_default).collect()
-            } else {
-                Vec::new()
-            },
-            not_founds: if reports_existence {
-                current_values.map(|v| v.is_none()).collect()
-            } else {
-                Vec::new()
-            },
-            errors: outcome.errors,
-            ..Default::default()
+            force_lock_response(&request, outcome)
+        } else {
+            normal_lock_response(&request, outcome)
         }
     };
     to_response(handler_result, on_success, region_error!(PessimisticLockResponse))
+}
+
+/// Builds the response for an ordinary pessimistic lock. On success, it says for each key whether the key
+/// exists and what its value is, as far as the client asked for that.
+fn normal_lock_response(
+    request: &kv::PessimisticLockRequest,
+    outcome: TxnOutcome,
+) -> kv::PessimisticLockResponse {
+    let reports_existence = outcome.errors.is_empty() && (request.return_values || request.check_existence);
+    let mut values = Vec::new();
+    let mut not_founds = Vec::new();
+    if reports_existence {
+        for entry in outcome.values {
+            not_founds.push(entry.value.is_none());
+            if request.return_values {
+                values.push(entry.value.unwrap_or_default());
+            }
+        }
+    }
+    kv::PessimisticLockResponse {
+        values,
+        not_founds,
+        errors: outcome.errors,
+        ..Default::default()
+    }
 }
 
 /// Builds the response for `WakeUpModeForceLock`, in which the key is locked even if it has a newer version.
@@ -107,13 +116,16 @@ fn force_lock_response(
         existence: value.is_some(),
         ..Default::default()
     };
+    // After a conflict, the lock's `for_update_ts` is the commit timestamp of the newer version.
+    let lock_for_update_ts = outcome.number;
     if !outcome.errors.is_empty() {
         result.set_type(kv::PessimisticLockKeyResultType::LockResultFailed);
-    } else if outcome.number > request.for_update_ts {
+    } else if lock_for_update_ts > request.for_update_ts {
         result.set_type(kv::PessimisticLockKeyResultType::LockResultLockedWithConflict);
-        result.locked_with_conflict_ts = outcome.number;
+        result.locked_with_conflict_ts = lock_for_update_ts;
     }
-    if request.return_values || result.locked_with_conflict_ts > 0 {
+    let is_locked_with_conflict = result.locked_with_conflict_ts > 0;
+    if request.return_values || is_locked_with_conflict {
         result.value = value.unwrap_or_default();
     }
     kv::PessimisticLockResponse {

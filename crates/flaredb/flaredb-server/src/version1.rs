@@ -28,7 +28,7 @@ use crate::{batch, split_request};
 #[derive(Clone)]
 pub(crate) struct ApiV1Adapter(pub(crate) TikvService);
 
-/// The part of the key space that a V1 client sees.
+/// The keys that a V1 client sees: either the raw or the transactional keys of one keyspace.
 #[derive(Clone, Copy)]
 struct V1View {
     mode: Mode,
@@ -45,12 +45,11 @@ type KeyVisitor<'a> = &'a mut dyn FnMut(&mut Bytes);
 
 /// A message that contains keys.
 trait Keys {
+    /// Visits every key, including the bounds of ranges.
     fn for_each_key(&mut self, visit: KeyVisitor<'_>);
 
     /// Visits only the upper bounds of ranges. An empty upper bound means that the range is unbounded.
-    fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
-        let _ = visit;
-    }
+    fn for_each_range_end(&mut self, _visit: KeyVisitor<'_>) {}
 }
 
 impl Keys for Bytes {
@@ -82,6 +81,7 @@ impl Keys for kv::RawBatchScanRequest {
 
     fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
         for range in &mut self.ranges {
+            // A reverse scan covers `end_key..start_key`.
             let end = if self.reverse {
                 &mut range.start_key
             } else {
@@ -102,13 +102,16 @@ impl Keys for kv::RawChecksumRequest {
     }
 }
 
-/// Implements [`Keys`] for each message. The braces list the fields that contain keys, `to` names the upper
-/// bound of the message's range, and `or` names the upper bound of a reverse scan.
+/// Implements [`Keys`] for each message. An entry has one of three forms:
+///
+/// - `Message { a b };` has keys, or nested messages with keys, in the fields `a` and `b`.
+/// - `Message { a b } up to b;` is also a range, whose upper bound is `b`.
+/// - `Message { a b } up to b reversed a;` is a scan, whose upper bound is `a` if its `reverse` flag is set.
 macro_rules! keys {
-    ($($kind:ty { $($field:ident)* } $(to $end:ident $(or $start:ident)?)?;)*) => {
-        $(impl Keys for $kind {
+    ($($message:ty { $($field:ident)* } $(up to $end:ident $(reversed $reverse_end:ident)?)?;)*) => {
+        $(impl Keys for $message {
             fn for_each_key(&mut self, visit: KeyVisitor<'_>) {
-                // Some messages have no keys.
+                // `visit` would otherwise be unused for a message without keys.
                 let _ = &visit;
                 $(self.$field.for_each_key(visit);)*
             }
@@ -116,7 +119,7 @@ macro_rules! keys {
             $(fn for_each_range_end(&mut self, visit: KeyVisitor<'_>) {
                 // A reverse scan covers `end_key..start_key`.
                 $(if self.reverse {
-                    return self.$start.for_each_range_end(visit);
+                    return self.$reverse_end.for_each_range_end(visit);
                 })?
                 self.$end.for_each_range_end(visit);
             })?
@@ -153,11 +156,11 @@ keys! {
     kv::RawDeleteResponse {};
     kv::RawBatchDeleteRequest { keys };
     kv::RawBatchDeleteResponse {};
-    kv::RawScanRequest { start_key end_key } to end_key or start_key;
+    kv::RawScanRequest { start_key end_key } up to end_key reversed start_key;
     kv::RawScanResponse { kvs };
     kv::KeyRange { start_key end_key };
     kv::RawBatchScanResponse { kvs };
-    kv::RawDeleteRangeRequest { start_key end_key } to end_key;
+    kv::RawDeleteRangeRequest { start_key end_key } up to end_key;
     kv::RawDeleteRangeResponse {};
     kv::RawGetKeyTtlRequest { key };
     kv::RawGetKeyTtlResponse {};
@@ -167,7 +170,7 @@ keys! {
 
     kv::GetRequest { key };
     kv::GetResponse { error };
-    kv::ScanRequest { start_key end_key } to end_key or start_key;
+    kv::ScanRequest { start_key end_key } up to end_key reversed start_key;
     kv::ScanResponse { pairs error };
     kv::BatchGetRequest { keys };
     kv::BatchGetResponse { pairs error };
@@ -191,13 +194,13 @@ keys! {
     kv::CheckSecondaryLocksResponse { error locks };
     kv::ResolveLockRequest { keys };
     kv::ResolveLockResponse { error };
-    kv::ScanLockRequest { start_key end_key } to end_key;
+    kv::ScanLockRequest { start_key end_key } up to end_key;
     kv::ScanLockResponse { error locks };
     kv::GcRequest {};
     kv::GcResponse { error };
-    kv::DeleteRangeRequest { start_key end_key } to end_key;
+    kv::DeleteRangeRequest { start_key end_key } up to end_key;
     kv::DeleteRangeResponse {};
-    kv::UnsafeDestroyRangeRequest { start_key end_key } to end_key;
+    kv::UnsafeDestroyRangeRequest { start_key end_key } up to end_key;
     kv::UnsafeDestroyRangeResponse {};
 }
 
@@ -205,12 +208,12 @@ impl V1View {
     /// Adds the keyspace prefix to a request's keys. Unbounded ranges are limited to the end of the keyspace.
     fn translate_request(self, request: &mut dyn Keys) {
         let V1View { mode, keyspace } = self;
-        let (first, end) = keys::bounds(mode, keyspace);
+        let (keyspace_start, keyspace_end) = keys::bounds(mode, keyspace);
         request.for_each_key(&mut |key| *key = keys::prefixed(mode, keyspace, key));
         request.for_each_range_end(&mut |range_end| {
-            // An empty, unbounded end has just become the bare prefix.
-            if *range_end == first {
-                *range_end = end.clone();
+            // An unbounded range had an empty end. Prefixing has turned that into the keyspace's start.
+            if *range_end == keyspace_start {
+                *range_end = keyspace_end.clone();
             }
         });
     }
@@ -228,13 +231,14 @@ impl V1View {
     /// Translates a region's boundaries for the client. Returns `false` if the region is outside the view.
     fn translate_region(self, region: &mut metapb::Region) -> bool {
         let codec = Codec::V1(self.mode, self.keyspace);
-        let Some(boundaries) = from_wire(region)
-            .ok()
-            .and_then(|stored| codec.boundaries(&stored))
-        else {
+        let Ok(decoded) = from_wire(region) else {
             return false;
         };
-        (region.start_key, region.end_key) = boundaries;
+        let Some((start_key, end_key)) = codec.boundaries(&decoded) else {
+            return false;
+        };
+        region.start_key = start_key;
+        region.end_key = end_key;
         true
     }
 
@@ -242,12 +246,14 @@ impl V1View {
     fn translate_region_error(self, error: &mut Option<errorpb::Error>) {
         let Some(error) = error else { return };
         if let Some(stale) = &mut error.epoch_not_match {
+            // Drop the regions that are outside the view, and translate the others.
             stale
                 .current_regions
                 .retain_mut(|region| self.translate_region(region));
         }
         if let Some(outside) = &mut error.key_not_in_region {
             self.translate_response(&mut outside.key);
+            // This error has only a region's boundaries. Wrap them in a region to translate them.
             let mut region = metapb::Region {
                 start_key: std::mem::take(&mut outside.start_key),
                 end_key: std::mem::take(&mut outside.end_key),
@@ -274,10 +280,11 @@ impl ApiV1Adapter {
         }
         let store = &self.0.store;
         let access = store.rules.access(caller)?;
-        let keyspace = access.v1_keyspace();
-        let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
-        // Reject regions outside the view: a scan there would return nothing and appear complete. A region that
-        // the caller may not access is left to the handler, which denies permission.
+        let keyspace = access
+            .v1_keyspace()
+            .map_err(|error| Status::permission_denied(error.to_string()))?;
+        // Reject a region outside the view, because a scan there would return nothing and appear complete. A
+        // region that the caller may not access is left to the handler, which denies permission.
         if let Some((region_mode, region_keyspace)) = store.keyspace_of(context)
             && (region_mode != mode || region_keyspace != keyspace)
             && access.allows(Some(region_keyspace))
@@ -296,6 +303,7 @@ impl ApiV1Adapter {
         Ok(Some(V1View { mode, keyspace }))
     }
 
+    /// Serves `SplitRegion`. Unlike the other RPCs, it serves both key modes and responds with regions.
     async fn split(
         &self,
         mut request: Request<kv::SplitRegionRequest>,
@@ -314,12 +322,9 @@ impl ApiV1Adapter {
         let mut response = self.0.split_region(request).await?;
         let body = response.get_mut();
         view.translate_region_error(&mut body.region_error);
-        for region in body
-            .regions
-            .iter_mut()
-            .chain(&mut body.left)
-            .chain(&mut body.right)
-        {
+        // A split into two is also described in the older fields `left` and `right`.
+        let older_fields = body.left.iter_mut().chain(&mut body.right);
+        for region in body.regions.iter_mut().chain(older_fields) {
             view.translate_region(region);
         }
         Ok(response)
@@ -328,8 +333,11 @@ impl ApiV1Adapter {
 
 type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
-/// Generates the service's methods, with the signatures that `async_trait` expands to. Each method validates
-/// the request, translates V1 keys and delegates to [`TikvService`].
+/// Generates a method of the service for each `MODE method(Request) -> Response;`. The method rejects a
+/// request that uses unsupported fields, translates V1 keys and delegates to [`TikvService`].
+///
+/// `async_trait` cannot rewrite methods that a macro generates, so their signatures are written in the form
+/// that it expands to.
 macro_rules! calls {
     ($($mode:ident $call:ident($request_type:ident) -> $response_type:ident;)*) => {
         $(fn $call<'life0, 'async_trait>(
@@ -447,8 +455,11 @@ mod tests {
     fn open_ranges_end_with_the_keyspace() {
         let mode = Mode::Raw;
         let keyspace = KeyspaceId(7);
-        let (first, last) = keys::bounds(mode, keyspace);
-        for (reverse, start, end) in [(false, &first, &last), (true, &last, &first)] {
+        let (keyspace_start, keyspace_end) = keys::bounds(mode, keyspace);
+        for (reverse, start, end) in [
+            (false, &keyspace_start, &keyspace_end),
+            (true, &keyspace_end, &keyspace_start),
+        ] {
             let mut scan = kv::RawScanRequest {
                 reverse,
                 ..Default::default()

@@ -12,15 +12,17 @@ use crate::lock_wait::LockReleases;
 use crate::store::Store;
 use crate::txn_record::TxnOutcome;
 
-/// Maximum number of waiters to track. Beyond it the set is cleared, and the placement driver expires those
-/// waits by itself.
+/// Maximum number of reported waiters to remember. Beyond it they are all forgotten, and the placement driver
+/// expires their waits by itself.
 const MAX_WAITERS: usize = 16_384;
 
 /// The transactions that wait for locks on this store.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
-    /// Waiters that were reported to the placement driver, which must be notified when they stop waiting.
+    /// The start timestamps of the transactions that were reported to the placement driver as waiting. It
+    /// must be notified when they stop waiting.
     reported: Mutex<BTreeSet<u64>>,
+    /// Wakes the waiting requests when a lock is released.
     pub(crate) releases: LockReleases,
 }
 
@@ -33,6 +35,7 @@ impl Waiters {
         waiters.insert(waiter);
     }
 
+    /// Forgets the waiter, and returns whether it had been reported.
     fn remove(&self, waiter: u64) -> bool {
         self.reported
             .lock()
@@ -51,39 +54,47 @@ pub(crate) async fn detect_deadlock(
 ) {
     let waiter = request.start_version;
     let blocking_lock = outcome.errors.iter().find_map(|error| error.locked.as_ref());
-    let wait = match blocking_lock {
-        // A request that does not wait cannot close a cycle.
-        Some(_) if request.wait_timeout < 0 => return,
-        Some(lock) => {
-            store.waiters.insert(waiter);
-            Waiting {
-                waiter,
-                holder: lock.lock_version,
-                key: lock.key.clone(),
-            }
+    let wait = if let Some(lock) = blocking_lock {
+        // A negative timeout means that the request does not wait, so it cannot close a cycle.
+        if request.wait_timeout < 0 {
+            return;
         }
-
+        store.waiters.insert(waiter);
+        Waiting {
+            waiter,
+            holder: lock.lock_version,
+            key: lock.key.clone(),
+        }
+    } else {
+        let was_waiting = store.waiters.remove(waiter);
+        if !was_waiting {
+            return;
+        }
         // A report without a holder tells the placement driver that the wait has ended.
-        None if store.waiters.remove(waiter) => Waiting {
+        Waiting {
             waiter,
             ..Waiting::default()
-        },
-        None => return,
+        }
     };
     let report = WaitRequest {
         wait: Some(wait.clone()),
     };
     match store.pd.report_lock_wait(&report).await {
-        Ok(reply) if !reply.circle.is_empty() => outcome.errors = vec![deadlock_error(wait, reply.circle)],
-        Ok(_) => {}
+        Ok(reply) => {
+            let cycle = reply.circle;
+            if !cycle.is_empty() {
+                outcome.errors = vec![deadlock_error(wait, cycle)];
+            }
+        }
         Err(error) => tracing::debug!(%error, "deadlocks are not looked for now"),
     }
 }
 
+/// Builds the error for the `wait` that has closed `cycle`. The cycle starts with that wait.
 fn deadlock_error(wait: Waiting, mut cycle: Vec<Waiting>) -> kv::KeyError {
     // The last transaction in the cycle waits for a key that the requesting transaction holds.
     let held_key = cycle.last().map(|last| last.key.clone()).unwrap_or_default();
-    // TiKV lists the wait that closes the cycle last.
+    // Move the closing wait to the end, where TiKV lists it.
     cycle.rotate_left(1);
     let chain = cycle.into_iter().map(|wait| WaitForEntry {
         txn: wait.waiter,

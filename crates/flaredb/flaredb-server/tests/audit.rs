@@ -1,5 +1,6 @@
-//! Tests that Aegis moves old audit records into the keyspace `iam`, and that reads return the same records
-//! afterwards.
+//! Tests that Aegis, the identity service, moves old audit records from its own store into FlareDB's keyspace
+//! `iam`, and that reads return the same records afterwards. Records are archived and expired in blocks of
+//! 256, and at least one block's worth stays in Aegis's store.
 //!
 //! Covers: iam-app, iam-server
 
@@ -23,7 +24,9 @@ const URL: &str = "https://aegis.test";
 
 struct AuditFixture {
     aegis: Aegis,
+    /// Aegis's own store, which holds the records that are not archived.
     store: Store,
+    /// The context of calls by the operator.
     root: OpContext,
 }
 
@@ -89,14 +92,14 @@ impl AuditFixture {
         }
     }
 
-    /// Returns the record IDs from up to `pages` pages of the API that users browse.
-    async fn paged_ids(&self, limit: usize, pages: usize) -> Vec<u64> {
+    /// Returns the record IDs, newest first, from up to `max_pages` pages of the API that users browse.
+    async fn paged_ids(&self, page_size: usize, max_pages: usize) -> Vec<u64> {
         let mut ids = Vec::new();
         let mut token = None;
-        for _ in 0..pages {
+        for _ in 0..max_pages {
             let page = self
                 .aegis
-                .audit(&self.root, &AuditFilter::default(), limit, token.as_ref())
+                .audit(&self.root, &AuditFilter::default(), page_size, token.as_ref())
                 .await
                 .unwrap();
             ids.extend(page.items.iter().map(|entry| entry.record.id));
@@ -117,7 +120,7 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     let written = audit.records(0).await.unwrap();
     assert_eq!(written.len(), 800);
 
-    // Archive from two callers at once, while a third reads. The oldest 512 records move, and 288 stay.
+    // Archive from two callers at once, while a third reads. Two blocks (512 records) move, and 288 stay.
     let (first_moved, second_moved, read) = tokio::join!(
         audit.aegis.maintain_audit_log(),
         audit.aegis.maintain_audit_log(),
@@ -127,11 +130,14 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     assert_eq!(read.unwrap(), written);
     assert_eq!(audit.store.list(AUDIT_RECORDS).await.unwrap().len(), 288);
     assert_eq!(audit.records(100).await.unwrap(), written[100..]);
-    for limit in [96, 100, 500] {
-        assert_eq!(audit.paged_ids(limit, 10).await, Vec::from_iter((0..800).rev()));
+    for page_size in [96, 100, 500] {
+        assert_eq!(
+            audit.paged_ids(page_size, 10).await,
+            Vec::from_iter((0..800).rev())
+        );
     }
 
-    // Records can be written, and recent ones read, while the database is down.
+    // Records can be written, and the newest 256 of the 801 read, while the database is down.
     cluster.stores.iter_mut().for_each(Server::kill);
     audit.write_records(1).await;
     assert_eq!(audit.paged_ids(256, 1).await, Vec::from_iter((545..801).rev()));
@@ -139,6 +145,8 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
 
     check_missing_record_is_reported(&audit, &iam).await;
 
+    // Expire all three complete blocks (768 records). Each expiry adds a record, which makes 804. The log's
+    // `start` then counts the expired records.
     assert_eq!(audit.aegis.expire_audit_records(u64::MAX).await.unwrap(), 768);
     assert_eq!(audit.paged_ids(100, 10).await, Vec::from_iter((768..804).rev()));
     assert_eq!(
@@ -149,10 +157,9 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
 
 /// A record that is missing from the database is reported as data loss.
 async fn check_missing_record_is_reported(audit: &AuditFixture, iam: &Raw) {
-    let lost = retry_transient(|| iam.scan(b"trail/", b"", 1))
-        .await
-        .unwrap()
-        .remove(0);
+    // Delete the first archived record, and put it back afterwards.
+    let mut first_page = retry_transient(|| iam.scan(b"trail/", b"", 1)).await.unwrap();
+    let lost = first_page.remove(0);
     retry_transient(|| iam.delete(&lost.key)).await.unwrap();
     assert_eq!(audit.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
     let no_ttl = 0;

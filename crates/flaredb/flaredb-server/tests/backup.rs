@@ -20,6 +20,12 @@ const ACCOUNTS: usize = 30;
 const BALANCE: i64 = 100;
 const NO_TTL: u64 = 0;
 const NO_QUOTA: u64 = 0;
+/// Number of long-lived raw keys, `raw000` and up.
+const RAW_KEYS: u32 = 150;
+const LARGE_VALUE_BYTES: usize = 300_000;
+/// Long enough that the locks of a running transfer never expire.
+const TRANSFER_LOCK_TTL_MS: u64 = 120_000;
+const ABANDONED_LOCK_TTL_MS: u64 = 100;
 
 /// Returns an account's key. The order of its parts spreads each client's accounts over different regions.
 fn account(client: usize, number: usize) -> String {
@@ -38,17 +44,24 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &A
         if from == to {
             continue;
         }
-        balances[from] -= 1 + client as i64;
-        balances[to] += 1 + client as i64;
+        let amount = 1 + client as i64;
+        balances[from] -= amount;
+        balances[to] += amount;
         let updates = [
             (account(client, from), balances[from]),
             (account(client, to), balances[to]),
         ];
+
+        // Write both accounts in one two-phase commit.
         let start_ts = db.now().await;
         let (primary, _) = &updates[0];
         for (name, balance) in &updates {
             let mutation = put(name, &balance.to_string());
-            assert_eq!(db.prewrite(&mutation, primary, start_ts, 120_000).await, []);
+            assert_eq!(
+                db.prewrite(&mutation, primary, start_ts, TRANSFER_LOCK_TTL_MS)
+                    .await,
+                []
+            );
         }
         let commit_ts = db.now().await;
         for (name, _) in &updates {
@@ -105,7 +118,8 @@ async fn create_database(cluster: &Cluster, name: &str, quota_bytes: u64) -> Key
         let _ = pd.create_database(&request).await;
         let databases = retry_transient(|| pd.databases()).await.unwrap();
         let database = databases.iter().find(|database| database.name == name)?;
-        (database.state() != DatabaseState::Making).then_some(KeyspaceId(database.keyspace))
+        let is_created = database.state() != DatabaseState::Making;
+        is_created.then_some(KeyspaceId(database.keyspace))
     })
     .await
 }
@@ -135,7 +149,7 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     }
     db.write(put("deleted", "x")).await;
     db.write(delete("deleted")).await;
-    db.write(put("large", &"v".repeat(300_000))).await;
+    db.write(put("large", &"v".repeat(LARGE_VALUE_BYTES))).await;
     abandon_transactions(&db).await;
 
     // The backup file opens only if it is complete.
@@ -143,6 +157,7 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     let mut backup = Backup::open(Cursor::new(file.clone())).unwrap();
     assert_eq!(backup.header(), &header);
     assert_eq!(backup.totals(), totals);
+    // A truncated file is reported as such (`Cut`), or as not being a backup at all (`Foreign`).
     for length in [0, 40, file.len() / 2, file.len() - 1] {
         let truncated = Backup::open(Cursor::new(file[..length].to_vec()));
         assert!(
@@ -157,9 +172,10 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     cluster.assert_alive();
 }
 
-/// Writes 150 raw keys, of which the odd ones have a long TTL, and the key `short`, which expires in a second.
+/// Writes [`RAW_KEYS`] keys, each with its number as the value. The odd ones have a long TTL. Also writes the
+/// key `short`, which expires in a second.
 async fn write_raw_keys(raw: &Raw) {
-    for number in 0..150u32 {
+    for number in 0..RAW_KEYS {
         let key = format!("raw{number:03}");
         let value = number.to_string();
         let ttl_s = if number % 2 == 0 { NO_TTL } else { 100_000 };
@@ -180,10 +196,14 @@ async fn check_restore_refuses_other_data(cluster: &Cluster, backup: &mut Backup
     let other_client = retry_transient(|| Raw::open(&endpoints, Some(identity.clone()), "other"))
         .await
         .unwrap();
+
+    // Back up the database while it is still empty, for the second case below.
     let mut empty_file = Vec::new();
     save(&other, &database_named("other"), &mut empty_file, |_| {})
         .await
         .unwrap();
+
+    // The database has a key that sorts between the backup's keys.
     retry_transient(|| other_client.put(b"raw000x", b"mine", NO_TTL))
         .await
         .unwrap();
@@ -194,14 +214,15 @@ async fn check_restore_refuses_other_data(cluster: &Cluster, backup: &mut Backup
     );
     assert_eq!(read_all(&other).await.len(), 1);
 
-    // It also refuses a database with a key after the backup's last key, or with a different value for one of
-    // the backup's keys.
+    // The database has a key after the backup's last key. With an empty backup, that holds for any key.
     let mut empty = Backup::open(Cursor::new(empty_file)).unwrap();
     let result = empty.restore(&other, |_| {}).await;
     assert!(
         matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
         "{result:?}"
     );
+
+    // The database has one of the backup's keys, with a different value.
     retry_transient(|| other_client.put(b"raw000", b"mine", NO_TTL))
         .await
         .unwrap();
@@ -212,17 +233,22 @@ async fn check_restore_refuses_other_data(cluster: &Cluster, backup: &mut Backup
     );
 }
 
-/// Leaves two transactions as crashed clients would: one with only its primary key committed, and one not
-/// committed at all.
+/// Leaves two transactions as crashed clients would. `half-*` has only its primary key committed, so both
+/// keys belong in the backup. `none-*` is not committed, so neither key does.
 async fn abandon_transactions(db: &Txn) {
-    for (names, committed) in [(["half-1", "half-2"], true), (["none-1", "none-2"], false)] {
+    for (names, commits_primary) in [(["half-1", "half-2"], true), (["none-1", "none-2"], false)] {
+        let primary = names[0];
         let start_ts = db.now().await;
         for name in names {
-            assert_eq!(db.prewrite(&put(name, "x"), names[0], start_ts, 100).await, []);
+            assert_eq!(
+                db.prewrite(&put(name, "x"), primary, start_ts, ABANDONED_LOCK_TTL_MS)
+                    .await,
+                []
+            );
         }
-        if committed {
+        if commits_primary {
             let commit_ts = db.now().await;
-            assert_eq!(db.commit(names[0], start_ts, commit_ts).await, None);
+            assert_eq!(db.commit(primary, start_ts, commit_ts).await, None);
         }
     }
 }
@@ -269,10 +295,11 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
     let copy = open_keyspace(cluster, create_database(cluster, "copy", 20_000).await);
     let pairs_read = AtomicU64::new(0);
     {
-        let restoring = backup.restore(&copy, |totals| {
-            pairs_read.store(totals.pairs(), Ordering::Relaxed)
+        let restoring = backup.restore(&copy, |progress| {
+            pairs_read.store(progress.pairs(), Ordering::Relaxed)
         });
-        // Raw pairs come first in the file, so they are all written by this point.
+        // Interrupt ten pairs into the transactional data. Raw pairs come first in the file, so they are all
+        // written by then.
         let interruption = async {
             while pairs_read.load(Ordering::Relaxed) < totals.raw + 10 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -283,28 +310,32 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
             () = interruption => {}
         }
     }
+
+    // Resume. A restore returns the number of pairs that were already present.
     let already_present = backup.restore(&copy, |_| {}).await.unwrap();
-    assert!(already_present >= 150, "{already_present}");
+    assert!(already_present >= u64::from(RAW_KEYS), "{already_present}");
 
     // Repeating the restore changes nothing. Only the expired key `short` may be missing.
     assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
 
     // The raw keys keep their TTLs, and each client's accounts keep their total.
     let items = read_all(&copy).await;
-    let raw = by_key(&items, Mode::Raw);
-    let accounts = by_key(&items, Mode::Txn);
-    assert_eq!(raw.len(), 150);
+    let raw_pairs = by_key(&items, Mode::Raw);
+    let txn_pairs = by_key(&items, Mode::Txn);
+    assert_eq!(raw_pairs.len(), RAW_KEYS as usize);
     for item in items.iter().filter(|item| item.mode == Mode::Raw) {
         let number: u32 = String::from_utf8(item.value.to_vec()).unwrap().parse().unwrap();
-        assert_eq!(item.ends_at_s == 0, number.is_multiple_of(2), "{item:?}");
+        let never_expires = item.ends_at_s == 0;
+        assert_eq!(never_expires, number.is_multiple_of(2), "{item:?}");
     }
     // The three keys besides the accounts are checked next.
-    assert_eq!(accounts.len(), CLIENTS * ACCOUNTS + 3);
-    assert_eq!(accounts["large"].len(), 300_000);
-    assert_eq!(accounts["half-1"].as_str(), "x");
-    assert_eq!(accounts["half-2"].as_str(), "x");
+    assert_eq!(txn_pairs.len(), CLIENTS * ACCOUNTS + 3);
+    assert_eq!(txn_pairs["large"].len(), LARGE_VALUE_BYTES);
+    assert_eq!(txn_pairs["half-1"].as_str(), "x");
+    assert_eq!(txn_pairs["half-2"].as_str(), "x");
     for client in 0..CLIENTS {
-        let balances = (0..ACCOUNTS).map(|number| accounts[&account(client, number)].parse::<i64>().unwrap());
+        let balances =
+            (0..ACCOUNTS).map(|number| txn_pairs[&account(client, number)].parse::<i64>().unwrap());
         assert_eq!(
             balances.sum::<i64>(),
             BALANCE * ACCOUNTS as i64,

@@ -11,7 +11,8 @@ use crate::common::{Cluster, Options, until};
 use crate::databases::{client_identity_of, create, create_request};
 
 /// A running instance of the Go program in `tests/compat/client-go`. It reads the name of a step from
-/// each line of its input, and prints `ok STEP` when that step has passed.
+/// each line of its input, and prints `ok STEP` when that step has passed. The program keeps a model of its
+/// data, against which the step `verify` compares the database.
 struct GoClient {
     child: Child,
     replies: BufReader<ChildStdout>,
@@ -19,6 +20,7 @@ struct GoClient {
 }
 
 impl GoClient {
+    /// Starts `program` with a certificate for `identity`, or without TLS if that is `None`.
     fn start(
         name: &str,
         program: &Path,
@@ -63,7 +65,7 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/client-go");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     // Runs a Go command, and returns its error output if it fails.
-    let go_errors = |verb: &[&str]| {
+    let run_go = |verb: &[&str]| {
         let mut command = Command::new("nice");
         command
             .arg("go")
@@ -72,16 +74,21 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
             .arg(".")
             .current_dir(&source);
         let output = command.output().unwrap();
-        (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into_owned())
+        }
     };
-    if let Some(errors) = go_errors(&["list", "-deps"]) {
+    // Listing the dependencies downloads the modules, and so shows whether they are available.
+    if let Err(errors) = run_go(&["list", "-deps"]) {
         let reason = errors.lines().last().unwrap_or_default();
         test_env::skip(format_args!(
             "client-go needs Go 1.25 and its module proxy ({reason})"
         ));
         return None;
     }
-    assert_eq!(go_errors(&["build", "-o", program.to_str().unwrap()]), None);
+    assert_eq!(run_go(&["build", "-o", program.to_str().unwrap()]), Ok(()));
     Some(program)
 }
 
@@ -147,22 +154,25 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         .iter()
         .map(client_identity_of)
         .collect();
-    let main = cluster.pd_address.as_str();
-    let v1 = ["-raw", &cluster.v1_raw_address, "-txn", &cluster.v1_txn_address];
-    let v2 = ["-raw", main, "-txn", main, "-keyspace", "current-v2"];
+    // V1 clients have one port of the placement driver for each key mode. V2 clients use its main port.
+    let v2_address = cluster.pd_address.as_str();
+    let v1_args = ["-raw", &cluster.v1_raw_address, "-txn", &cluster.v1_txn_address];
+    let v2_args = ["-raw", v2_address, "-txn", v2_address, "-keyspace", "current-v2"];
     let clients = &mut [
-        GoClient::start("current-v1", &current, &cluster, Some(&identities[0]), &v1),
-        GoClient::start("current-v2", &current, &cluster, Some(&identities[1]), &v2),
-        GoClient::start("old-v1", &old, &cluster, Some(&identities[2]), &v1),
+        GoClient::start("current-v1", &current, &cluster, Some(&identities[0]), &v1_args),
+        GoClient::start("current-v2", &current, &cluster, Some(&identities[1]), &v2_args),
+        GoClient::start("old-v1", &old, &cluster, Some(&identities[2]), &v1_args),
         // With API V2, the old release supports only raw keys in the keyspace DEFAULT.
         GoClient::start(
             "old-v2",
             &old,
             &cluster,
             None,
-            &["-raw", main, "-keyspace", "DEFAULT"],
+            &["-raw", v2_address, "-keyspace", "DEFAULT"],
         ),
     ];
+
+    // `limits` sends an oversized value, `locks` provokes a deadlock, and `juicefs` makes JuiceFS's calls.
     for step in ["write", "split", "write", "verify", "limits", "locks", "juicefs"] {
         run_step(clients, step);
     }
@@ -176,6 +186,8 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     for step in ["write", "verify", "gc", "verify"] {
         run_step(clients, step);
     }
+
+    // The clients have worked across several regions, because every database was split.
     let databases = pd.databases().await.unwrap();
     assert!(
         databases.iter().all(|database| database.regions >= 8),
@@ -195,7 +207,8 @@ fn check_clients_survive_crashes(cluster: &mut Cluster, clients: &mut [GoClient]
     }
     run_step(clients, "verify");
 
-    // Stop all stores, so that every client gives up on its leader's store, whichever that is.
+    // Stop all stores, so that every client marks its leader's store as down. The step `fail` passes if the
+    // client's requests fail. Afterwards the clients must notice that the stores are back.
     cluster.stores.iter_mut().for_each(|store| store.kill());
     run_step(clients, "fail");
     cluster.stores.iter_mut().for_each(|store| store.start());
@@ -209,6 +222,7 @@ fn check_clients_survive_crashes(cluster: &mut Cluster, clients: &mut [GoClient]
     run_step(clients, "verify");
 }
 
+/// Restarts the first placement driver after the second, `pd-2`, has taken over as the leader.
 async fn restart_first_pd_as_follower(cluster: &mut Cluster, second_address: &str) {
     until("both placement drivers are members", async || {
         pd_http_get(&cluster.v1_txn_address, "members").contains(second_address)
@@ -221,6 +235,7 @@ async fn restart_first_pd_as_follower(cluster: &mut Cluster, second_address: &st
     .await;
     cluster.pd.start();
     until("the first placement driver redirects", async || {
+        // A list of stores, which has this field, means that the request has reached the leader.
         pd_http_get(&cluster.v1_txn_address, "stores").contains("state_name")
     })
     .await;

@@ -31,6 +31,8 @@ pub(crate) fn create_request(name: &str, quota_bytes: u64, quota_rps: u64) -> Cr
     }
 }
 
+/// Returns the identity in the certificates that are issued to the database's own clients. It contains the
+/// database's generation, so it loses access when the credentials are revoked or the name is reused.
 pub(crate) fn client_identity_of(database: &Database) -> String {
     gateway::client_identity(None, &database.name, database.generation)
 }
@@ -49,6 +51,7 @@ pub(crate) async fn create(pd: &Pd, request: CreateRequest) -> Database {
         match result {
             Ok(database) if database.state() == DatabaseState::Ready => return database,
             Err(error @ (Error::Invalid(_) | Error::Refused(_))) => panic!("{error}"),
+            // The database is not ready yet, or the response was lost.
             _ => {}
         }
         assert!(
@@ -58,10 +61,11 @@ pub(crate) async fn create(pd: &Pd, request: CreateRequest) -> Database {
         );
         tokio::time::sleep(Duration::from_millis(200)).await;
         let databases = retry_transient(|| pd.databases()).await.unwrap();
-        result = match databases
+        // Send the request again only if the earlier one did not take effect.
+        let existing = databases
             .into_iter()
-            .find(|database| database.name == request.name)
-        {
+            .find(|database| database.name == request.name);
+        result = match existing {
             Some(database) => Ok(database),
             None => pd.create_database(&request).await,
         };
@@ -75,15 +79,15 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
         ..Options::default()
     };
     let mut cluster = Cluster::start(&options);
-    let default = cluster.raw("tenant/a", "DEFAULT").await;
+    let default_client = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
 
     // `acme` has a size quota and `slow` has a rate limit.
-    let created = create(&pd, create_request("acme", 64 << 10, UNLIMITED)).await;
+    let acme_database = create(&pd, create_request("acme", 64 << 10, UNLIMITED)).await;
     // There is one region for raw keys and one for transactional keys.
-    assert_eq!(created.regions, 2);
-    assert_eq!(created.identities, ["tenant/acme"]);
-    let slow = create(&pd, create_request("slow", UNLIMITED, 1)).await;
+    assert_eq!(acme_database.regions, 2);
+    assert_eq!(acme_database.identities, ["tenant/acme"]);
+    let slow_database = create(&pd, create_request("slow", UNLIMITED, 1)).await;
     check_used_and_invalid_names_are_refused(&pd).await;
 
     // A key of one database is not visible in another.
@@ -93,33 +97,36 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
         retry_transient(|| acme.get(b"k")).await.unwrap().as_deref(),
         Some(&b"v"[..])
     );
-    assert_eq!(retry_transient(|| default.get(b"k")).await, Ok(None));
-    check_open_requires_a_grant(&cluster, &created).await;
-    check_foreign_access_is_denied(&cluster, KeyspaceId(created.keyspace)).await;
-    check_size_quota(&acme, &default).await;
-    check_rate_limit(&cluster, KeyspaceId(slow.keyspace), &default).await;
+    assert_eq!(retry_transient(|| default_client.get(b"k")).await, Ok(None));
+    check_open_requires_a_grant(&cluster, &acme_database).await;
+    check_foreign_access_is_denied(&cluster, KeyspaceId(acme_database.keyspace)).await;
+    check_size_quota(&acme, &default_client).await;
+    check_rate_limit(&cluster, KeyspaceId(slow_database.keyspace), &default_client).await;
 
-    // Revoking the credentials also locks out a client that is already connected.
-    let revoked = open(&cluster, &client_identity_of(&slow), "slow").await.unwrap();
+    // `check_update` revokes the credentials of `slow`. That also locks out a client that is already
+    // connected.
+    let revoked = open(&cluster, &client_identity_of(&slow_database), "slow")
+        .await
+        .unwrap();
     assert_eq!(retry_transient(|| revoked.get(b"k")).await, Ok(None));
     check_update(&cluster, &pd).await;
     assert!(matches!(
         retry_transient(|| revoked.get(b"k")).await,
         Err(Error::Refused(_))
     ));
-    check_gc_holds(&cluster, &pd, KeyspaceId(slow.keyspace)).await;
+    check_gc_holds(&cluster, &pd, KeyspaceId(slow_database.keyspace)).await;
 
     check_deletion(&cluster, &pd, &acme).await;
 
-    // Reusing the name creates a new, empty database.
-    let recreated = create(&pd, create_request("acme", UNLIMITED, UNLIMITED)).await;
-    assert!(recreated.keyspace > slow.keyspace);
+    // Reusing the name creates a new, empty database in a new keyspace. Old certificates do not open it.
+    let recreated_database = create(&pd, create_request("acme", UNLIMITED, UNLIMITED)).await;
+    assert!(recreated_database.keyspace > slow_database.keyspace);
     assert!(
-        open(&cluster, &client_identity_of(&created), "acme")
+        open(&cluster, &client_identity_of(&acme_database), "acme")
             .await
             .is_err()
     );
-    let acme = open(&cluster, &client_identity_of(&recreated), "acme")
+    let acme = open(&cluster, &client_identity_of(&recreated_database), "acme")
         .await
         .unwrap();
     assert_eq!(retry_transient(|| acme.scan(b"", b"", 10)).await.unwrap(), []);
@@ -132,9 +139,10 @@ async fn check_open_requires_a_grant(cluster: &Cluster, acme: &Database) {
         ("tenant/a", "acme"),
         ("tenant/acme", "slow"),
         ("tenant/acme", "DEFAULT"),
+        // The gateway may open every tenant database, but no built-in one.
         (gateway::IDENTITY, "DEFAULT"),
         (gateway::IDENTITY, "iam"),
-        // The identity that Aegis issues to the administrator of any other project.
+        // A certificate for a database of the same name in another project.
         (
             &gateway::client_identity(Some("another"), "acme", acme.generation),
             "acme",
@@ -150,6 +158,7 @@ async fn check_open_requires_a_grant(cluster: &Cluster, acme: &Database) {
 
 /// Deleting a database ends all access to it.
 async fn check_deletion(cluster: &Cluster, pd: &Pd, acme: &Raw) {
+    // The response may be lost, but the request must not be refused.
     let deleted = pd.delete_database("acme").await;
     assert!(
         !matches!(deleted, Err(Error::Invalid(_) | Error::Refused(_))),
@@ -183,7 +192,8 @@ async fn check_used_and_invalid_names_are_refused(pd: &Pd) {
 
 /// A full database rejects writes, allows deletions, and then accepts writes again. Other databases are
 /// unaffected.
-async fn check_size_quota(acme: &Raw, default: &Raw) {
+async fn check_size_quota(acme: &Raw, default_client: &Raw) {
+    // Write values of 4 KiB until the quota of 64 KiB is reached.
     let value = vec![7; 4 << 10];
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut attempts = 0u32;
@@ -203,8 +213,11 @@ async fn check_size_quota(acme: &Raw, default: &Raw) {
         matches!(&quota_error, Error::Invalid(message) if message.contains("`acme` is full")),
         "{quota_error:?}"
     );
+    // At least half of the quota was usable.
     assert!(written >= 8, "full after {written} values");
-    retry_transient(|| default.put(b"room", &value, NO_TTL))
+
+    // Another database still accepts writes, and the full one still serves reads and deletions.
+    retry_transient(|| default_client.put(b"room", &value, NO_TTL))
         .await
         .unwrap();
     assert!(retry_transient(|| acme.get(b"k")).await.unwrap().is_some());
@@ -237,7 +250,7 @@ async fn region(cluster: &Cluster, key: &Bytes) -> Route {
 }
 
 /// Requests above a database's rate limit are told to back off, while other databases are served.
-async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw) {
+async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default_client: &Raw) {
     let (start, _) = bounds(Mode::Raw, keyspace);
     let identity = cluster.identity("tenant/slow");
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -252,7 +265,7 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
         let address = retry_transient(|| pd.store_address(store)).await.unwrap();
         let connection = channel(&address, Some(&identity), &ChannelOptions::default()).unwrap();
 
-        // At one request per second, these would take twenty seconds.
+        // Send twenty requests at once, which exceeds the limit of one per second.
         let requests = (0..20).map(|_| {
             let mut stub = TikvClient::new(connection.clone());
             let request = kv::RawGetRequest {
@@ -262,9 +275,10 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
             };
             async move { stub.raw_get(request).await }
         });
-        let replies = futures::future::join_all(requests).await.into_iter().flatten();
-        let errors = replies.filter_map(|reply| reply.into_inner().region_error);
-        if let Some(busy) = errors.filter_map(|error| error.server_is_busy).next() {
+        let results = futures::future::join_all(requests).await;
+        let replies = results.into_iter().filter_map(Result::ok);
+        let mut region_errors = replies.filter_map(|reply| reply.into_inner().region_error);
+        if let Some(busy) = region_errors.find_map(|error| error.server_is_busy) {
             break busy;
         }
     };
@@ -272,10 +286,11 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
         busy_error.reason.contains("`slow`") && busy_error.backoff_ms > 0,
         "{busy_error:?}"
     );
-    retry_transient(|| default.get(b"k")).await.unwrap();
+    retry_transient(|| default_client.get(b"k")).await.unwrap();
 }
 
-/// A database's limits and permitted identities can be changed. This revokes the credentials of `slow`.
+/// A database's limits and permitted identities can be changed. This gives `slow` to `tenant/new`, and
+/// revokes its earlier credentials.
 async fn check_update(cluster: &Cluster, pd: &Pd) {
     let request = ChangeRequest {
         name: "slow".to_owned(),
@@ -302,15 +317,18 @@ async fn check_update(cluster: &Cluster, pd: &Pd) {
         matches!(with_old_identity, Err(Error::NoKeyspace(_))),
         "{with_old_identity:?}"
     );
-    let of_built_in = ChangeRequest {
+
+    // A built-in database cannot be changed.
+    let built_in_change = ChangeRequest {
         name: "iam".to_owned(),
         ..ChangeRequest::default()
     };
-    let result = retry_transient(|| pd.change_database(&of_built_in)).await;
+    let result = retry_transient(|| pd.change_database(&built_in_change)).await;
     assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
 }
 
-/// A client can hold back garbage collection only in a database that it may access.
+/// A client can hold back garbage collection only in a database that it may access. Expects the keyspace of
+/// `slow`, after [`check_update`].
 async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     let now = retry_transient(|| pd.timestamp()).await.unwrap();
     let hold = |ttl_s| HoldRequest {
@@ -324,7 +342,12 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
         let client = Pd::connect(&endpoints, Some(cluster.identity(caller))).unwrap();
         let request = hold(600);
         let held = retry_transient(|| client.set_gc_hold(&request)).await;
-        assert_eq!(held.is_ok_and(|from| from <= now), has_access, "{caller}");
+        // A hold returns the earliest timestamp that stays readable.
+        assert_eq!(
+            held.is_ok_and(|readable_from| readable_from <= now),
+            has_access,
+            "{caller}"
+        );
     }
     let held_keyspaces = || async {
         let status = retry_transient(|| pd.status()).await.unwrap();
@@ -337,7 +360,7 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     // A TTL of 0 releases the hold.
     let request = hold(0);
     retry_transient(|| client.set_gc_hold(&request)).await.unwrap();
-    assert_eq!(held_keyspaces().await, [""; 0]);
+    assert_eq!(held_keyspaces().await, Vec::<String>::new());
 }
 
 /// Sends a batch of requests for another tenant's keys, as client-go would. Every store must reject them all.
@@ -408,10 +431,11 @@ async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId)
 /// is served, and returns how many were denied access to their keyspace. Returns `None` if the stream fails or
 /// a response is missing.
 async fn count_denied(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
+    let empty_request_id = requests.len() as u64;
     let empty = Cmd::Empty(BatchCommandsEmptyRequest::default());
     let commands = requests.iter().cloned().chain([empty]);
     let batch = BatchCommandsRequest {
-        request_ids: (0..=requests.len() as u64).collect(),
+        request_ids: (0..=empty_request_id).collect(),
         requests: commands.map(|cmd| Request { cmd: Some(cmd) }).collect(),
         ..Default::default()
     };
@@ -424,10 +448,12 @@ async fn count_denied(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
     while let Some(reply) = responses.message().await.ok()? {
         for (id, response) in reply.request_ids.into_iter().zip(reply.responses) {
             response_count += 1;
-            if id == requests.len() as u64 {
+            if id == empty_request_id {
                 assert!(matches!(response.cmd, Some(ResponseCmd::Empty(_))));
                 continue;
             }
+            // The responses have different types, so inspect their debug text. A request was served if its
+            // response has neither a region error nor a denial.
             let text = format!("{:?}", response.cmd);
             let served = text.contains("region_error: None") && !text.contains("has no access");
             assert!(!served, "{text}");

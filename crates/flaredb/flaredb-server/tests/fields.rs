@@ -26,13 +26,15 @@ macro_rules! call {
     }};
 }
 
-async fn start() -> (Cluster, Txn) {
+async fn start_cluster() -> (Cluster, Txn) {
     let mut cluster = Cluster::start(&Options::one_store());
+    // Wait until the database is up.
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let db = Txn::new(&cluster);
     (cluster, db)
 }
 
+/// Builds a prewrite whose primary key is that of the first mutation.
 fn prewrite(start_version: u64, mutations: &[kv::Mutation]) -> kv::PrewriteRequest {
     kv::PrewriteRequest {
         primary_lock: mutations[0].key.clone(),
@@ -43,6 +45,7 @@ fn prewrite(start_version: u64, mutations: &[kv::Mutation]) -> kv::PrewriteReque
     }
 }
 
+/// Returns the locks of the transaction that started at `start_ts`, in key order.
 async fn locks(db: &Txn, start_ts: u64) -> Vec<kv::LockInfo> {
     let scan = kv::ScanLockRequest {
         max_version: start_ts,
@@ -55,31 +58,33 @@ async fn locks(db: &Txn, start_ts: u64) -> Vec<kv::LockInfo> {
 
 #[tokio::test]
 async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_locks() {
-    let (_cluster, db) = start().await;
-    let abandoned = db.now().await;
-    let other = db.now().await;
+    let (_cluster, db) = start_cluster().await;
+    let abandoned_ts = db.now().await;
+    let other_ts = db.now().await;
 
-    // These keys are too large for one log entry together.
-    for n in 0..12 {
+    // The abandoned transaction gets 13 locks: 12 pessimistic ones and a prewritten one. The pessimistic keys
+    // have 30 000 bytes each, so that their rollback needs more than one log entry.
+    for number in 0..12 {
+        let long_key = format!("{number:030000}");
         assert_eq!(
-            db.pessimistic_lock(&format!("{n:030000}"), "a", abandoned, NO_WAIT)
-                .await,
+            db.pessimistic_lock(&long_key, "a", abandoned_ts, NO_WAIT).await,
             []
         );
     }
-    assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned, 1).await, []);
-    assert_eq!(db.pessimistic_lock("other", "other", other, NO_WAIT).await, []);
+    assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned_ts, 1).await, []);
+    assert_eq!(db.pessimistic_lock("other", "other", other_ts, NO_WAIT).await, []);
+
     // A rollback from before the locks were taken releases none. A later one leaves only the prewritten key.
-    for (for_update_ts, remaining_locks) in [(abandoned - 1, 13), (u64::MAX, 1)] {
+    for (for_update_ts, remaining_locks) in [(abandoned_ts - 1, 13), (u64::MAX, 1)] {
         let rollback = kv::PessimisticRollbackRequest {
-            start_version: abandoned,
+            start_version: abandoned_ts,
             for_update_ts,
             ..Default::default()
         };
         assert_eq!(call!(db.kv_pessimistic_rollback(rollback)).errors, []);
-        assert_eq!(locks(&db, abandoned).await.len(), remaining_locks);
+        assert_eq!(locks(&db, abandoned_ts).await.len(), remaining_locks);
     }
-    assert_eq!(locks(&db, other).await.len(), 1);
+    assert_eq!(locks(&db, other_ts).await.len(), 1);
 }
 
 #[tokio::test]
@@ -87,13 +92,15 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
     use kv::prewrite_request::PessimisticAction::{
         DoConstraintCheck, DoPessimisticCheck, SkipPessimisticCheck,
     };
-    let (_cluster, db) = start().await;
-    let start = db.now().await;
+    let (_cluster, db) = start_cluster().await;
+
+    // The transaction locks `row` but not `index`, which another transaction writes after it has started.
+    let start_ts = db.now().await;
     db.write(put("index", "newer")).await;
-    assert_eq!(db.pessimistic_lock("row", "row", start, NO_WAIT).await, []);
-    let mut request = prewrite(start, &[put("row", "v"), put("index", "v")]);
-    request.for_update_ts = start;
-    for (action, is_retry, conflicts) in [
+    assert_eq!(db.pessimistic_lock("row", "row", start_ts, NO_WAIT).await, []);
+    let mut request = prewrite(start_ts, &[put("row", "v"), put("index", "v")]);
+    request.for_update_ts = start_ts;
+    for (action, is_retry, expects_conflict) in [
         (DoConstraintCheck, false, true),
         // A retried request may be stale, so it is checked anyway.
         (SkipPessimisticCheck, true, true),
@@ -104,17 +111,22 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
         let errors = call!(db.kv_prewrite(request)).errors;
         assert_eq!(
             errors.iter().any(|error| error.conflict.is_some()),
-            conflicts,
+            expects_conflict,
             "{errors:?}"
         );
-        assert_eq!(locks(&db, start).await.len(), if conflicts { 1 } else { 2 });
+        // A successful prewrite locks `index` in addition to `row`.
+        assert_eq!(
+            locks(&db, start_ts).await.len(),
+            if expects_conflict { 1 } else { 2 }
+        );
     }
+    // `Txn::pessimistic_lock` took `row` with a TTL of a minute, and the prewrite asked for 1 ms.
+    let row_lock = locks(&db, start_ts).await.remove(1);
     assert_eq!(
-        locks(&db, start).await[1].lock_ttl,
-        60_000,
+        row_lock.lock_ttl, 60_000,
         "the pessimistic lock's TTL is preserved"
     );
-    assert_eq!(db.commit("index", start, db.now().await).await, None);
+    assert_eq!(db.commit("index", start_ts, db.now().await).await, None);
     assert_eq!(db.get("index", db.now().await).await, Ok(Some("v".into())));
 
     // An optimistic transaction can skip the check too.
@@ -127,16 +139,17 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
 #[tokio::test]
 async fn a_false_assertion_commits_nothing() {
     use kv::Assertion::{Exist, NotExist};
-    let (_cluster, db) = start().await;
-    let written = db.write(put("there", "old")).await;
-    let never_written = 0;
-    // A row that must fail has the commit timestamp that its error reports.
-    for (name, assertion, failure) in [
-        ("there", NotExist, Some(written)),
-        ("absent", Exist, Some(never_written)),
+    let (_cluster, db) = start_cluster().await;
+    let written_ts = db.write(put("there", "old")).await;
+    let never_written_ts = 0;
+    // `reported_ts` is the key's commit timestamp in the expected error, or `None` if the assertion holds.
+    for (name, assertion, reported_ts) in [
+        ("there", NotExist, Some(written_ts)),
+        ("absent", Exist, Some(never_written_ts)),
         ("there", Exist, None),
         ("absent", NotExist, None),
     ] {
+        let assertion_holds = reported_ts.is_none();
         let mut request = prewrite(db.now().await, &[put(name, "new")]);
         request.mutations[0].set_assertion(assertion);
         request.set_assertion_level(kv::AssertionLevel::Strict);
@@ -144,29 +157,30 @@ async fn a_false_assertion_commits_nothing() {
         let failed = call!(db.kv_prewrite(request)).errors.pop();
         assert_eq!(
             failed.map(|error| error.assertion_failed.unwrap().existing_commit_ts),
-            failure
+            reported_ts
         );
         assert_eq!(
             call!(db.kv_prewrite(request)).errors.is_empty(),
-            failure.is_none(),
+            assertion_holds,
             "when repeated"
         );
         let value = db.get(name, db.now().await).await.unwrap();
-        assert_eq!(value.is_some_and(|value| value == "new"), failure.is_none());
+        assert_eq!(value.is_some_and(|value| value == "new"), assertion_holds);
     }
 }
 
 #[tokio::test]
 async fn a_forced_lock_reports_its_conflict() {
-    let (_cluster, db) = start().await;
-    for (name, expects_conflict_ts) in [("a", true), ("b", false)] {
-        let start = db.now().await;
-        let newer = db.write(put(name, "newer")).await;
+    let (_cluster, db) = start_cluster().await;
+    for (name, prewrite_knows_conflict) in [("a", true), ("b", false)] {
+        // Another transaction writes the key after this one has started. A forced lock succeeds anyway.
+        let start_ts = db.now().await;
+        let newer_commit_ts = db.write(put(name, "newer")).await;
         let mut lock = kv::PessimisticLockRequest {
             mutations: vec![put(name, "")],
             primary_lock: key(name),
-            start_version: start,
-            for_update_ts: start,
+            start_version: start_ts,
+            for_update_ts: start_ts,
             wake_up_mode: kv::PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
             ..Default::default()
         };
@@ -174,35 +188,40 @@ async fn a_forced_lock_reports_its_conflict() {
         // A repeated request gets the same result.
         for _ in 0..2 {
             let result = call!(db.kv_pessimistic_lock(lock)).results.remove(0);
-            assert_eq!(result.locked_with_conflict_ts, newer);
+            assert_eq!(result.locked_with_conflict_ts, newer_commit_ts);
             assert_eq!(result.value, "newer");
         }
 
         // The prewrite succeeds only if it expects the timestamp at which the key was really locked.
-        let mut request = prewrite(start, &[put(name, "v")]);
-        request.for_update_ts = newer;
+        let mut request = prewrite(start_ts, &[put(name, "v")]);
+        request.for_update_ts = newer_commit_ts;
         request.pessimistic_actions =
             vec![kv::prewrite_request::PessimisticAction::DoPessimisticCheck.into()];
         request.for_update_ts_constraints = vec![kv::prewrite_request::ForUpdateTsConstraint {
             index: 0,
-            expected_for_update_ts: if expects_conflict_ts { newer } else { start },
+            expected_for_update_ts: if prewrite_knows_conflict {
+                newer_commit_ts
+            } else {
+                start_ts
+            },
         }];
         assert_eq!(
             call!(db.kv_prewrite(request)).errors.is_empty(),
-            expects_conflict_ts
+            prewrite_knows_conflict
         );
     }
 }
 
 #[tokio::test]
 async fn reads_follow_their_options() {
-    let (_cluster, db) = start().await;
-    let mut written = 0;
+    let (_cluster, db) = start_cluster().await;
+    let mut last_commit_ts = 0;
     for name in ["c", "b", "a"] {
-        written = db.write(put(name, "old")).await;
+        last_commit_ts = db.write(put(name, "old")).await;
     }
+    // A `sample_step` of 2 returns every second key.
     let scan = kv::ScanRequest {
-        version: written,
+        version: last_commit_ts,
         limit: 9,
         sample_step: 2,
         ..Default::default()
@@ -210,7 +229,7 @@ async fn reads_follow_their_options() {
     let sampled = call!(db.kv_scan(scan)).pairs.into_iter().map(|pair| pair.key);
     assert_eq!(Vec::from_iter(sampled), [key("a"), key("c")]);
 
-    check_reads_of_locked_keys(&db, written).await;
+    check_reads_of_locked_keys(&db, last_commit_ts).await;
 }
 
 /// Expects `a`, `b` and `c` to have the value `old`.
@@ -219,17 +238,17 @@ async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
     const WITH_COMMIT_TS: bool = true;
 
     // Lock `a` and `b`. The reads below name that transaction as committed.
-    let start = db.now().await;
+    let start_ts = db.now().await;
     let long = "x".repeat(1_000);
     assert_eq!(
-        call!(db.kv_prewrite(prewrite(start, &[put("a", &long), delete("b")]))).errors,
+        call!(db.kv_prewrite(prewrite(start_ts, &[put("a", &long), delete("b")]))).errors,
         []
     );
     let version = db.now().await;
     let get = async |name: &str, level: kv::IsolationLevel, need_commit_ts| {
         let context = Some(kv::Context {
             isolation_level: level.into(),
-            committed_locks: vec![start],
+            committed_locks: vec![start_ts],
             ..Default::default()
         });
         let request = kv::GetRequest {
@@ -269,19 +288,21 @@ async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
 
 #[tokio::test]
 async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
-    let (_cluster, db) = start().await;
-    let start = db.now().await;
-    let mut request = prewrite(start, &[put("a", "v")]);
-    request.min_commit_ts = start + 1;
+    let (_cluster, db) = start_cluster().await;
+
+    // A heartbeat raises the primary lock's `min_commit_ts`.
+    let start_ts = db.now().await;
+    let mut request = prewrite(start_ts, &[put("a", "v")]);
+    request.min_commit_ts = start_ts + 1;
     assert_eq!(call!(db.kv_prewrite(request)).errors, []);
     let heartbeat = kv::TxnHeartBeatRequest {
         primary_lock: key("a"),
-        start_version: start,
-        min_commit_ts: start + 9,
+        start_version: start_ts,
+        min_commit_ts: start_ts + 9,
         ..Default::default()
     };
     assert_eq!(call!(db.kv_txn_heart_beat(heartbeat)).error, None);
-    assert_eq!(locks(&db, start).await[0].min_commit_ts, start + 9);
+    assert_eq!(locks(&db, start_ts).await[0].min_commit_ts, start_ts + 9);
 
     // An async-commit lock is rolled back only if it has expired and `force_sync_commit` is set.
     let lock_ts = db.now().await;
@@ -308,8 +329,9 @@ async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
 #[tokio::test]
 async fn unsupported_fields_are_rejected_by_name() {
     type Edit = fn(&mut kv::PrewriteRequest);
-    let (_cluster, db) = start().await;
-    let start = db.now().await;
+    let (_cluster, db) = start_cluster().await;
+    let start_ts = db.now().await;
+    // Each edit adds an unknown enum value or an unsupported feature, which the error must name.
     let cases: [(Edit, &str); 4] = [
         (|request| request.mutations[0].op = 99, "`op` 99"),
         (
@@ -323,7 +345,7 @@ async fn unsupported_fields_are_rejected_by_name() {
         ),
     ];
     for (edit, name) in cases {
-        let mut request = prewrite(start, &[put("a", "v")]);
+        let mut request = prewrite(start_ts, &[put("a", "v")]);
         edit(&mut request);
         let errors = call!(db.kv_prewrite(request)).errors;
         assert!(
@@ -331,7 +353,9 @@ async fn unsupported_fields_are_rejected_by_name() {
             "{name}: {errors:?}"
         );
     }
-    assert_eq!(locks(&db, start).await, []);
+    assert_eq!(locks(&db, start_ts).await, []);
+
+    // Pipelined transactions are not supported at all.
     assert!(
         call!(db.kv_flush(kv::FlushRequest::default())).errors[0]
             .abort
@@ -347,13 +371,8 @@ async fn unsupported_fields_are_rejected_by_name() {
         key: key("a"),
         ..Default::default()
     };
-    assert!(
-        stub.kv_get(get)
-            .await
-            .unwrap_err()
-            .message()
-            .contains("for cluster 1")
-    );
+    let status = stub.kv_get(get).await.unwrap_err();
+    assert!(status.message().contains("for cluster 1"));
 }
 
 /// A request gets a region error if it names another store, another region version, or no epoch.
@@ -371,6 +390,7 @@ async fn check_misrouted_request_is_rejected(db: &Txn) {
         stub.kv_get(request).await.unwrap().into_inner().region_error
     };
 
+    // The error for a wrong store ID names the right one.
     let mut context = route.clone();
     context.peer.get_or_insert_default().store_id = u64::MAX;
     let mismatch = region_error(context.clone())
@@ -396,21 +416,24 @@ async fn check_misrouted_request_is_rejected(db: &Txn) {
 
 #[tokio::test]
 async fn a_client_advances_only_its_own_safe_point() {
-    let (cluster, db) = start().await;
+    let (cluster, db) = start_cluster().await;
     let identity = cluster.identity("tenant/a");
     let mut pd =
         PdClient::new(channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap());
-    let barrier = db.now().await;
+
+    // A service holds garbage collection back at `barrier_ts`, which is before `target`.
+    let barrier_ts = db.now().await;
     let target = db.now().await;
-    let hold = pdpb::UpdateServiceGcSafePointRequest {
+    let barrier_request = pdpb::UpdateServiceGcSafePointRequest {
         service_id: "report".into(),
         ttl: 600,
-        safe_point: barrier,
+        safe_point: barrier_ts,
         ..Default::default()
     };
-    pd.update_service_gc_safe_point(hold).await.unwrap();
+    pd.update_service_gc_safe_point(barrier_request).await.unwrap();
 
-    // Another keyspace is hidden. `u32::MAX` selects the client's own, where the barrier stops the advance.
+    // The client cannot see another keyspace. In its own, the safe point advances only to the barrier.
+    let own_keyspace = u32::MAX;
     let advance = |keyspace_id| pdpb::AdvanceTxnSafePointRequest {
         header: None,
         keyspace_scope: Some(pdpb::KeyspaceScope { keyspace_id }),
@@ -420,10 +443,10 @@ async fn a_client_advances_only_its_own_safe_point() {
         .advance_txn_safe_point(advance(flaredb_core::keys::IAM.0))
         .await;
     assert_eq!(foreign.unwrap_err().code(), tonic::Code::NotFound);
-    let response = pd.advance_txn_safe_point(advance(u32::MAX)).await.unwrap();
-    assert_eq!(response.get_ref().new_txn_safe_point, barrier);
+    let response = pd.advance_txn_safe_point(advance(own_keyspace)).await.unwrap();
+    assert_eq!(response.get_ref().new_txn_safe_point, barrier_ts);
     let state = pd.get_gc_state(pdpb::GetGcStateRequest::default()).await.unwrap();
     let state = state.into_inner().gc_state.unwrap();
-    assert_eq!(state.txn_safe_point, barrier);
+    assert_eq!(state.txn_safe_point, barrier_ts);
     assert_eq!(state.gc_barriers[0].barrier_id.as_str(), "report");
 }

@@ -80,37 +80,45 @@ async fn create_regions(cluster: &mut Cluster, db: &Raw, target_count: usize) {
     let region_count = wait::until_async("the regions split", WAIT_TIMEOUT * 5, async || {
         cluster.assert_alive();
         let region_count = retry_transient(|| pd.status()).await.unwrap().regions.len();
-        wait::require(region_count >= target_count, || {
-            format!("only {region_count} regions")
-        })
-        .map(|()| region_count)
+        if region_count < target_count {
+            return Err(format!("only {region_count} regions"));
+        }
+        Ok(region_count)
     })
     .await;
     println!("{region_count} regions");
 }
 
+/// Returns the index in `cluster.stores` of the leader of DEFAULT's first raw region.
+async fn leader_index(cluster: &Cluster) -> usize {
+    let pd = cluster.pd();
+    let (start, _) = bounds(Mode::Raw, DEFAULT);
+    let route = retry_transient(|| pd.region(&start)).await.unwrap();
+    let leader = route.leader.unwrap();
+    let stores = retry_transient(|| pd.status()).await.unwrap().stores;
+    let address = &stores.iter().find(|store| store.store == leader).unwrap().address;
+    cluster
+        .store_addresses
+        .iter()
+        .position(|candidate| candidate == address)
+        .unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_regions_hibernate_and_wake_on_demand() {
-    let large_region_count = test_env::size(None, Some(10_000));
+    // The full test creates many regions of one key each, and sweeps them less often.
+    let is_full_test = test_env::is_full();
     let options = Options {
-        sweep_ms: if large_region_count.is_some() {
-            60_000
-        } else {
-            1_000
-        },
-        region_max_keys: if large_region_count.is_some() {
-            1
-        } else {
-            1_000_000
-        },
+        sweep_ms: if is_full_test { 60_000 } else { 1_000 },
+        region_max_keys: if is_full_test { 1 } else { 1_000_000 },
         sleep_after_ms: 1_000,
         ..Options::default()
     };
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     retry_transient(|| db.put(b"k", b"1", NO_TTL)).await.unwrap();
-    if let Some(large_region_count) = large_region_count {
-        create_regions(&mut cluster, &db, large_region_count).await;
+    if is_full_test {
+        create_regions(&mut cluster, &db, 10_000).await;
     }
     wait_until_all_hibernate(&mut cluster).await;
     report_idle_usage(&cluster).await;
@@ -124,20 +132,8 @@ async fn idle_regions_hibernate_and_wake_on_demand() {
     wait_until_all_hibernate(&mut cluster).await;
 
     // The leader of a hibernating region sends no heartbeats, but its failure must still be detected.
-    let pd = cluster.pd();
-    let (start, _) = bounds(Mode::Raw, DEFAULT);
-    let leader = retry_transient(|| pd.region(&start))
-        .await
-        .unwrap()
-        .leader
-        .unwrap();
-    let stores = retry_transient(|| pd.status()).await.unwrap().stores;
-    let address = &stores.iter().find(|store| store.store == leader).unwrap().address;
-    let index = cluster
-        .store_addresses
-        .iter()
-        .position(|candidate| candidate == address);
-    cluster.stores[index.unwrap()].kill();
+    let leader = leader_index(&cluster).await;
+    cluster.stores[leader].kill();
     assert_eq!(
         retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"2"[..])

@@ -17,17 +17,21 @@ async fn run_import(
     Import::open(source).await?.run(target, on_conflict, |_| {}).await
 }
 
-/// Imports through API V1 and V2, in raw and transactional mode. Expects `default` and `keyspace` to have the
-/// same keys with different values, in several regions.
-pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw, keyspace: KeyspaceId) {
+/// Imports through API V1 and V2, in raw and transactional mode. `source_client` is a client of DEFAULT.
+/// Expects the source and the target to have the same keys with different values, in several regions.
+pub(crate) async fn check_import_from_every_api(
+    cluster: &Cluster,
+    source_client: &Raw,
+    target_keyspace: KeyspaceId,
+) {
     let target = KeyspaceHandle {
         pd: cluster.pd(),
         identity: Some(cluster.identity("operator/root")),
-        keyspace,
+        keyspace: target_keyspace,
     };
-    let target_client = default.in_keyspace(keyspace);
+    let target_client = source_client.in_keyspace(target_keyspace);
 
-    write_raw_keys(default).await;
+    write_raw_keys(source_client).await;
 
     let db = Txn::new(cluster);
     abandon_transactions(&db).await;
@@ -37,10 +41,10 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         (Mode::Raw, &cluster.v1_raw_address, 300),
         (Mode::Txn, &cluster.v1_txn_address, 2),
     ] {
-        let original = default.kv(mode);
+        let original = source_client.kv(mode);
         let copy = target_client.kv(mode);
 
-        // A conflicting key fails the import, which then changes nothing.
+        // Through API V1: a conflicting key fails the import, which then changes nothing.
         let mut source = Source::new(vec![address.clone()], mode);
         let before = pairs(&copy, b"", b"").await;
         let result = run_import(&source, &target, OnConflict::Fail).await;
@@ -49,13 +53,8 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
 
         // The keys with this prefix do not conflict. Importing them again writes nothing.
         source.prefix = "i".into();
-        assert_eq!(
-            run_import(&source, &target, OnConflict::Fail)
-                .await
-                .unwrap()
-                .written,
-            prefixed_count
-        );
+        let imported = run_import(&source, &target, OnConflict::Fail).await.unwrap();
+        assert_eq!(imported.written, prefixed_count);
         let repeated = run_import(&source, &target, OnConflict::Fail).await.unwrap();
         assert_eq!(repeated.written, 0);
         assert_eq!(repeated.unchanged, prefixed_count);
@@ -73,15 +72,18 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         assert_eq!(synced.unchanged, prefixed_count);
         assert_eq!(pairs(&copy, b"", b"").await, pairs(&original, b"", b"").await);
 
+        // An unknown keyspace is reported by name.
         source.keyspace = "nothing".to_owned();
         let missing = Import::open(&source).await.unwrap_err().to_string();
         assert!(missing.contains("no keyspace `nothing`"), "{missing}");
     }
 
-    // The import preserves TTLs, and leaves no service safe point behind.
+    // The import has preserved the TTL of `j`.
     let mut cursor = target_client.kv(Mode::Raw).scan(b"j", b"k").await.unwrap();
     let expiring = cursor.next().await.unwrap().unwrap();
     assert!(expiring.ends_at_s > hearth_service::clock::now_s());
+
+    // No import still holds back garbage collection.
     let status = retry_transient(|| target.pd.status()).await.unwrap();
     assert!(
         status
@@ -93,21 +95,22 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
 }
 
 /// Writes 300 keys that start with `i`, which is more than one page, and the key `j` with a TTL.
-async fn write_raw_keys(default: &Raw) {
+async fn write_raw_keys(source_client: &Raw) {
     let pair = |number| Pair {
         key: format!("i{number:03}").into(),
         value: format!("{number}").into(),
     };
     let raw_pairs: Vec<Pair> = (0..300).map(pair).collect();
-    retry_transient(|| default.put_all(&raw_pairs, NO_TTL))
+    retry_transient(|| source_client.put_all(&raw_pairs, NO_TTL))
         .await
         .unwrap();
-    retry_transient(|| default.put(b"j", b"brief", 3_600))
+    retry_transient(|| source_client.put(b"j", b"brief", 3_600))
         .await
         .unwrap();
 }
 
-/// Simulates two crashed clients: one after committing its primary key, and one before.
+/// Simulates two crashed clients. The first has committed only its primary key, so `i1` and `i2` count as
+/// written. The second has committed nothing, so `i3` does not.
 async fn abandon_transactions(db: &Txn) {
     let long_ttl_ms = 600_000;
     let start = db.now().await;

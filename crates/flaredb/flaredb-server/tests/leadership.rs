@@ -1,4 +1,7 @@
 //! Tests of how a placement driver gives up and regains leadership.
+//!
+//! The placement driver keeps its state in Chainfire, an etcd-compatible store. A *retire* request tells it
+//! that a machine is being drained or, with `remove`, taken out of the cluster.
 
 use chainfire_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use chainfire_client::wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -18,7 +21,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         ..Options::default()
     });
 
-    // Rename the placement driver, because its name says which node it runs on.
+    // A placement driver's name says which node it runs on. Rename this one, so that it is on `node01`.
     cluster.pd.kill();
     let path = &cluster.pd.config;
     let mut config: flaredb_pd::Config = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -26,6 +29,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     std::fs::write(path, toml::to_string(&config).unwrap()).unwrap();
     cluster.pd.start();
     cluster.stores[0].start();
+    // Wait until the database is up.
     cluster.raw("operator/root", "DEFAULT").await;
 
     let pd = cluster.pd();
@@ -83,6 +87,7 @@ async fn a_leader_is_elected_again_after_chainfire_was_full() {
         stores: 1,
         ..Options::default()
     });
+    // Wait until the database is up.
     cluster.raw("operator/root", "DEFAULT").await;
     let identity = cluster.identity("operator/root");
     let mut chainfire = MaintenanceClient::new(
@@ -105,11 +110,12 @@ async fn a_leader_is_elected_again_after_chainfire_was_full() {
     let pd = cluster.pd();
     let before = pd.timestamp().await.unwrap();
 
-    // A failed write to Chainfire ends the leader's term.
+    // Chainfire refuses writes while its NOSPACE alarm is active. A failed write ends the leader's term.
     chainfire.alarm(no_space(AlarmAction::Activate)).await.unwrap();
     pd.create_database(&request).await.unwrap_err();
     chainfire.alarm(no_space(AlarmAction::Deactivate)).await.unwrap();
 
+    // The placement driver is elected again, and serves requests.
     assert!(pd.timestamp().await.unwrap() > before);
     pd.create_database(&request).await.unwrap();
 }

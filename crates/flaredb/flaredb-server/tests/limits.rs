@@ -7,11 +7,15 @@ use flaredb_client::{Mode, Pair};
 use crate::common::v1::{Request, Response, V1Client, batch, check_region_error, retry_until_ok};
 use crate::common::{Cluster, Options, retry_transient};
 
+const NO_TTL: u64 = 0;
+
 /// An oversized value or an unknown command does not affect other requests on its stream. A request for too
 /// many splits is rejected.
 pub(crate) async fn check_request_limits(cluster: &Cluster) {
     let client = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
-    let (huge, unknown) = retry_until_ok(|| async {
+
+    // Send one batch: a put of 20 MiB, an unknown command, and a small put that must succeed.
+    let (too_large_error, unknown_response) = retry_until_ok(|| async {
         let (store, context) = client.locate(b"big").await?;
         let put = |bytes| {
             Some(Request::RawPut(kv::RawPutRequest {
@@ -31,17 +35,18 @@ pub(crate) async fn check_request_limits(cluster: &Cluster) {
         else {
             panic!("{responses:?}");
         };
-        check_region_error(&small.region_error)
-            .map(|()| (huge.region_error.clone().unwrap(), unknown.clone()))
+        check_region_error(&small.region_error)?;
+        Ok((huge.region_error.clone().unwrap(), unknown.clone()))
     })
     .await;
     assert!(
-        huge.raft_entry_too_large.is_some() && huge.message.contains("too large"),
-        "{huge:?}"
+        too_large_error.raft_entry_too_large.is_some() && too_large_error.message.contains("too large"),
+        "{too_large_error:?}"
     );
-    assert_eq!(unknown, None);
+    assert_eq!(unknown_response, None);
 
-    let split_error = retry_until_ok(|| async {
+    // Ask for 2000 splits, which is above the limit on a database's regions.
+    let split_message = retry_until_ok(|| async {
         let (mut store, context) = client.locate(b"b").await?;
         let request = kv::SplitRegionRequest {
             context,
@@ -52,10 +57,15 @@ pub(crate) async fn check_request_limits(cluster: &Cluster) {
         match error {
             // A store reports a refused split as this region error, because clients retry all the others.
             Some(error) if error.raft_entry_too_large.is_some() => Ok(error.message),
-            other => check_region_error(&other).map(|()| String::new()),
+            other => {
+                // Retry any other region error. If the split succeeded, the empty message fails the test.
+                check_region_error(&other)?;
+                Ok(String::new())
+            }
         }
-    });
-    assert!(split_error.await.contains("at most 1024 regions"));
+    })
+    .await;
+    assert!(split_message.contains("at most 1024 regions"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,9 +81,11 @@ async fn a_scan_beyond_one_response_is_paged_by_region() {
     };
     // One response holds at most 65 536 pairs.
     let pairs: Vec<Pair> = (0..70_000).map(pair).collect();
-    retry_transient(|| raw.put_all(&pairs, 0)).await.unwrap();
+    retry_transient(|| raw.put_all(&pairs, NO_TTL)).await.unwrap();
     let client = V1Client::connect(&cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
     assert_eq!(client.regions().await.len(), 1);
+
+    // The store splits the region, so that the client gets all pairs in several responses.
     let scanned = client.all().await;
     assert!(
         scanned

@@ -9,6 +9,12 @@ use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
 use test_env::wait;
 
+const NO_TTL: u64 = 0;
+/// Number of keys that are written to cause splits, and then deleted to cause merges.
+const FILLER_KEYS: u32 = 500;
+/// Number of keys that the background writer keeps overwriting. They start with `w`.
+const WRITER_KEYS: u8 = 10;
+
 /// Returns the number of raw regions in the keyspace DEFAULT.
 async fn raw_region_count(cluster: &Cluster) -> usize {
     let all_regions = regions(cluster).await;
@@ -29,23 +35,23 @@ async fn wait_for_region_count(cluster: &mut Cluster, description: &str, predica
     .await;
 }
 
-/// Returns a filler key. The keys are spread before, among and after those of the writers.
-fn key(number: u32) -> Vec<u8> {
+/// Returns a filler key. The keys are spread before, among and after those of the writer.
+fn filler_key(number: u32) -> Vec<u8> {
     let first = [b'a', b'w', b'z'][number as usize % 3];
     [&[first], number.to_be_bytes().as_slice()].concat()
 }
 
-async fn fill(db: &Raw, keys: u32) {
-    for number in 0..keys {
-        retry_transient(|| async { db.put(&key(number), b"x", 0).await })
+async fn fill(db: &Raw, key_count: u32) {
+    for number in 0..key_count {
+        retry_transient(|| async { db.put(&filler_key(number), b"x", NO_TTL).await })
             .await
             .unwrap();
     }
 }
 
-async fn clear(db: &Raw, keys: u32) {
-    for number in 0..keys {
-        retry_transient(|| async { db.delete(&key(number)).await })
+async fn clear(db: &Raw, key_count: u32) {
+    for number in 0..key_count {
+        retry_transient(|| async { db.delete(&filler_key(number)).await })
             .await
             .unwrap();
     }
@@ -53,7 +59,6 @@ async fn clear(db: &Raw, keys: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_regions_merge_while_clients_write() {
-    const KEYS: u32 = 500;
     let rounds = test_env::size(1, 10);
     let pause = Duration::from_millis(test_env::size(25, 0));
     let options = Options {
@@ -68,15 +73,16 @@ async fn small_regions_merge_while_clients_write() {
         let stop = AtomicBool::new(false);
         let write_count = AtomicUsize::new(0);
         let writer_id = 0;
-        let key_count = 10;
-        let writer = write_paced_until(&db, &stop, &write_count, writer_id, key_count, pause);
+        let writer = write_paced_until(&db, &stop, &write_count, writer_id, WRITER_KEYS.into(), pause);
         let work = async {
-            fill(&db, KEYS).await;
+            // With at most 100 keys in a region, the filler keys and the writer's keys need six regions.
+            fill(&db, FILLER_KEYS).await;
             wait_for_region_count(&mut cluster, "the region splits", |region_count| {
                 region_count >= 6
             })
             .await;
-            clear(&db, KEYS).await;
+            clear(&db, FILLER_KEYS).await;
+
             // One store misses some of the merges, and catches up from the logs or from snapshots.
             wait_for_region_count(&mut cluster, "some regions merge", |region_count| {
                 region_count <= 4
@@ -91,9 +97,9 @@ async fn small_regions_merge_while_clients_write() {
             .await;
             stop.store(true, Ordering::Relaxed);
         };
-        let (written, ()) = tokio::join!(writer, work);
+        let (write_log, ()) = tokio::join!(writer, work);
         cluster.assert_alive();
-        assert_eq!(check_writers(&db, [written]).await, 10);
+        assert_eq!(check_writers(&db, [write_log]).await, usize::from(WRITER_KEYS));
         wait_for_full_coverage(&cluster).await;
         println!("round {round}: {} writes", write_count.load(Ordering::Relaxed));
     }
@@ -103,7 +109,7 @@ async fn small_regions_merge_while_clients_write() {
         cluster.stores[victim].kill();
         assert_eq!(
             retry_transient(|| db.scan(b"w", b"x", 100)).await.unwrap().len(),
-            10
+            usize::from(WRITER_KEYS)
         );
         cluster.stores[victim].start();
     }

@@ -16,6 +16,8 @@ const METRIC: &str = "flaredb_sleeping_regions";
 async fn metrics_are_recorded_in_a_private_keyspace() {
     let mut cluster = Cluster::start(&Options::default());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
+
+    // No other identity can open the recorder's keyspace.
     let open = |cluster: &Cluster, caller: &str| {
         let pd = cluster.pd_address.clone();
         let identity = cluster.identity(caller);
@@ -26,15 +28,19 @@ async fn metrics_are_recorded_in_a_private_keyspace() {
         assert!(matches!(result, Err(Error::NoKeyspace(_))), "{other}: {result:?}");
     }
 
+    // The recorder stores the samples of all stores, and each metric's description.
     let tasks = Tasks::new();
     flaredb_metrics::run(config(&cluster), tasks.clone())
         .await
         .unwrap();
     let raw = open(&cluster, "service/metrics").await.unwrap();
     wait_for_samples(&raw, 0).await;
-    let names = metrics::read_metadata(&raw).await.unwrap();
-    assert_eq!(names[METRIC].kind, "gauge");
-    assert!(names[METRIC].help.starts_with("Hibernating regions"), "{names:?}");
+    let metadata = metrics::read_metadata(&raw).await.unwrap();
+    assert_eq!(metadata[METRIC].kind, "gauge");
+    assert!(
+        metadata[METRIC].help.starts_with("Hibernating regions"),
+        "{metadata:?}"
+    );
 
     // The recorder survives an outage of the placement driver and resumes recording afterwards.
     cluster.pd.kill();
@@ -70,7 +76,7 @@ fn config(cluster: &Cluster) -> flaredb_metrics::Config {
     toml::from_str(&text).unwrap()
 }
 
-/// Waits until each store has two samples since `since_ms`.
+/// Waits until each of the three stores has two samples since `since_ms`, in Unix time.
 async fn wait_for_samples(raw: &Raw, since_ms: u64) {
     let series =
         wait::until_async(

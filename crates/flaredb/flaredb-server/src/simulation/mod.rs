@@ -1,5 +1,5 @@
 //! The parts of a store that the simulator (`flaredb-sim`) uses: region state machines on a simulated disk,
-//! and their commands.
+//! and their commands. A *planted* bug is injected on purpose, to prove that the simulator detects it.
 
 pub mod transactions;
 
@@ -21,8 +21,9 @@ use crate::record::{Command, CommandAction, Empty, Outcome, Put, RawCas, RawWrit
 use crate::tables::{StorageError, Tables, as_slices};
 
 /// ID of the region in single-region simulations. It covers all keys.
-const REGION: u64 = 1;
-const VERSION: u64 = 1;
+const SINGLE_REGION_ID: u64 = 1;
+/// That region never splits or merges, so its version is constant.
+const SINGLE_REGION_VERSION: u64 = 1;
 
 /// Direct read access to a replica's raw data, bypassing the Raft host.
 #[derive(Clone, Debug)]
@@ -31,9 +32,11 @@ pub struct RawDataView(Tables);
 impl RawDataView {
     /// Returns the value of a raw key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, String> {
-        let stored = self.0.engine.get(&self.0.raw, key).map_err(|e| e.to_string())?;
-        let value = stored.map(|stored| RawValue::decode(stored).ok_or("a damaged value"));
-        Ok(value.transpose()?.map(|value| value.value))
+        let Some(stored) = self.0.engine.get(&self.0.raw, key).map_err(|e| e.to_string())? else {
+            return Ok(None);
+        };
+        let decoded = RawValue::decode(stored).ok_or("a damaged value")?;
+        Ok(Some(decoded.value))
     }
 
     /// Calls `visit` with every raw key and its encoded value.
@@ -56,17 +59,18 @@ pub fn open(
     let tables = Tables::open(Engine::memory(disk)).map_err(error_message)?;
     if !tables.is_bootstrapped().map_err(error_message)? {
         let region = Region {
-            id: REGION,
+            id: SINGLE_REGION_ID,
             epoch: Epoch {
                 conf_ver: 1,
-                version: VERSION,
+                version: SINGLE_REGION_VERSION,
             },
             ..Region::default()
         };
         tables.bootstrap(&[region]).map_err(error_message)?;
     }
     let registry = Arc::new(RegionRegistry::default());
-    let mut machine = RegionMachine::open(REGION, tables.clone(), registry).map_err(error_message)?;
+    let mut machine =
+        RegionMachine::open(SINGLE_REGION_ID, tables.clone(), registry).map_err(error_message)?;
     machine.plant(planted);
     Ok((Box::new(machine), RawDataView(tables)))
 }
@@ -98,11 +102,9 @@ impl SimulatedStore {
             tables.bootstrap(initial_regions).map_err(error_message)?;
         }
         let registry = Arc::new(RegionRegistry::default());
-        tables
-            .regions()
-            .map_err(error_message)?
-            .iter()
-            .for_each(|region| registry.set(region));
+        for region in tables.regions().map_err(error_message)? {
+            registry.set(&region);
+        }
         Ok(SimulatedStore {
             store,
             tables,
@@ -143,13 +145,14 @@ impl SimulatedStore {
         may_join(&self.tables, &self.registry, self.store, region).map_err(error_message)
     }
 
-    /// Returns this store's response to another store's query for a region.
+    /// Returns the description of the region, or of the region that absorbed it. Other stores ask for this to
+    /// decide a merge.
     pub fn durable_region(&self, region: u64) -> Result<Option<Region>, String> {
         self.tables.durable_region(region).map_err(error_message)
     }
 
-    /// Reads a raw value as a request does after its read barrier. Returns `None` if the region is no longer
-    /// at `version`.
+    /// Reads a raw value as a request does after its read barrier. Returns `None` if the region is gone or no
+    /// longer at `version`, and `Some(None)` if the key does not exist.
     pub fn read(&self, region: u64, version: u64, key: &[u8]) -> Result<Option<Option<Bytes>>, String> {
         let snapshot = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
         let current = self.tables.region_in(&snapshot, region).map_err(error_message)?;
@@ -162,8 +165,8 @@ impl SimulatedStore {
     /// Calls `visit` with every stored pair in the region's range, in all data tables.
     pub fn for_each_pair(&self, region: &Region, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
         let snapshot = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
-        for (table, encoded) in self.tables.data_tables() {
-            let range = Tables::table_bounds(&region.start, &region.end, encoded);
+        for (table, has_encoded_keys) in self.tables.data_tables() {
+            let range = Tables::table_bounds(&region.start, &region.end, has_encoded_keys);
             for pair in snapshot
                 .range(table, as_slices(&range))
                 .map_err(|e| e.to_string())?
@@ -239,7 +242,7 @@ impl RegionCommand {
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyResult {
-    /// The command was applied. For a compare-and-swap, the flag says whether it succeeded.
+    /// The command was applied. The flag is true only for a compare-and-swap that succeeded.
     Done(bool),
     /// The command had no effect, because the region has changed or rejected it.
     Refused,
@@ -248,7 +251,8 @@ pub enum ApplyResult {
 /// Decodes a state machine's response.
 pub fn decode_result(bytes: &Bytes) -> Result<ApplyResult, MachineError> {
     let outcome = Outcome::decode(bytes.clone())?;
-    if outcome.stale || !outcome.refused.is_empty() {
+    let is_refused = !outcome.refused.is_empty();
+    if outcome.stale || is_refused {
         return Ok(ApplyResult::Refused);
     }
     Ok(ApplyResult::Done(outcome.swapped))
@@ -257,13 +261,13 @@ pub fn decode_result(bytes: &Bytes) -> Result<ApplyResult, MachineError> {
 /// Returns the log entry that sets a key in the single region.
 pub fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
     let to_bytes = Bytes::copy_from_slice;
-    RegionCommand::Put(to_bytes(key), to_bytes(value)).encode(VERSION)
+    RegionCommand::Put(to_bytes(key), to_bytes(value)).encode(SINGLE_REGION_VERSION)
 }
 
 /// Returns the log entry for a compare-and-swap in the single region.
 pub fn swap(key: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     let to_bytes = Bytes::copy_from_slice;
-    RegionCommand::Swap(to_bytes(key), to_bytes(old), to_bytes(new)).encode(VERSION)
+    RegionCommand::Swap(to_bytes(key), to_bytes(old), to_bytes(new)).encode(SINGLE_REGION_VERSION)
 }
 
 /// Returns whether a command in the single region took effect, given the state machine's response. `is_swap`

@@ -1,4 +1,7 @@
 //! A store's transactional request handling, on a log and a timestamp source that the simulator supplies.
+//!
+//! A one-phase or async commit is an *early commit*: the store completes it as part of the prewrite. For an
+//! async commit, that means to *seal* the locks, which fixes their minimum commit timestamp.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -15,12 +18,13 @@ use crate::txn_record::{Commit, Resolve, Rollback, TxnAction, TxnCommand, TxnDec
 /// A kvproto request for one key. It is safe to repeat.
 #[derive(Clone, Debug)]
 pub enum TxnCall {
-    /// Reads at a timestamp, ignoring the locks of the listed transactions.
+    /// Reads a value, given the read timestamp and the start timestamps of the transactions whose locks are
+    /// ignored.
     Get(u64, Vec<u64>),
     /// Takes a pessimistic lock.
     PessimisticLock(PessimisticLock),
-    /// Prewrites. The other fields are whether to commit in one phase, and the `max_commit_ts` of a one-phase
-    /// or async commit.
+    /// Prewrites, given the request, whether to commit in one phase, and the `max_commit_ts` of an early
+    /// commit.
     Prewrite(Prewrite, bool, u64),
     /// Commits, given the start and commit timestamps.
     Commit(u64, u64),
@@ -68,7 +72,7 @@ pub struct Request<L> {
     pub leader: L,
     /// The region's ID.
     pub region: u64,
-    /// The region version at which the request was admitted.
+    /// The region's version when the store admitted the request. At another version, the request fails.
     pub version: u64,
     /// The bug to inject, if any.
     pub planted: Option<PlantedBug>,
@@ -81,10 +85,8 @@ impl<L: Leader> Request<L> {
         let action = match call {
             TxnCall::Get(ts, ignored_locks) => return self.get(key, ts, &ignored_locks).await,
             TxnCall::Prewrite(prewrite, one_phase, max_commit_ts) => {
-                return self
-                    .prewrite(prewrite, one_phase, max_commit_ts)
-                    .await
-                    .map(to_response);
+                let outcome = self.prewrite(prewrite, one_phase, max_commit_ts).await?;
+                return Some(to_response(outcome));
             }
             TxnCall::PessimisticLock(lock) => TxnAction::Claim(lock),
             TxnCall::Commit(start_ts, commit_ts) => TxnAction::Commit(Commit {
@@ -94,6 +96,7 @@ impl<L: Leader> Request<L> {
             }),
             TxnCall::Rollback(start_ts) => TxnAction::Rollback(Rollback { keys, start_ts }),
             TxnCall::Check(check) => TxnAction::Check(check),
+            // The check needs the same arguments as a rollback, and so shares its message type.
             TxnCall::Secondary(start_ts) => TxnAction::Secondaries(Rollback { keys, start_ts }),
             TxnCall::Resolve(start_ts, commit_ts) => {
                 let decisions = vec![TxnDecision { start_ts, commit_ts }];
@@ -113,53 +116,59 @@ impl<L: Leader> Request<L> {
         Outcome::decode(response).ok()?.txn
     }
 
-    /// Writes the locks, and then completes a one-phase or async commit as the real handler does.
+    /// Writes the locks, and then completes an early commit as the real handler does.
     async fn prewrite(&self, prewrite: Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<TxnOutcome> {
-        let early = EarlyCommit::for_prewrite(&prewrite, one_phase, max_commit_ts);
+        let early_commit = EarlyCommit::for_prewrite(&prewrite, one_phase, max_commit_ts);
         let start_ts = prewrite.start_ts;
-        let outcome = self.propose_txn(TxnAction::Prewrite(prewrite)).await?;
-        if !outcome.errors.is_empty() {
-            return Some(outcome);
+        let prewritten = self.propose_txn(TxnAction::Prewrite(prewrite)).await?;
+        if !prewritten.errors.is_empty() {
+            return Some(prewritten);
         }
-        let Some(early) = early else {
-            return Some(outcome);
+        let Some(early_commit) = early_commit else {
+            // This is an ordinary two-phase commit, which the client completes.
+            return Some(prewritten);
         };
+
         let now_ts = match self.planted {
             Some(PlantedBug::CommitInThePast) => start_ts + 1,
             _ => self.leader.timestamp().await,
         };
-        match early.action(now_ts) {
-            Some(TxnAction::Secondaries(_)) if self.planted == Some(PlantedBug::LateSealFallsBack) => {
-                Some(outcome)
-            }
-            Some(action) => {
-                let applied = self.propose_txn(action).await?;
-                Some(early.outcome(now_ts, applied))
-            }
-            // The client falls back to a two-phase commit.
-            None => Some(outcome),
+        let Some(action) = early_commit.action(now_ts) else {
+            // A one-phase commit is past its `max_commit_ts`. The client falls back to a two-phase commit.
+            return Some(prewritten);
+        };
+        // An async commit past its `max_commit_ts` must be rolled back by a check of its secondary locks. The
+        // planted bug skips that check.
+        let is_late_async_commit = matches!(action, TxnAction::Secondaries(_));
+        if is_late_async_commit && self.planted == Some(PlantedBug::LateSealFallsBack) {
+            return Some(prewritten);
         }
+        let applied = self.propose_txn(action).await?;
+        Some(early_commit.outcome(now_ts, applied))
     }
 
     async fn get(&self, key: &Bytes, ts: u64, ignored_locks: &[u64]) -> Option<TxnCallResponse> {
         let tables = self.leader.read_barrier().await?.tables;
         let snapshot = tables.engine.snapshot().ok()?;
-        let region = tables.region_in(&snapshot, self.region).ok()?;
-        if region?.epoch.version != self.version {
+        let Ok(Some(region)) = tables.region_in(&snapshot, self.region) else {
+            return None;
+        };
+        if region.epoch.version != self.version {
             return None;
         }
         let mvcc = Mvcc::new(&tables, &snapshot);
         let mut result = txn::get(&mvcc, key, ts, ignored_locks).ok()?;
-        if let (Err(txn::KeyError::Locked(_, lock)), Some(PlantedBug::ReadPastLocks)) =
-            (&result, self.planted)
+        if self.planted == Some(PlantedBug::ReadPastLocks)
+            && let Err(txn::KeyError::Locked(_, lock)) = &result
         {
             result = txn::get(&mvcc, key, ts, &[lock.start_ts]).ok()?;
         }
-        Some(TxnCallResponse {
-            error: result.as_ref().err().map(error_to_wire),
-            value: result.ok().flatten().unwrap_or_default(),
-            ..TxnCallResponse::default()
-        })
+        let mut response = TxnCallResponse::default();
+        match result {
+            Ok(value) => response.value = value.unwrap_or_default(),
+            Err(error) => response.error = Some(error_to_wire(&error)),
+        }
+        Some(response)
     }
 }
 
@@ -174,6 +183,7 @@ fn to_response(outcome: TxnOutcome) -> TxnCallResponse {
             .unwrap_or_default(),
         lock: outcome.locks.into_iter().next(),
         commit_ts: outcome.commit_ts,
+        // After a prewrite, this command-specific field holds the minimum commit timestamp.
         min_commit_ts: outcome.number,
     }
 }

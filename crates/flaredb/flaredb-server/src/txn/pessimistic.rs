@@ -1,4 +1,7 @@
 //! Handlers for `PessimisticLock` and `PessimisticRollback`. In the Raft log, they are `Claim` and `Unclaim`.
+//!
+//! A *forced* lock (`WakeUpModeForceLock`, TiKV's fair locking) is taken even if another transaction has
+//! committed the key after the request's `for_update_ts`.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb::{self as kv, write_conflict::Reason};
@@ -20,8 +23,8 @@ const MAX_CONFLICTS: usize = 8;
 
 /// Acquires pessimistic locks, waiting for other holders until the request's timeout.
 ///
-/// The outcome's `number` is the lock's `for_update_ts`, which a forced lock raises to the commit timestamp
-/// of a conflicting write.
+/// The outcome's `number` is the `for_update_ts` of the lock that was written, or 0 if none was written. A
+/// forced lock raises it to the commit timestamp of the conflicting write.
 pub(crate) async fn pessimistic_lock(
     store: &Store,
     access: &Access,
@@ -30,6 +33,8 @@ pub(crate) async fn pessimistic_lock(
     let keys: Vec<Bytes> = request.mutations.iter().map(|m| m.key.clone()).collect();
     let region = admit_keys(store, access, request.context.as_ref(), &keys)?;
     check_same_keyspace(&region, [&request.primary_lock])?;
+
+    // The positions in `keys` of the keys that must not exist.
     let mut must_be_absent = Vec::new();
     for (mutation, index) in request.mutations.iter().zip(0u32..) {
         if mutation.op() == kv::Op::Insert || mutation.assertion() == kv::Assertion::NotExist {
@@ -46,6 +51,7 @@ pub(crate) async fn pessimistic_lock(
         min_commit_ts: request.min_commit_ts,
         only_existing: request.lock_only_if_exists,
     };
+
     let deadline = lock_wait::deadline(request.wait_timeout);
     loop {
         let mut outcome = propose_txn(store, &region, TxnAction::Claim(lock_command.clone())).await?;
@@ -60,8 +66,8 @@ pub(crate) async fn pessimistic_lock(
     }
 }
 
-/// Implements fair locking: locks one key despite newer versions, by retrying with the conflict's commit
-/// timestamp as `for_update_ts`.
+/// Forces the lock on one key, given the `outcome` of the first attempt. After each write conflict, retries
+/// with the conflict's commit timestamp as `for_update_ts`. Any other outcome is returned unchanged.
 async fn force_lock(
     store: &Store,
     region: &Region,
@@ -69,20 +75,23 @@ async fn force_lock(
     mut outcome: TxnOutcome,
 ) -> Result<TxnOutcome, Refusal> {
     for _ in 0..MAX_CONFLICTS {
-        let conflict = outcome.errors.first().and_then(|error| error.conflict.as_ref());
-        let Some(conflict) = conflict.filter(|conflict| conflict.reason() == Reason::PessimisticRetry) else {
+        let Some(conflict) = outcome.errors.first().and_then(|error| error.conflict.as_ref()) else {
             break;
         };
-        lock_command.for_update_ts = conflict.conflict_commit_ts;
-        let next = propose_txn(store, region, TxnAction::Claim(lock_command.clone())).await?;
-        // If the retry skipped a missing key or found an existing one, that result may not hold at the
-        // client's timestamp. Report the conflict instead.
-        let wrote_no_lock = next.number == 0;
-        let is_skipped = next.errors.is_empty() && wrote_no_lock;
-        if is_skipped || next.errors.iter().any(|error| error.already_exist.is_some()) {
+        if conflict.reason() != Reason::PessimisticRetry {
             break;
         }
-        outcome = next;
+        lock_command.for_update_ts = conflict.conflict_commit_ts;
+        let retried = propose_txn(store, region, TxnAction::Claim(lock_command.clone())).await?;
+        // The retry saw the key at a later timestamp than the client's. Whether the key exists may differ
+        // between the two, so a result that depends on it is discarded, and the conflict is reported instead.
+        let wrote_no_lock = retried.number == 0;
+        let skipped_missing_key = retried.errors.is_empty() && wrote_no_lock;
+        let refused_existing_key = retried.errors.iter().any(|error| error.already_exist.is_some());
+        if skipped_missing_key || refused_existing_key {
+            break;
+        }
+        outcome = retried;
     }
     Ok(outcome)
 }
@@ -108,24 +117,28 @@ pub(crate) async fn pessimistic_rollback(
         let region = admit_keys(store, access, context, &request.keys)?;
         return propose_txn(store, &region, release(request.keys)).await;
     }
+
+    // Find the transaction's locks in a snapshot, and release them in batches of limited size.
     let view = store.read_view(context, access, Mode::Txn).await?;
-    let mut from = view.region.start.to_vec();
+    let mut scan_from = view.region.start.to_vec();
     loop {
         let mut keys = Vec::new();
-        let mut bytes = 0;
-        Mvcc::new(&store.tables, &view.snapshot).locks(&from, &view.region.end, |key, lock| {
+        let mut key_bytes = 0;
+        // The scan continues while the closure returns true.
+        Mvcc::new(&store.tables, &view.snapshot).locks(&scan_from, &view.region.end, |key, lock| {
             if lock.start_ts == start_ts && lock.kind() == LockKind::Pessimistic {
-                bytes += key.len();
+                key_bytes += key.len();
                 keys.push(key);
             }
-            bytes < MAX_ROLLBACK_BYTES
+            key_bytes < MAX_ROLLBACK_BYTES
         })?;
         let Some(last) = keys.last() else {
             return Ok(TxnOutcome::default());
         };
 
-        // Continue at the smallest key after `last`.
-        from = [last, &[0][..]].concat();
+        // Appending a zero byte gives the smallest key after `last`.
+        scan_from = last.to_vec();
+        scan_from.push(0);
         propose_txn(store, &view.region, release(keys)).await?;
     }
 }

@@ -14,8 +14,8 @@ use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};
 /// Maximum number of locks that one scan returns. Clients request the rest separately.
 const MAX_LOCKS: u32 = 65_536;
 
-/// The result of reading one key: its value and commit timestamp. The timestamp is 0 unless the client
-/// requested it.
+/// The result of reading one key: its value and commit timestamp, or `None` if it does not exist. The
+/// timestamp is 0 unless the client requested it.
 type KeyReadResult = Result<Option<(Bytes, u64)>, kv::KeyError>;
 
 /// Reads keys at one timestamp, with the options of one request.
@@ -37,9 +37,10 @@ impl<'a> TimestampReader<'a> {
                 kv::IsolationLevel::Rc => Isolation::ReadCommitted,
                 kv::IsolationLevel::RcCheckTs => Isolation::CheckTimestamp,
             };
+            // The client lists the transactions whose outcome it knows. A read ignores the locks of those in
+            // `resolved`, and takes the value from the locks of those in `committed`. But a lock does not
+            // record its commit timestamp, so a reader that needs it must wait until the lock is resolved.
             options.resolved = &context.resolved_locks;
-            // A lock does not record its commit timestamp, so a reader that needs one must wait until the
-            // lock is resolved.
             if !need_commit_ts {
                 options.committed = &context.committed_locks;
             }
@@ -54,7 +55,8 @@ impl<'a> TimestampReader<'a> {
     /// Returns an error if the versions at this timestamp have been garbage-collected.
     fn too_old_error(&self) -> Option<kv::KeyError> {
         let region = &self.view.region;
-        (self.options.ts < region.collected).then(|| error_to_wire(&too_old(region, self.options.ts)))
+        let is_collected = self.options.ts < region.collected;
+        is_collected.then(|| error_to_wire(&too_old(region, self.options.ts)))
     }
 
     fn get(&self, store: &Store, key: &Bytes) -> Result<KeyReadResult, Refusal> {
@@ -62,11 +64,15 @@ impl<'a> TimestampReader<'a> {
             return Ok(Err(error));
         }
         let mvcc = Mvcc::new(&store.tables, &self.view.snapshot);
-        let result = txn::read(&mvcc, key, &self.options)?;
-        let mask_commit_ts = |(value, commit_ts)| (value, if self.need_commit_ts { commit_ts } else { 0 });
-        Ok(result
-            .map(|version| version.map(mask_commit_ts))
-            .map_err(|error| error_to_wire(&error)))
+        let result = match txn::read(&mvcc, key, &self.options)? {
+            Ok(Some((value, commit_ts))) => {
+                let reported_ts = if self.need_commit_ts { commit_ts } else { 0 };
+                Ok(Some((value, reported_ts)))
+            }
+            Ok(None) => Ok(None),
+            Err(error) => Err(error_to_wire(&error)),
+        };
+        Ok(result)
     }
 }
 
@@ -82,13 +88,16 @@ pub(crate) async fn get(
     reader.get(store, &request.key)
 }
 
+/// Returns whether `low..high` has no keys. An empty `high` means that there is no upper bound.
+fn is_empty_range(low: &[u8], high: &[u8]) -> bool {
+    !high.is_empty() && low >= high
+}
+
+/// Returns the pair that reports an error in a multi-key response. Only the error for a lock names its key.
 fn error_pair(error: kv::KeyError) -> kv::KvPair {
+    let locked_key = error.locked.as_ref().map(|lock| lock.key.clone());
     kv::KvPair {
-        key: error
-            .locked
-            .as_ref()
-            .map(|lock| lock.key.clone())
-            .unwrap_or_default(),
+        key: locked_key.unwrap_or_default(),
         error: Some(error),
         ..Default::default()
     }
@@ -110,6 +119,7 @@ pub(crate) async fn batch_get(
             Ok(None) => {}
             Ok(Some((value, commit_ts))) => {
                 if let Err(refusal) = size.add(key, &value) {
+                    // kvproto cannot page a response. Splitting the region makes the client ask in parts.
                     return Err(response_size::split_if_exceeded(store, &view.region, refusal).await);
                 }
                 pairs.push(kv::KvPair {
@@ -144,7 +154,7 @@ fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Resu
         (&request.start_key, &request.end_key)
     };
     let (low, high) = view.region.clip(low, high);
-    if !high.is_empty() && low >= high {
+    if is_empty_range(&low, &high) {
         return Ok(Vec::new());
     }
     let need_commit_ts = false;
@@ -152,6 +162,7 @@ fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Resu
     if let Some(error) = reader.too_old_error() {
         return Ok(vec![error_pair(error)]);
     }
+
     let mut keys = Mvcc::new(&store.tables, &view.snapshot).keys(&low, &high, request.reverse)?;
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
@@ -187,7 +198,7 @@ pub(crate) async fn scan_lock(
         .read_view(request.context.as_ref(), access, Mode::Txn)
         .await?;
     let (low, high) = view.region.clip(&request.start_key, &request.end_key);
-    if !high.is_empty() && low >= high {
+    if is_empty_range(&low, &high) {
         return Ok(Vec::new());
     }
     let limit = match request.limit {
@@ -195,6 +206,7 @@ pub(crate) async fn scan_lock(
         limit => limit.min(MAX_LOCKS),
     };
     let mut locks = Vec::new();
+    // The scan continues while the closure returns true.
     Mvcc::new(&store.tables, &view.snapshot).locks(&low, &high, |key, lock| {
         if lock.start_ts <= request.max_version {
             locks.push(lock_to_wire(&key, &lock.view()));

@@ -1,4 +1,5 @@
-//! Test fixture for a complete FlareDB cluster: a Chainfire member, a placement driver and stores.
+//! Test fixture for a complete FlareDB cluster: a placement driver, stores, and a member of Chainfire, the
+//! etcd-compatible store in which the placement driver keeps its state.
 //!
 //! Each server is a separate process (this test binary, re-executed in another role), so that tests can kill
 //! it. Dropping the [`Cluster`] stops the processes and deletes their data.
@@ -41,6 +42,7 @@ fn child() {
             hearth_service::telemetry::init(&config.service);
             Ok(flaredb_pd::run(config, tasks).await?)
         }
+        // Any other role is a store.
         _ => {
             let config: flaredb_server::Config = hearth_service::config::load(config)?;
             hearth_service::telemetry::init(&config.service);
@@ -59,15 +61,17 @@ pub async fn retry_transient<T, F>(mut call: impl FnMut() -> F) -> Result<T, Err
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let mut last = None;
+    let mut last_result = None;
 
     // On timeout, the caller gets the last error.
     let _ = wait::try_until_async("a definite response", WAIT_TIMEOUT, async || {
-        let result = last.insert(call().await);
-        !matches!(result, Err(Error::Unavailable(_) | Error::Unknown(_)))
+        let result = call().await;
+        let is_transient = matches!(result, Err(Error::Unavailable(_) | Error::Unknown(_)));
+        last_result = Some(result);
+        !is_transient
     })
     .await;
-    last.unwrap()
+    last_result.unwrap()
 }
 
 /// The keys and values of a range.
@@ -87,6 +91,7 @@ pub struct Options {
     pub keep_log_entries: u64,
     /// How long overwritten versions can be read.
     pub gc_life_time_s: u64,
+    /// Interval at which stores remove expired values and old versions.
     pub sweep_ms: u64,
     /// Idle time after which a region hibernates. 0 disables hibernation.
     pub sleep_after_ms: u64,
@@ -135,7 +140,7 @@ pub struct Cluster {
     pub dir: TempDir,
 }
 
-fn port() -> u16 {
+fn free_port() -> u16 {
     test_env::reserve_port().unwrap()
 }
 
@@ -152,57 +157,59 @@ impl Cluster {
         let pki = Pki::new("hearth.internal");
         let chainfire = Member::start_single(&pki);
         let chainfire_address = chainfire.client.clone();
-        let pd_address = format!("127.0.0.1:{}", port());
-        let v1_txn_port = port();
-        let v1_raw_port = port();
+        let pd_address = format!("127.0.0.1:{}", free_port());
+        let v1_txn_port = free_port();
+        let v1_raw_port = free_port();
         let config_header = |name: &str, identity: &str| {
             let data_dir = dir.path().join(name);
             std::fs::create_dir(&data_dir).unwrap();
             pki.config_header(name, identity, &data_dir)
         };
-        let server = |name: &str, role: &'static str, text: String| server(dir.path(), name, role, &text);
-        // Both kinds of server let `tenant/a` access keyspace 0, `DEFAULT`. Each fills in its own table name.
-        let grants = "[[{table}.access]]\nidentity = \"tenant/a\"\nkeyspaces = [0]\n";
-        let pd = server(
-            "pd",
-            "flaredb-pd",
-            format!(
-                "{}[chainfire_client]\nendpoints = [\"{chainfire_address}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
-                 listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = {}\ndead_after_s = 10\n\
-                 v1_txn_port = {v1_txn_port}\nv1_raw_port = {v1_raw_port}\n\
-                 gc_life_time_s = {}\nmerge_after_s = {}\n{}",
-                config_header("pd", "service/flaredb-pd"),
-                if options.stores == 1 { 1 } else { 3 },
-                options.gc_life_time_s,
-                options.merge_after_s,
-                grants.replace("{table}", "flaredb_pd"),
-            ),
+        // Both kinds of server let `tenant/a` access keyspace 0, `DEFAULT`.
+        let grants = |table: &str| format!("[[{table}.access]]\nidentity = \"tenant/a\"\nkeyspaces = [0]\n");
+
+        // Write the placement driver's configuration.
+        let pd_config = format!(
+            "{header}[chainfire_client]\nendpoints = [\"{chainfire_address}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
+             listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = {replicas}\ndead_after_s = 10\n\
+             v1_txn_port = {v1_txn_port}\nv1_raw_port = {v1_raw_port}\n\
+             gc_life_time_s = {gc_life_time_s}\nmerge_after_s = {merge_after_s}\n{access}",
+            header = config_header("pd", "service/flaredb-pd"),
+            replicas = if options.stores == 1 { 1 } else { 3 },
+            gc_life_time_s = options.gc_life_time_s,
+            merge_after_s = options.merge_after_s,
+            access = grants("flaredb_pd"),
         );
+        let pd = configure_server(dir.path(), "pd", "flaredb-pd", &pd_config);
 
         // Write each store's configuration.
         let mut store_addresses = Vec::new();
-        let stores = (1..=options.stores).map(|number| {
+        let mut stores = Vec::new();
+        for number in 1..=options.stores {
             let name = format!("store-{number}");
-            let address = format!("127.0.0.1:{}", port());
-            store_addresses.push(address.clone());
-            server(
+            let address = format!("127.0.0.1:{}", free_port());
+            let store_config = format!(
+                "{header}[flaredb]\nstore = \"{name}\"\nlisten = \"{address}\"\npd = [\"{pd_address}\"]\n\
+                 plaintext_loopback = true\nsplit_check_ms = 500\nregion_max_keys = {region_max_keys}\n\
+                 keep_log_entries = {keep_log_entries}\nsweep_ms = {sweep_ms}\n\
+                 sleep_after_ms = {sleep_after_ms}\nzone = {zone:?}\n{access}",
+                header = config_header(&name, "service/flaredb"),
+                region_max_keys = options.region_max_keys,
+                keep_log_entries = options.keep_log_entries,
+                sweep_ms = options.sweep_ms,
+                sleep_after_ms = options.sleep_after_ms,
+                zone = options.zones.get(number - 1).unwrap_or(&""),
+                access = grants("flaredb"),
+            );
+            stores.push(configure_server(
+                dir.path(),
                 &name,
                 "flaredb-server",
-                format!(
-                    "{}[flaredb]\nstore = \"{name}\"\nlisten = \"{address}\"\npd = [\"{pd_address}\"]\n\
-                     plaintext_loopback = true\nsplit_check_ms = 500\nregion_max_keys = {}\n\
-                     keep_log_entries = {}\nsweep_ms = {}\nsleep_after_ms = {}\nzone = {:?}\n{}",
-                    config_header(&name, "service/flaredb"),
-                    options.region_max_keys,
-                    options.keep_log_entries,
-                    options.sweep_ms,
-                    options.sleep_after_ms,
-                    options.zones.get(number - 1).unwrap_or(&""),
-                    grants.replace("{table}", "flaredb"),
-                ),
-            )
-        });
-        let stores: Vec<Server> = stores.collect();
+                &store_config,
+            ));
+            store_addresses.push(address);
+        }
+
         let mut cluster = Cluster {
             chainfire,
             pd,
@@ -225,12 +232,12 @@ impl Cluster {
         let mut config: flaredb_pd::Config =
             toml::from_str(&std::fs::read_to_string(&self.pd.config).unwrap()).unwrap();
         let pd_config = &mut config.flaredb_pd;
-        let v1_txn_port = port();
+        let v1_txn_port = free_port();
         pd_config.name = "pd-2".to_owned();
-        pd_config.listen.set_port(port());
+        pd_config.listen.set_port(free_port());
         pd_config.v1_txn_port = Some(v1_txn_port);
-        pd_config.v1_raw_port = Some(port());
-        let mut second = server(
+        pd_config.v1_raw_port = Some(free_port());
+        let mut second = configure_server(
             self.dir.path(),
             "pd-2",
             "flaredb-pd",
@@ -246,14 +253,16 @@ impl Cluster {
         self.stores.iter_mut().for_each(Server::assert_alive);
     }
 
-    pub fn tls_files(&self, path: &str) -> TlsConfig {
-        self.pki.issue(path)
+    /// Issues a certificate for an identity such as `tenant/a`, and returns the paths of its files.
+    pub fn tls_files(&self, identity: &str) -> TlsConfig {
+        self.pki.issue(identity)
     }
 
-    pub fn identity(&self, path: &str) -> Identity {
-        self.pki.identity(path)
+    pub fn identity(&self, name: &str) -> Identity {
+        self.pki.identity(name)
     }
 
+    /// Returns a client of the placement driver with the operator's certificate.
     pub fn pd(&self) -> Pd {
         Pd::connect(
             std::slice::from_ref(&self.pd_address),
@@ -275,7 +284,8 @@ impl Cluster {
     }
 }
 
-fn server(dir: &Path, name: &str, role: &'static str, text: &str) -> Server {
+/// Writes `text` as a server's configuration file, and returns the server without starting it.
+fn configure_server(dir: &Path, name: &str, role: &'static str, text: &str) -> Server {
     let config = dir.join(format!("{name}.toml"));
     std::fs::write(&config, text).unwrap();
     Server::new(name, role, &config)
@@ -288,14 +298,17 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
     use flaredb_client::wire::{metapb, tikvpb::tikv_client::TikvClient};
     use flaredb_core::keys::{IAM, Mode, bounds};
 
+    const REQUESTS_PER_CALLER: usize = 12;
+
+    // The target is the keyspace `iam`, which `tenant/a` may not access.
     let (start, end) = bounds(Mode::Raw, IAM);
     let route = cluster.pd().region(&start).await.unwrap();
     let key = Bytes::from([start.as_ref(), b"secret"].concat());
     let options = hearth_service::client::ChannelOptions::default();
-    let mut refused = 0;
-    for (number, address) in cluster.store_addresses.iter().enumerate() {
-        let identity = cluster.identity("tenant/a");
-        for identity in [Some(identity), None] {
+    let mut denied_count = 0;
+    for (store_index, address) in cluster.store_addresses.iter().enumerate() {
+        // Call as `tenant/a`, and without a certificate.
+        for identity in [Some(cluster.identity("tenant/a")), None] {
             let channel = hearth_service::client::channel(address, identity.as_ref(), &options).unwrap();
             let mut stub = TikvClient::new(channel);
             let context = Some(kv::Context {
@@ -308,15 +321,15 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
                 api_version: kv::ApiVersion::V2.into(),
                 ..Default::default()
             });
-            macro_rules! refused {
+            macro_rules! assert_denied {
                 ($call:ident, $request:ident { $($field:ident: $value:expr),* $(,)? }) => {
                     let request = kv::$request { context: context.clone(), $($field: $value,)* ..Default::default() };
                     let status = stub.$call(request).await.expect_err(stringify!($call));
-                    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{number} {status:?}");
-                    refused += 1;
+                    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{store_index} {status:?}");
+                    denied_count += 1;
                 };
             }
-            // Twelve kinds of request, which are sent to each store with and without a certificate.
+
             let pair = kv::KvPair {
                 key: key.clone(),
                 value: key.clone(),
@@ -326,30 +339,30 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
                 start_key: start.clone(),
                 end_key: end.clone(),
             };
-            refused!(raw_get, RawGetRequest { key: key.clone() });
-            refused!(
+            assert_denied!(raw_get, RawGetRequest { key: key.clone() });
+            assert_denied!(
                 raw_batch_get,
                 RawBatchGetRequest {
                     keys: vec![key.clone()]
                 }
             );
-            refused!(raw_get_key_ttl, RawGetKeyTtlRequest { key: key.clone() });
-            refused!(
+            assert_denied!(raw_get_key_ttl, RawGetKeyTtlRequest { key: key.clone() });
+            assert_denied!(
                 raw_put,
                 RawPutRequest {
                     key: key.clone(),
                     value: key.clone()
                 }
             );
-            refused!(raw_batch_put, RawBatchPutRequest { pairs: vec![pair] });
-            refused!(raw_delete, RawDeleteRequest { key: key.clone() });
-            refused!(
+            assert_denied!(raw_batch_put, RawBatchPutRequest { pairs: vec![pair] });
+            assert_denied!(raw_delete, RawDeleteRequest { key: key.clone() });
+            assert_denied!(
                 raw_batch_delete,
                 RawBatchDeleteRequest {
                     keys: vec![key.clone()]
                 }
             );
-            refused!(
+            assert_denied!(
                 raw_scan,
                 RawScanRequest {
                     start_key: start.clone(),
@@ -357,7 +370,7 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
                     limit: 10
                 }
             );
-            refused!(
+            assert_denied!(
                 raw_scan,
                 RawScanRequest {
                     start_key: end.clone(),
@@ -366,21 +379,21 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
                     reverse: true
                 }
             );
-            refused!(
+            assert_denied!(
                 raw_batch_scan,
                 RawBatchScanRequest {
                     ranges: vec![range],
                     each_limit: 10
                 }
             );
-            refused!(
+            assert_denied!(
                 raw_delete_range,
                 RawDeleteRangeRequest {
                     start_key: start.clone(),
                     end_key: end.clone()
                 }
             );
-            refused!(
+            assert_denied!(
                 raw_compare_and_swap,
                 RawCasRequest {
                     key: key.clone(),
@@ -389,5 +402,8 @@ pub async fn assert_forged_requests_denied(cluster: &Cluster) {
             );
         }
     }
-    assert_eq!(refused, cluster.store_addresses.len() * 2 * 12);
+    assert_eq!(
+        denied_count,
+        cluster.store_addresses.len() * 2 * REQUESTS_PER_CALLER
+    );
 }

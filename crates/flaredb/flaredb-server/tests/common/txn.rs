@@ -20,6 +20,9 @@ use super::{Cluster, WAIT_TIMEOUT, retry_transient};
 /// The `wait_ms` with which a pessimistic lock request fails at once if its key is locked.
 pub const NO_WAIT: i64 = -1;
 
+/// Long enough that a lock does not expire while a test uses it.
+const LOCK_TTL_MS: u64 = 60_000;
+
 /// A client of the keyspace DEFAULT.
 pub struct Txn {
     pub pd: Pd,
@@ -27,6 +30,7 @@ pub struct Txn {
     connections: Mutex<BTreeMap<String, Channel>>,
 }
 
+/// Returns the key with the prefix of DEFAULT's transactional keys, as API V2 sends it.
 pub fn key(user_key: &str) -> Bytes {
     [prefix(Mode::Txn, DEFAULT).as_slice(), user_key.as_bytes()]
         .concat()
@@ -92,6 +96,7 @@ impl Txn {
     }
 
     /// Sends a request to the leader of the key's region, retrying until the response has no region error.
+    /// `send` makes one attempt, and returns the response's region error along with the result.
     pub async fn call<T, F>(&self, key: &Bytes, send: impl Fn(TikvClient<Channel>, kv::Context) -> F) -> T
     where
         F: Future<Output = Result<(Option<errorpb::Error>, T), Status>>,
@@ -145,7 +150,7 @@ impl Txn {
                     mutations: mutations.to_vec(),
                     primary_lock,
                     start_version: start_ts,
-                    lock_ttl: 60_000,
+                    lock_ttl: LOCK_TTL_MS,
                     use_async_commit: true,
                     try_one_pc: true,
                     ..Default::default()
@@ -170,29 +175,29 @@ impl Txn {
         start_ts: u64,
         wait_ms: i64,
     ) -> Vec<kv::KeyError> {
-        let key = key(user_key);
+        let locked_key = key(user_key);
         let send = |mut stub: TikvClient<Channel>, context| {
             let mutation = kv::Mutation {
                 op: kv::Op::PessimisticLock.into(),
-                key: key.clone(),
+                key: locked_key.clone(),
                 ..Default::default()
             };
             async move {
                 let request = kv::PessimisticLockRequest {
                     context: Some(context),
                     mutations: vec![mutation],
-                    primary_lock: self::key(primary),
+                    primary_lock: key(primary),
                     start_version: start_ts,
                     for_update_ts: start_ts,
                     wait_timeout: wait_ms,
-                    lock_ttl: 60_000,
+                    lock_ttl: LOCK_TTL_MS,
                     ..Default::default()
                 };
                 let reply = stub.kv_pessimistic_lock(request).await?.into_inner();
                 Ok((reply.region_error, reply.errors))
             }
         };
-        self.call(&key, send).await
+        self.call(&locked_key, send).await
     }
 
     /// Commits one key (the second commit phase).
@@ -219,7 +224,7 @@ impl Txn {
     pub async fn write(&self, mutation: kv::Mutation) -> u64 {
         let user_key = String::from_utf8(mutation.key[PREFIX_BYTES..].to_vec()).unwrap();
         let start_ts = self.now().await;
-        let errors = self.prewrite(&mutation, &user_key, start_ts, 60_000).await;
+        let errors = self.prewrite(&mutation, &user_key, start_ts, LOCK_TTL_MS).await;
         assert!(errors.is_empty(), "{errors:?}");
         let commit_ts = self.now().await;
         assert_eq!(self.commit(&user_key, start_ts, commit_ts).await, None);

@@ -1,5 +1,5 @@
-//! A client of API V1 that works as client-go does: it follows the placement driver's member list, and sends its requests on
-//! `BatchCommands` streams.
+//! A client of API V1 that works as TiKV's client-go does: it finds the leader in the placement driver's
+//! member list, and sends its requests on `BatchCommands` streams.
 
 use bytes::Bytes;
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
@@ -63,7 +63,24 @@ pub fn check_region_error(error: &Option<errorpb::Error>) -> Result<(), Status> 
     }
 }
 
+/// Returns whether the ranges, which are in key order, leave no gap.
+fn is_contiguous(ranges: &[(Bytes, Bytes)]) -> bool {
+    let Some((first_start, _)) = ranges.first() else {
+        return false;
+    };
+    let mut previous_end = first_start;
+    for (start, end) in ranges {
+        if start != previous_end {
+            return false;
+        }
+        previous_end = end;
+    }
+    // The first start and the last end are both unbounded, that is, empty.
+    previous_end == first_start
+}
+
 impl V1Client {
+    /// Connects through the placement driver at `address`, with a certificate for `identity` or without TLS.
     pub async fn connect(cluster: &Cluster, address: &str, mode: Mode, identity: Option<&str>) -> V1Client {
         let identity = identity.map(|path| cluster.identity(path));
         let connect = |address: &str| {
@@ -96,13 +113,13 @@ impl V1Client {
         }
     }
 
-    /// The leader of the key's region, and the context of a request to it.
+    /// Returns the leader of the key's region, and the context of a request to it. The context is always
+    /// `Some`, which is the form that requests need.
     pub async fn locate(&self, key: &[u8]) -> Result<(TikvClient<Channel>, Option<kv::Context>), Status> {
         let response = self.pd.clone().get_region(self.lookup(key)).await?.into_inner();
-        let (region, leader) = response
-            .region
-            .zip(response.leader)
-            .ok_or_else(|| Status::unavailable("no region"))?;
+        let (Some(region), Some(leader)) = (response.region, response.leader) else {
+            return Err(Status::unavailable("no region"));
+        };
         let encoded_key = self.encode(key);
         assert!(
             region.start_key <= encoded_key && (region.end_key.is_empty() || encoded_key < region.end_key),
@@ -112,14 +129,8 @@ impl V1Client {
             store_id: leader.store_id,
             ..Default::default()
         };
-        let store = self
-            .pd
-            .clone()
-            .get_store(request)
-            .await?
-            .into_inner()
-            .store
-            .unwrap();
+        let response = self.pd.clone().get_store(request).await?.into_inner();
+        let store = response.store.unwrap();
         let connection = channel(&store.address, self.identity.as_ref(), &ChannelOptions::default()).unwrap();
         let context = kv::Context {
             region_id: region.id,
@@ -140,10 +151,8 @@ impl V1Client {
         request: impl FnOnce(Option<kv::Context>) -> Request,
     ) -> Result<Response, Status> {
         let (store, context) = self.locate(key).await?;
-        Ok(batch(store, vec![Some(request(context))])
-            .await?
-            .remove(0)
-            .unwrap())
+        let mut responses = batch(store, vec![Some(request(context))]).await?;
+        Ok(responses.remove(0).unwrap())
     }
 
     async fn timestamp(&self) -> Result<u64, Status> {
@@ -189,7 +198,10 @@ impl V1Client {
                 }),
             };
             match self.send(key, request).await? {
-                Response::RawPut(reply) => check_region_error(&reply.region_error).map(|()| reply.error),
+                Response::RawPut(reply) => {
+                    check_region_error(&reply.region_error)?;
+                    Ok(reply.error)
+                }
                 Response::Prewrite(reply) => {
                     check_region_error(&reply.region_error)?;
                     Ok(reply.errors.iter().map(|error| format!("{error:?}")).collect())
@@ -200,7 +212,8 @@ impl V1Client {
         .await
     }
 
-    /// Sends one scan to the region of `start`, with the maximum limit and no end key.
+    /// Sends one scan to the region of `start`, with the maximum limit and no end key. Returns the region
+    /// error, if any, and the pairs.
     pub async fn scan(&self, start: &[u8]) -> Result<(Option<errorpb::Error>, Vec<kv::KvPair>), Status> {
         let version = self.timestamp().await?;
         let start_key = Bytes::copy_from_slice(start);
@@ -235,23 +248,13 @@ impl V1Client {
             ..Default::default()
         };
         retry_until_ok(|| async {
-            let ranges = self
-                .pd
-                .clone()
-                .scan_regions(request.clone())
-                .await?
-                .into_inner()
-                .region_metas;
-            let ranges: Vec<_> = ranges
+            let response = self.pd.clone().scan_regions(request.clone()).await?.into_inner();
+            let ranges: Vec<_> = response
+                .region_metas
                 .into_iter()
                 .map(|region| (region.start_key, region.end_key))
                 .collect();
-            let starts = ranges.iter().map(|(start, _)| start);
-            let ends = ranges.iter().map(|(_, end)| end);
-            // Each end must equal the next start. The last end and the first start are both empty.
-            let is_contiguous =
-                !ranges.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
-            if !is_contiguous {
+            if !is_contiguous(&ranges) {
                 return Err(Status::unavailable("the region map has a gap"));
             }
             Ok(ranges)

@@ -11,8 +11,16 @@ use test_env::wait;
 
 use super::{Cluster, WAIT_TIMEOUT};
 
+const NO_TTL: u64 = 0;
+/// A writer reads one of its keys back after this many writes.
+const READ_BACK_INTERVAL: u64 = 16;
+
 /// For each key, the last sequence number that was acknowledged and the last that was attempted.
 pub type WriteLog = BTreeMap<Vec<u8>, (u64, u64)>;
+
+fn decode_sequence(value: &[u8]) -> u64 {
+    u64::from_be_bytes(value.try_into().unwrap())
+}
 
 /// Returns the regions listed in the placement driver's status.
 pub async fn regions(cluster: &Cluster) -> Vec<Region> {
@@ -54,37 +62,38 @@ pub async fn write_paced_until(
     key_count: u64,
     pause: Duration,
 ) -> WriteLog {
-    let mut state = WriteLog::new();
-    let mut number = 0u64;
+    let mut log = WriteLog::new();
+    let mut sequence = 0u64;
     while !stop.load(Ordering::Relaxed) {
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
-        number += 1;
-        let key = vec![b'w', writer, u8::try_from(number % key_count).unwrap()];
-        match db.put(&key, &number.to_be_bytes(), 0).await {
+        sequence += 1;
+        let key = vec![b'w', writer, u8::try_from(sequence % key_count).unwrap()];
+        match db.put(&key, &sequence.to_be_bytes(), NO_TTL).await {
             Ok(()) => {
                 ack_count.fetch_add(1, Ordering::Relaxed);
-                state.insert(key, (number, number));
+                log.insert(key, (sequence, sequence));
             }
+            // The write may have taken effect. A key is tracked only from its first acknowledged write.
             Err(Error::Unknown(_) | Error::Unavailable(_)) => {
-                if let Some((_, last_attempted)) = state.get_mut(&key) {
-                    *last_attempted = number;
+                if let Some((_, last_attempted)) = log.get_mut(&key) {
+                    *last_attempted = sequence;
                 }
             }
             Err(error) => panic!("{error}"),
         }
 
         // Read-your-writes: a writer must see its last acknowledged write, or a later one.
-        if number.is_multiple_of(16)
-            && let Some((key, (last_acked, _))) = state.iter().next_back()
+        if sequence.is_multiple_of(READ_BACK_INTERVAL)
+            && let Some((key, (last_acked, _))) = log.last_key_value()
             && let Ok(value) = db.get(key).await
         {
-            let value = value.map(|v| u64::from_be_bytes(v.as_ref().try_into().unwrap()));
+            let value = value.as_deref().map(decode_sequence);
             assert!(value >= Some(*last_acked), "stale read: {value:?} < {last_acked}");
         }
     }
-    state
+    log
 }
 
 /// Checks that each key holds its last acknowledged value, or a later one that was attempted. Returns the
@@ -93,7 +102,7 @@ pub async fn check_writers(db: &Raw, logs: impl IntoIterator<Item = WriteLog>) -
     let mut key_count = 0;
     for (key, (last_acked, last_attempted)) in logs.into_iter().flatten() {
         let value = db.get(&key).await.unwrap();
-        let value = value.map(|v| u64::from_be_bytes(v.as_ref().try_into().unwrap()));
+        let value = value.as_deref().map(decode_sequence);
         key_count += 1;
         assert!(
             value.is_some_and(|value| value >= last_acked && value <= last_attempted),

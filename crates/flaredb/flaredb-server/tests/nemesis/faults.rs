@@ -14,6 +14,9 @@ use crate::common::{Cluster, Server, retry_transient, until};
 
 pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const DISK_MIB: u32 = 400;
+const STORE_COUNT: usize = 4;
+/// Store number n runs with the Unix group ID `GROUP_ID_BASE + n`.
+const GROUP_ID_BASE: u32 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Fault {
@@ -23,6 +26,7 @@ pub(crate) enum Fault {
     Isolate,
     /// Restarts the placement driver and one store with shifted clocks.
     ClockJump,
+    /// Has the placement driver move replicas off a store, and then cancels that.
     Drain,
     /// One-way partition: the store can connect to the other stores, but they cannot connect to it.
     BlockInbound,
@@ -59,6 +63,7 @@ fn port(address: &str) -> u16 {
 }
 
 pub(crate) struct Nemesis<'a> {
+    /// The private network and mount namespaces, or `None` if this host cannot create them.
     namespace: Option<&'a IsolatedNamespace>,
     disks: Vec<Disk>,
     rng: SimRng,
@@ -66,8 +71,8 @@ pub(crate) struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Starts the stores. Inside a network namespace, each store gets its own group ID, by which its traffic
-    /// is filtered, and its own disk.
+    /// Starts the stores. Inside a namespace, each store gets its own disk, and its own Unix group ID, by
+    /// which the firewall recognises the packets that it sends.
     pub(crate) fn start(
         cluster: &mut Cluster,
         namespace: Option<&'a IsolatedNamespace>,
@@ -76,12 +81,9 @@ impl<'a> Nemesis<'a> {
         let mut disks = Vec::new();
         for (store, number) in cluster.stores.iter_mut().zip(1..) {
             if let Some(namespace) = namespace {
-                store.group = 60_000 + number;
-                disks.push(
-                    namespace
-                        .mount_disk(&cluster.dir.path().join(format!("store-{number}")), DISK_MIB)
-                        .unwrap(),
-                );
+                store.group = GROUP_ID_BASE + number;
+                let data_dir = cluster.dir.path().join(format!("store-{number}"));
+                disks.push(namespace.mount_disk(&data_dir, DISK_MIB).unwrap());
             }
             store.start();
         }
@@ -95,36 +97,38 @@ impl<'a> Nemesis<'a> {
 
     /// Injects one fault, and recovers from it before returning.
     pub(crate) async fn inject(&mut self, cluster: &mut Cluster, fault: Fault) {
-        let victim = usize::try_from(self.rng.below(4)).unwrap();
-        let fault_duration = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
+        let victim = usize::try_from(self.rng.below(STORE_COUNT as u64)).unwrap();
+        let until_fault_ends = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
         match (fault, self.namespace) {
             // Without a namespace, network and disk faults are replaced by a kill.
             (Fault::Kill, _) | (Fault::Isolate | Fault::BlockInbound | Fault::FullDisks, None) => {
                 cluster.stores[victim].kill();
-                fault_duration.await;
+                until_fault_ends.await;
                 cluster.stores[victim].start();
             }
             (Fault::Pause, _) => {
                 cluster.stores[victim].signal(Signal::SIGSTOP);
-                fault_duration.await;
+                until_fault_ends.await;
                 cluster.stores[victim].signal(Signal::SIGCONT);
             }
             (Fault::Isolate | Fault::BlockInbound, Some(namespace)) => {
-                for other in &cluster.stores {
-                    namespace
-                        .cut(other.group, port(&cluster.store_addresses[victim]))
-                        .unwrap();
+                // `cut` drops the packets from a group to a port. First cut those to the victim.
+                let victim_port = port(&cluster.store_addresses[victim]);
+                for store in &cluster.stores {
+                    namespace.cut(store.group, victim_port).unwrap();
                 }
                 if fault == Fault::Isolate {
-                    for other in cluster.store_addresses.iter().chain([&cluster.pd_address]) {
-                        namespace.cut(cluster.stores[victim].group, port(other)).unwrap();
+                    // Also cut those from the victim.
+                    let victim_group = cluster.stores[victim].group;
+                    for address in cluster.store_addresses.iter().chain([&cluster.pd_address]) {
+                        namespace.cut(victim_group, port(address)).unwrap();
                     }
                 }
-                fault_duration.await;
+                until_fault_ends.await;
                 println!("{} packets dropped", namespace.heal().unwrap());
             }
             (Fault::ClockJump, _) => {
-                // The jump makes the TTLs of all locks expire at once.
+                // Timestamps come from the placement driver's clock, so its jump expires all locks at once.
                 self.pd_clock_offset_s += 30;
                 cluster.pd.environment = shifted_clock_env(self.pd_clock_offset_s);
                 restart_pd(cluster).await;
@@ -139,12 +143,15 @@ impl<'a> Nemesis<'a> {
                     pd.change_store(&name, StoreChange::Drain).await.is_ok()
                 })
                 .await;
-                fault_duration.await;
+                until_fault_ends.await;
                 retry_transient(|| pd.change_store(&name, StoreChange::Undrain))
                     .await
                     .unwrap();
             }
-            (Fault::FullDisks, Some(_)) => self.fill_disks(cluster, [victim, (victim + 1) % 4]).await,
+            (Fault::FullDisks, Some(_)) => {
+                let second_victim = (victim + 1) % STORE_COUNT;
+                self.fill_disks(cluster, [victim, second_victim]).await;
+            }
             (Fault::KillAll, _) => {
                 cluster.stores.iter_mut().for_each(Server::kill);
                 cluster.stores.iter_mut().for_each(Server::start);
@@ -153,12 +160,13 @@ impl<'a> Nemesis<'a> {
     }
 
     async fn fill_disks(&self, cluster: &mut Cluster, victims: [usize; 2]) {
-        let ballast = victims.map(|victim| self.disks[victim].fill().unwrap());
+        let filler_files = victims.map(|victim| self.disks[victim].fill().unwrap());
         until("a store that cannot write exits", async || {
             cluster.stores.iter_mut().any(Server::has_exited)
         })
         .await;
-        drop(ballast);
+        // Closing the files frees the space.
+        drop(filler_files);
         for victim in victims {
             cluster.stores[victim].kill();
             cluster.stores[victim].start();

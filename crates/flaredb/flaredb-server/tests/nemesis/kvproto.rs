@@ -1,9 +1,10 @@
-//! Implements the bank workload's `Database` trait with kvproto calls over gRPC.
+//! Implements the `Database` trait of the simulator's bank workload with kvproto calls over gRPC. A call that
+//! returns `None` got no definite response.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::wire::kvrpcpb::{self as kv, prewrite_request::PessimisticAction};
 use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_core::txn::{CheckStatus, PessimisticLock, Prewrite};
 use flaredb_sim::bank::{Database, TxnCall, TxnCallResponse};
@@ -37,9 +38,10 @@ impl Database for &Txn {
             context: Some(context),
             key: key.clone(),
         };
-        tokio::time::timeout(ATTEMPT_TIMEOUT, store.send(call.clone()))
+        let sending = store.send(call.clone());
+        tokio::time::timeout(ATTEMPT_TIMEOUT, sending)
             .await
-            .ok()?
+            .unwrap_or(None)
     }
 }
 
@@ -56,7 +58,10 @@ macro_rules! call {
     ($store:ident.$call:ident($request:ident { $($fields:tt)* })) => {{
         let request = kv::$request { context: $store.context.clone(), $($fields)*, ..Default::default() };
         let reply = $store.stub.$call(request).await.ok()?.into_inner();
-        reply.region_error.is_none().then_some(reply)?
+        if reply.region_error.is_some() {
+            return None;
+        }
+        reply
     }};
 }
 
@@ -97,9 +102,10 @@ impl Store {
                     ..response_from_errors(reply.error)
                 }
             }
-            TxnCall::Rollback(start_version) => response_from_errors(
-                call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version })).error,
-            ),
+            TxnCall::Rollback(start_version) => {
+                let reply = call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version }));
+                response_from_errors(reply.error)
+            }
             TxnCall::Secondary(start_version) => {
                 let mut reply =
                     call!(self.kv_check_secondary_locks(CheckSecondaryLocksRequest { keys, start_version }));
@@ -109,14 +115,14 @@ impl Store {
                     ..response_from_errors(reply.error)
                 }
             }
-            TxnCall::Resolve(start_version, commit_version) => response_from_errors(
-                call!(self.kv_resolve_lock(ResolveLockRequest {
+            TxnCall::Resolve(start_version, commit_version) => {
+                let reply = call!(self.kv_resolve_lock(ResolveLockRequest {
                     keys,
                     start_version,
                     commit_version
-                }))
-                .error,
-            ),
+                }));
+                response_from_errors(reply.error)
+            }
         })
     }
 
@@ -148,21 +154,22 @@ impl Store {
         try_one_pc: bool,
         max_commit_ts: u64,
     ) -> Option<TxnCallResponse> {
-        let (mutations, pessimistic_actions) = prewrite
-            .mutations
-            .into_iter()
-            .map(|put| {
-                let mutation = kv::Mutation {
-                    op: kv::Op::Put.into(),
-                    key: put.key,
-                    value: put.value,
-                    ..Default::default()
-                };
-                // In kvproto, 0 is `SkipPessimisticCheck` and 1 is `DoPessimisticCheck`.
-                let pessimistic_action = i32::from(put.has_pessimistic_lock);
-                (mutation, pessimistic_action)
-            })
-            .unzip();
+        let mut mutations = Vec::new();
+        let mut pessimistic_actions = Vec::new();
+        for put in prewrite.mutations {
+            let action = if put.has_pessimistic_lock {
+                PessimisticAction::DoPessimisticCheck
+            } else {
+                PessimisticAction::SkipPessimisticCheck
+            };
+            pessimistic_actions.push(i32::from(action));
+            mutations.push(kv::Mutation {
+                op: kv::Op::Put.into(),
+                key: put.key,
+                value: put.value,
+                ..Default::default()
+            });
+        }
         let reply = call!(self.kv_prewrite(PrewriteRequest {
             mutations,
             pessimistic_actions,

@@ -21,8 +21,9 @@ use testkit::sim::SimRng;
 use testkit::sim::registers::history::{self, Op, Record};
 use tokio::time::sleep;
 
-/// Pause between a bank client's transactions at the standard test level. Without it, the clients use a whole
-/// core.
+const NO_TTL: u64 = 0;
+/// Pause between a bank client's transactions. Without it, the clients use a whole core. `./test --full` runs
+/// without pauses.
 const BANK_CLIENT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Kills and restarts the placement driver. Deletes its election key, so that the new process need not wait
@@ -62,6 +63,7 @@ async fn timestamps_increase_across_pd_restarts_with_clock_jumps() {
             last = now;
         }
     }
+    // The timestamps must have followed the jump of 1800 s, or the test has proved nothing.
     assert!(
         flaredb_client::physical_ms(last - first) >= 1_800_000,
         "no clock has jumped"
@@ -69,8 +71,8 @@ async fn timestamps_increase_across_pd_restarts_with_clock_jumps() {
     println!("{kills} drivers killed");
 }
 
-/// Runs random puts, compare-and-swaps and reads on a register, moving to a new register every two seconds.
-/// Returns the history for the linearizability check.
+/// Runs random puts, compare-and-swaps and reads on a register, which is a raw key. All clients move to a new
+/// register every two seconds. Returns the history for the linearizability check.
 async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &Cell<bool>) -> Vec<Record> {
     let micros = || u64::try_from(started_at.elapsed().as_micros()).unwrap();
     let mut rng = SimRng::new(client.into());
@@ -78,22 +80,28 @@ async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &
     let mut last_read = 0_u64;
     while !stop.get() {
         sleep(Duration::from_millis(rng.below(30))).await;
-        let key = started_at.elapsed().as_secs() / 2;
+        let register = started_at.elapsed().as_secs() / 2;
         let called_at = micros();
         let new = rng.below(u64::MAX);
-        let name = key.to_be_bytes();
+        let key = register.to_be_bytes();
         let value = new.to_be_bytes();
-        let (op, is_known) = match rng.below(3) {
-            0 => (Op::Put(new), db.put(&name, &value, 0).await.is_ok()),
+        // A write that fails may still take effect, so it is recorded with an unknown outcome.
+        let (op, is_outcome_known) = match rng.below(3) {
+            0 => {
+                let result = db.put(&key, &value, NO_TTL).await;
+                (Op::Put(new), result.is_ok())
+            }
             1 => {
-                let swap = db
-                    .compare_and_swap(&name, Some(&last_read.to_be_bytes()), Some(&value), 0)
+                let expected = last_read.to_be_bytes();
+                let result = db
+                    .compare_and_swap(&key, Some(&expected), Some(&value), NO_TTL)
                     .await;
-                let swapped = swap.ok().map(|swap| swap.swapped);
+                let swapped = result.ok().map(|swap| swap.swapped);
                 (Op::Cas(last_read, new, swapped), swapped.is_some())
             }
             _ => {
-                let Ok(stored) = db.get(&name).await else { continue };
+                // A failed read has no effect, so it is not recorded.
+                let Ok(stored) = db.get(&key).await else { continue };
                 let stored = stored.map(|bytes| u64::from_be_bytes(bytes[..].try_into().unwrap()));
                 last_read = stored.unwrap_or(0);
                 (Op::Get(stored), true)
@@ -101,10 +109,10 @@ async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &
         };
         records.push(Record {
             client,
-            key,
+            key: register,
             op,
             called_at,
-            returned_at: is_known.then(micros),
+            returned_at: is_outcome_known.then(micros),
         });
     }
     records
@@ -113,14 +121,17 @@ async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &
 /// Writes short-lived keys between and after the registers, so that regions keep splitting and merging.
 /// Counts the merges that it observes.
 async fn churn(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
-    // A register's key is a big-endian `u64`. The ninth byte keeps these keys distinct from them.
+    // A register's key is a big-endian `u64`. `n % 2` and `n` are the low bytes of such a number, which
+    // places these keys among the registers. The ninth byte keeps them distinct from the registers.
     let pair = |n: u8| Pair {
         key: vec![0, 0, 0, 0, 0, 0, n % 2, n, 0].into(),
         value: "x".into(),
     };
     let pairs: Vec<Pair> = (0..250).map(pair).collect();
     let mut previous_region_count = 0;
-    for second in (0..).take_while(|_| !stop.get()) {
+    let mut second = 0;
+    while !stop.get() {
+        // Write the keys every 12 s. They cause splits, and then merges once they have expired.
         if second % 12 == 0 {
             // A failed write is harmless: the next round repeats it.
             let ttl_s = 3;
@@ -133,6 +144,7 @@ async fn churn(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
             previous_region_count = status.regions.len();
         }
         sleep(Duration::from_secs(1)).await;
+        second += 1;
     }
 }
 
@@ -163,12 +175,12 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
     check_late_async_prewrite_fails_permanently(&txn).await;
 
     // Three workloads run at once: bank transfers, raw registers, and writes that cause splits and merges.
-    let bank = RefCell::<History>::default();
+    let bank_history = RefCell::<History>::default();
     let stop = Cell::new(false);
     let started_at = Instant::now();
     let is_paced = Cell::new(false);
     let bank_clients = (0..4).map(async |client_index| {
-        let mut client = Client::new(&txn, &bank, seed ^ client_index);
+        let mut client = Client::new(&txn, &bank_history, seed ^ client_index);
         while !stop.get() {
             client.run_transaction().await;
             if is_paced.get() {
@@ -176,9 +188,9 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
             }
         }
     });
-    let registers = (0..3).map(|client| run_register_client(&raw, client, started_at, &stop));
+    let register_clients = (0..3).map(|client| run_register_client(&raw, client, started_at, &stop));
     let merge_count = Cell::new(0);
-    let churning = churn(&raw, cluster.pd(), &merge_count, &stop);
+    let churn_client = churn(&raw, cluster.pd(), &merge_count, &stop);
 
     // Inject the faults one at a time. The bank must make progress after each.
     let faults = async {
@@ -186,34 +198,43 @@ async fn run_workloads_with_faults(namespace: Option<&IsolatedNamespace>) {
         for fault in FAULTS.into_iter().cycle().take(fault_count) {
             println!("{:.1?}: {fault:?}", started_at.elapsed());
             // A store notices a full disk only after it has used up the space that its files have reserved.
-            is_paced.set(test_env::size(fault != Fault::FullDisks, false));
+            // The clients therefore write at full speed during that fault.
+            is_paced.set(!test_env::is_full() && fault != Fault::FullDisks);
             nemesis.inject(&mut cluster, fault).await;
-            let target_count = bank.borrow().ended_count() + 20;
-            until("progress", async || bank.borrow().ended_count() >= target_count).await;
+            let target_count = bank_history.borrow().ended_count() + 20;
+            until("progress", async || {
+                bank_history.borrow().ended_count() >= target_count
+            })
+            .await;
             cluster.assert_alive();
         }
         until("a merge", async || merge_count.get() > 0).await;
         stop.set(true);
     };
-    let (_, records, (), ()) = tokio::join!(join_all(bank_clients), join_all(registers), churning, faults);
+    let (_, register_records, (), ()) = tokio::join!(
+        join_all(bank_clients),
+        join_all(register_clients),
+        churn_client,
+        faults
+    );
 
     // Read the final state, and check both histories.
-    let mut auditor = Client::new(&txn, &bank, seed);
+    let mut auditor = Client::new(&txn, &bank_history, seed);
     until("the last audit", async || auditor.audit_all().await).await;
     writers::wait_for_full_coverage(&cluster).await;
     let regions = writers::regions(&cluster).await.len();
-    let records = records.concat();
-    let bank = bank.borrow();
+    let register_records = register_records.concat();
+    let bank_history = bank_history.borrow();
     println!(
         "{regions} regions after {} merges, {} raw operations, {} transactions: {:?}",
         merge_count.get(),
-        records.len(),
-        bank.transaction_count(),
-        bank.event_counts()
+        register_records.len(),
+        bank_history.transaction_count(),
+        bank_history.event_counts()
     );
-    assert!(records.iter().any(|record| record.returned_at.is_some()));
-    assert_eq!(history::check(&records), Ok(()));
-    assert_eq!(bank.check(), Ok(()));
+    assert!(register_records.iter().any(|record| record.returned_at.is_some()));
+    assert_eq!(history::check(&register_records), Ok(()));
+    assert_eq!(bank_history.check(), Ok(()));
 }
 
 /// Checks that an async-commit prewrite that misses its `max_commit_ts` fails permanently. A reader may roll
@@ -230,6 +251,8 @@ async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
         .await;
         response.unwrap()
     };
+
+    // The transaction has two keys: `early` is prewritten in time, and `late` is not.
     let start_ts = db.now().await;
     let prewrite = |key: &str, max_commit_ts| {
         let prewrite = Prewrite {
@@ -247,21 +270,17 @@ async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
         TxnCall::Prewrite(prewrite, one_phase, max_commit_ts)
     };
     let no_limit = 0;
-    let min_commit_ts = send("early", prewrite("early", no_limit)).await.min_commit_ts;
-    assert!(min_commit_ts > start_ts);
+    let passed_limit = start_ts;
+    let in_time = send("early", prewrite("early", no_limit)).await;
+    assert!(in_time.min_commit_ts > start_ts);
 
     // Repeating a prewrite that succeeded in time returns the same result, even past `max_commit_ts`.
-    assert_eq!(
-        send("early", prewrite("early", start_ts)).await.min_commit_ts,
-        min_commit_ts
-    );
+    let repeated = send("early", prewrite("early", passed_limit)).await;
+    assert_eq!(repeated.min_commit_ts, in_time.min_commit_ts);
+
     // A first prewrite past the limit fails, and so do a retry and a commit.
-    assert!(send("late", prewrite("late", start_ts)).await.error.is_some());
+    assert!(send("late", prewrite("late", passed_limit)).await.error.is_some());
     assert!(send("late", prewrite("late", no_limit)).await.error.is_some());
-    assert!(
-        send("late", TxnCall::Commit(start_ts, db.now().await))
-            .await
-            .error
-            .is_some()
-    );
+    let commit = TxnCall::Commit(start_ts, db.now().await);
+    assert!(send("late", commit).await.error.is_some());
 }
