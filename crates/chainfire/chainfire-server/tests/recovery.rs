@@ -28,10 +28,20 @@ use chainfire_server::{
 use hearth_service::tasks::{Kind, Tasks};
 use tokio::time::{sleep, timeout};
 
+// The backup test's workload moves money between accounts. A consistent backup has the initial total.
 const ACCOUNTS: usize = 8;
 const INITIAL_BALANCE: i64 = 100;
 /// Number of concurrent writers at the moment when the disks are lost.
-const WORKERS: usize = 16;
+const WRITERS: usize = 16;
+/// An empty store is at revision 1.
+const FIRST_WRITE_REVISION: i64 = 2;
+const LEASE_TTL_S: i64 = 600;
+
+// As in etcd, a backup file consists of whole sectors, followed by a SHA-256 digest.
+const SECTOR_BYTES: usize = 512;
+const DIGEST_BYTES: usize = 32;
+/// Size limit of one message in the snapshot stream.
+const MAX_CHUNK_BYTES: usize = 32 << 10;
 
 fn account(n: usize) -> String {
     format!("bank/{n}")
@@ -57,12 +67,12 @@ fn start_all(cluster: &mut Cluster) {
     cluster.members.iter_mut().for_each(common::Member::start);
 }
 
-fn recover_options(name: &str) -> RecoverOptions {
+fn recover_options(incarnation: &str) -> RecoverOptions {
     RecoverOptions {
         bump: DEFAULT_BUMP,
         survivor: None,
         force: false,
-        incarnation: name.to_owned(),
+        incarnation: incarnation.to_owned(),
         stamp: "recovery".to_owned(),
     }
 }
@@ -77,12 +87,13 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
+/// Streams a snapshot into `file`, verifies the file and returns its summary.
 async fn backup(client: &Client, file: &Path) -> BackupInfo {
     let mut chunks = client.snapshot().await.unwrap();
     let mut bytes = Vec::new();
     let mut previous_remaining = None;
     while let Some((chunk, remaining)) = chunks.next().await.unwrap() {
-        assert!(chunk.len() <= 32 << 10);
+        assert!(chunk.len() <= MAX_CHUNK_BYTES);
         if let Some(previous_remaining) = previous_remaining {
             assert_eq!(
                 previous_remaining,
@@ -94,10 +105,18 @@ async fn backup(client: &Client, file: &Path) -> BackupInfo {
         bytes.extend_from_slice(&chunk);
     }
     assert_eq!(previous_remaining, Some(0));
-    assert_eq!(bytes.len() % 512, 32, "etcd's clients require this length");
+    assert_eq!(
+        bytes.len() % SECTOR_BYTES,
+        DIGEST_BYTES,
+        "etcd's clients require this length"
+    );
     std::fs::write(file, bytes).unwrap();
     let file = file.to_owned();
     run_blocking(move || check_backup(&file).unwrap()).await
+}
+
+fn parse_balance(value: &[u8]) -> i64 {
+    std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
 async fn open_accounts(client: &Client) {
@@ -120,7 +139,6 @@ async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
         else {
             continue;
         };
-        let parse_balance = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
         let txn = Txn::new()
             .when([
                 Compare::mod_revision(&from).equal(source.mod_revision),
@@ -130,6 +148,7 @@ async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
                 Op::put(&from, (parse_balance(&source.value) - 1).to_string()),
                 Op::put(&to, (parse_balance(&destination.value) + 1).to_string()),
             ]);
+        // The transaction changes both accounts or neither, so its result does not matter.
         let _ = client.txn(txn).await;
     }
 }
@@ -137,7 +156,6 @@ async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
 async fn total_balance(client: &Client) -> i64 {
     let listing = client.list("bank/").await.unwrap();
     assert_eq!(listing.kvs.len(), ACCOUNTS);
-    let parse_balance = |value: &[u8]| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap();
     listing.kvs.iter().map(|kv| parse_balance(&kv.value)).sum()
 }
 
@@ -174,6 +192,7 @@ async fn wait_for_equal_state_hashes(cluster: &Cluster) {
     .await;
 }
 
+/// Reads any key, because every response header contains the cluster's ID.
 async fn cluster_id(cluster: &Cluster) -> u64 {
     let reply = cluster
         .client_of(0, "operator/root")
@@ -199,8 +218,10 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     open_accounts(&root).await;
-    let lease = root.lease_grant(600).await.unwrap();
+    let lease = root.lease_grant(LEASE_TTL_S).await.unwrap();
     root.put_with_lease("leased", "x", lease.id()).await.unwrap();
+
+    // Take backups while eight clients transfer money.
     let tasks = Tasks::new();
     let stop = Arc::new(AtomicBool::new(false));
     for seed in 0..8 {
@@ -228,6 +249,7 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     };
     kill_all(&mut cluster);
 
+    // Each restore checks a new cluster. The last one leaves its data directories in place.
     for (file, info) in [(first_file, first_info), (last_file, last_info)] {
         restore_and_check(&mut cluster, file, info, &old).await;
     }
@@ -278,12 +300,20 @@ async fn restore_and_check(cluster: &mut Cluster, file: &Path, info: &BackupInfo
     );
     assert!(root.get("after").await.unwrap().is_none());
 
+    // The lease is restored, and nearly all of its TTL is left.
     let lease_status = root.lease_time_to_live(old.lease_id).await.unwrap();
     assert!(
-        (500..=600).contains(&lease_status.ttl) && lease_status.granted_ttl == 600,
+        (500..=LEASE_TTL_S).contains(&lease_status.ttl) && lease_status.granted_ttl == LEASE_TTL_S,
         "{lease_status:?}"
     );
-    for old_revision in [2, info.revision, old.newest_revision, old.newest_revision + 1000] {
+
+    // No revision of the old cluster is valid, whether it is from before or after the backup.
+    for old_revision in [
+        FIRST_WRITE_REVISION,
+        info.revision,
+        old.newest_revision,
+        old.newest_revision + 1000,
+    ] {
         assert_compacted_for_old_watchers(cluster, old_revision).await;
     }
     assert!(root.put("new", "x").await.unwrap().revision > info.revision + i64::from(DEFAULT_BUMP));
@@ -294,6 +324,7 @@ async fn restore_and_check(cluster: &mut Cluster, file: &Path, info: &BackupInfo
     kill_all(cluster);
 }
 
+/// A backup of three members also restores a cluster of one, but only after its old data is removed.
 async fn assert_restores_a_single_member(file: &Path) {
     let mut single = Cluster::start(1).await;
     kill_all(&mut single);
@@ -315,6 +346,7 @@ async fn assert_restores_a_single_member(file: &Path) {
     );
 }
 
+/// Expects stopped members that were restored from `file` with `RESTORE_OPTIONS`.
 async fn assert_restore_is_idempotent(cluster: &Cluster, file: &Path) {
     let all_configs = configs(cluster);
     let backup_file = file.to_owned();
@@ -322,6 +354,8 @@ async fn assert_restore_is_idempotent(cluster: &Cluster, file: &Path) {
         run_blocking(move || offline::restore(&backup_file, &all_configs, &RESTORE_OPTIONS).unwrap()).await;
     assert_eq!(repeated.members.len(), 0);
     assert_eq!(repeated.already_restored.len(), 3);
+
+    // Another token asks for a different cluster, so the existing data is in the way.
     let all_configs = configs(cluster);
     let backup_file = file.to_owned();
     let other_token = RestoreOptions {
@@ -356,20 +390,21 @@ async fn any_corruption_of_a_backup_is_detected() {
             bytes[offset] ^= 1 << (offset % 8);
             assert_rejected(&bytes, &format!("bit flipped in byte {offset}"));
         }
-        for length in (0..intact.len())
-            .step_by(31)
-            .chain([intact.len() - 1, intact.len() - 512])
-        {
+        let spread_lengths = (0..intact.len()).step_by(31);
+        let lengths_near_end = [intact.len() - 1, intact.len() - SECTOR_BYTES];
+        for length in spread_lengths.chain(lengths_near_end) {
             assert_rejected(&intact[..length], &format!("cut at {length}"));
         }
-        // 480 bytes complete the last sector. 512 keep the length valid.
-        for extra in [1, 480, 512] {
+        // Append one byte, the rest of the digest's sector, or a whole sector, which keeps the length valid.
+        for extra in [1, SECTOR_BYTES - DIGEST_BYTES, SECTOR_BYTES] {
             let longer = [intact.clone(), vec![0; extra]].concat();
             assert_rejected(&longer, &format!("{extra} bytes more"));
         }
         // Remove a whole sector, so that the length check alone cannot detect the damage.
-        let hole = [&intact[..512], &intact[1024..]].concat();
-        assert_rejected(&hole, "a sector is missing");
+        let without_second_sector = [&intact[..SECTOR_BYTES], &intact[2 * SECTOR_BYTES..]].concat();
+        assert_rejected(&without_second_sector, "a sector is missing");
+
+        // The undamaged bytes pass under the same file name.
         std::fs::write(&corrupt_file, &intact).unwrap();
         check_backup(&corrupt_file).unwrap();
     })
@@ -380,13 +415,15 @@ async fn any_corruption_of_a_backup_is_detected() {
 async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
-    let lease = root.lease_grant(600).await.unwrap();
+    let lease = root.lease_grant(LEASE_TTL_S).await.unwrap();
     root.put_with_lease("leased", "x", lease.id()).await.unwrap();
     let id_before = cluster_id(&cluster).await;
     let leader = cluster.leader().await;
     let acked = write_then_kill_cluster(&cluster, leader).await;
+    // The members are already dead. This waits for their processes.
     kill_all(&mut cluster);
-    let newest = acked.values().copied().max().unwrap();
+    let newest_acked_revision = acked.values().copied().max().unwrap();
+
     // Lose two disks: one is wiped, and the other's Raft files are overwritten.
     let wiped = (leader + 1) % 3;
     let corrupted = (leader + 2) % 3;
@@ -395,6 +432,7 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
         std::fs::write(file.unwrap().path(), "rubbish").unwrap();
     }
 
+    // The recovery continues from the old leader, and keeps the two data directories that still exist.
     let all_configs = configs(&cluster);
     let recovered =
         run_blocking(move || offline::recover(&all_configs, &recover_options("life2")).unwrap()).await;
@@ -403,7 +441,7 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
         Some(cluster.members[leader].name.as_str())
     );
     assert!(
-        recovered.revision >= newest + i64::from(DEFAULT_BUMP),
+        recovered.revision >= newest_acked_revision + i64::from(DEFAULT_BUMP),
         "{recovered:?}"
     );
     assert_eq!(
@@ -415,6 +453,7 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     start_all(&mut cluster);
     cluster.ready().await;
 
+    // The new cluster has every acknowledged write and the lease, but a new ID and new revisions.
     let root = cluster.client("operator/root");
     let stored: BTreeMap<String, i64> = root
         .list("load/")
@@ -429,15 +468,20 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     }
     assert_eq!(
         root.lease_time_to_live(lease.id()).await.unwrap().granted_ttl,
-        600
+        LEASE_TTL_S
     );
-    for old_revision in [2, newest, newest + 10_000] {
+    for old_revision in [
+        FIRST_WRITE_REVISION,
+        newest_acked_revision,
+        newest_acked_revision + 10_000,
+    ] {
         assert_compacted_for_old_watchers(&cluster, old_revision).await;
     }
     assert!(root.put("new", "x").await.unwrap().revision > recovered.revision);
     wait_for_equal_state_hashes(&cluster).await;
     assert_ne!(cluster_id(&cluster).await, id_before);
 
+    // The member that was wiped now has all the data too, so it can be the next survivor.
     check_second_recovery(&mut cluster, wiped, stored.len()).await;
 }
 
@@ -462,7 +506,7 @@ async fn write_then_kill_cluster(cluster: &Cluster, leader: usize) -> BTreeMap<S
     let acked = Arc::new(Mutex::new(BTreeMap::new()));
     let tasks = Tasks::new();
     let stopped_writers = Arc::new(AtomicUsize::new(0));
-    for worker in 0..WORKERS {
+    for writer in 0..WRITERS {
         let client = cluster
             .client_of(leader, "operator/root")
             .with_deadline(Duration::from_secs(2));
@@ -470,7 +514,7 @@ async fn write_then_kill_cluster(cluster: &Cluster, leader: usize) -> BTreeMap<S
         let stopped_writers = stopped_writers.clone();
         tasks.spawn("load", Kind::Background, async move {
             for n in 0.. {
-                let key = format!("load/{worker}/{n}");
+                let key = format!("load/{writer}/{n}");
                 let Ok(put) = client.put(&key, "x").await else {
                     break;
                 };
@@ -491,7 +535,7 @@ async fn write_then_kill_cluster(cluster: &Cluster, leader: usize) -> BTreeMap<S
     }
     // Wait for all writers to stop, so that none of them writes to the recovered cluster.
     eventually("all writers have given up", async || {
-        stopped_writers.load(Ordering::Relaxed) == WORKERS
+        stopped_writers.load(Ordering::Relaxed) == WRITERS
     })
     .await;
     let acked = acked.lock().unwrap();
@@ -502,6 +546,8 @@ async fn write_then_kill_cluster(cluster: &Cluster, leader: usize) -> BTreeMap<S
 async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
     let mut cluster = Cluster::start(3).await;
     cluster.client("operator/root").put("k", "v").await.unwrap();
+
+    // All members are running. Member 0 also sees that the other two have a leader, until they are killed.
     let all_configs = configs(&cluster);
     let while_running = run_blocking(move || offline::recover(&all_configs, &recover_options("x"))).await;
     assert!(
@@ -511,13 +557,8 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
     let others = offline::others_with_leader(&config(&cluster, 0)).await.unwrap();
     assert_eq!(others, ["m1", "m2"]);
     kill_all(&mut cluster);
-    assert_eq!(
-        offline::others_with_leader(&config(&cluster, 0))
-            .await
-            .unwrap()
-            .len(),
-        0
-    );
+    let others = offline::others_with_leader(&config(&cluster, 0)).await.unwrap();
+    assert_eq!(others.len(), 0);
 
     // All members are stopped, but their data is intact.
     let all_configs = configs(&cluster);
@@ -532,6 +573,8 @@ async fn recovery_is_refused_unless_a_majority_is_lost_and_a_member_survives() {
         ),
         "{with_majority:?}"
     );
+
+    // The refused recoveries have damaged nothing. Check each data directory, then delete it.
     for n in 0..3 {
         let inspected = run_blocking({
             let config = config(&cluster, n);
@@ -574,8 +617,8 @@ fn recovering_process() {
         .collect();
     let incarnation = format!("life-{}", std::process::id());
     match offline::recover(&configs, &recover_options(&incarnation)) {
-        // `MajorityIntact` means that an earlier attempt was killed after its last step. It must have completed
-        // the recovery, because two of the three data directories were missing before.
+        // `MajorityIntact` means that an earlier attempt was killed after its last step. It must have
+        // completed the recovery, because two of the three data directories were missing before.
         Ok(_) | Err(OfflineError::MajorityIntact { intact: 3, .. }) => {}
         Err(error) => panic!("{error}"),
     }
@@ -593,11 +636,13 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
     for n in (0..3).filter(|n| *n != leader) {
         std::fs::remove_dir_all(data_dir(&cluster, n)).unwrap();
     }
+
+    // Run the recovery in a child process, so that it can be killed.
     let paths: Vec<String> = (0..3)
         .map(|n| cluster.members[n].dir.join("conf.toml").display().to_string())
         .collect();
     let program = std::env::current_exe().unwrap();
-    let start = || {
+    let spawn_recovery = || {
         Command::new(&program)
             .args([
                 "--exact",
@@ -614,7 +659,7 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
     // Kill each attempt later than the previous one, until an attempt finishes in time.
     let mut kill_after = Duration::from_millis(20);
     for attempt in 1..60 {
-        let mut child = start();
+        let mut child = spawn_recovery();
         let deadline = std::time::Instant::now() + kill_after;
         kill_after = kill_after * 5 / 4;
         let status = wait_or_kill(&mut child, deadline).await;
@@ -669,7 +714,7 @@ async fn etcdctl_saves_a_snapshot_that_our_tool_reads() {
     };
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     let info = run_blocking(move || check_backup(&file).unwrap()).await;
-    assert_eq!(info.revision, 2);
+    assert_eq!(info.revision, FIRST_WRITE_REVISION);
     assert_eq!(info.keys, 1);
 }
 
@@ -702,6 +747,6 @@ async fn scheduled_backups_are_valid_and_rotated() {
     drop(cluster);
     let newest = backups().last().unwrap().clone();
     let info = run_blocking(move || check_backup(&newest).unwrap()).await;
-    assert_eq!(info.revision, 2);
+    assert_eq!(info.revision, FIRST_WRITE_REVISION);
     assert_eq!(info.keys, 1);
 }

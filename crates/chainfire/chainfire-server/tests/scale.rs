@@ -88,6 +88,7 @@ fn load_average() -> String {
     text.split(' ').next().unwrap_or_default().to_owned()
 }
 
+/// Returns the revision of the write.
 async fn put(kv: &mut KvClient<Channel>, key: String, value: Bytes) -> i64 {
     let put = pb::PutRequest {
         key: key.into(),
@@ -114,6 +115,7 @@ fn create_watch_request(id: i64, key: &str, range_end: &str, start_revision: i64
     }
 }
 
+/// The two directions of a watch stream. The sender must be kept, because dropping it ends the requests.
 type WatchStream = (mpsc::Sender<WatchRequest>, Streaming<pb::WatchResponse>);
 
 /// Opens a watch stream, and waits until each of `watchers` has been created on it.
@@ -176,7 +178,8 @@ async fn write_history(address: &str, count: usize) {
         .await;
 }
 
-/// Performs `count` puts in sequence. Returns the latency of each put, and its key and revision.
+/// Performs `count` puts in sequence. Returns the latency of each put, and its key and revision. Each value
+/// begins with the time since `start`, from which `record_events` computes the latency of the event.
 async fn timed_puts(
     kv: &mut KvClient<Channel>,
     count: usize,
@@ -201,24 +204,28 @@ const STREAMS_PER_CONNECTION: usize = 100;
 /// Id of the watcher that watches all keys under `w/`.
 const PREFIX_WATCH_ID: i64 = 1_000_000;
 /// Memory budget for one stream and its watchers, from SPECIFICATION.md.
-const STREAM_KIB: usize = 40;
+const STREAM_BUDGET_KIB: usize = 40;
 /// Memory budget for a client that has stopped reading, from SPECIFICATION.md.
-const STUCK_KIB: usize = 384;
+const STUCK_CLIENT_BUDGET_KIB: usize = 384;
 /// Fixed memory budget (event ring, engine, allocator), with a margin for unoptimised builds.
-const BASE_KIB: usize = 128 << 10;
+const BASE_BUDGET_KIB: usize = 128 << 10;
 
+/// Three kinds of watchers share one member. *Healthy* watchers read their events at once, *stuck* clients do
+/// not read until the end of the test, and one *lagging* watcher starts `backlog` revisions in the past.
 #[tokio::test(flavor = "multi_thread")]
 async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory() {
     let watchers = size_for_level(500, 10_000);
     let backlog = size_for_level(5_000, 500_000);
     let puts = size_for_level(300, 3_000);
     // One stream in a hundred never reads.
-    let stuck = (watchers / 100 / WATCHERS_PER_STREAM).max(2);
+    let stuck_clients = (watchers / 100 / WATCHERS_PER_STREAM).max(2);
     let cluster = Cluster::start(1).await;
     let address = cluster.members[0].client.clone();
     let pid = cluster.members[0].pid();
     let tasks = Tasks::new();
     let start = Instant::now();
+
+    // Write the backlog, and measure latency and memory without any watchers.
     write_history(&address, backlog).await;
     println!("{backlog} revisions written in {:.1?}", start.elapsed());
     let mut kv = KvClient::new(connect(&address));
@@ -226,15 +233,16 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     let baseline_kib = resident_kib(pid);
 
     let (received, _channels) = start_healthy_watchers(&tasks, &address, watchers, start).await;
-    let mut stuck_streams = open_stuck_streams(&address, stuck).await;
+    let mut stuck_streams = open_stuck_streams(&address, stuck_clients).await;
     let with_watchers_kib = resident_kib(pid);
 
-    let (_requests, caught_up) = start_lagging_watcher(&tasks, &address, backlog).await;
+    let (_requests, backlog_events_received) = start_lagging_watcher(&tasks, &address, backlog).await;
 
-    // Write to the watched keys while the lagging watcher catches up.
+    // Write to the watched keys while the lagging watcher catches up. The closure runs before each put, so
+    // it also records how many puts were made before that watcher had caught up.
     let puts_during_catch_up = AtomicUsize::new(0);
     let (mut loaded_latencies, written) = timed_puts(&mut kv, puts, start, |n| {
-        if caught_up.load(Ordering::SeqCst) < backlog {
+        if backlog_events_received.load(Ordering::SeqCst) < backlog {
             puts_during_catch_up.store(n, Ordering::SeqCst);
         }
 
@@ -252,7 +260,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     let expected = expected_revisions_by_watcher(&written);
     assert_eq!(*received.revisions.lock().unwrap(), expected);
     wait::until_async("all watchers catch up", WAIT_TIMEOUT * 10, async || {
-        let received_count = caught_up.load(Ordering::SeqCst);
+        let received_count = backlog_events_received.load(Ordering::SeqCst);
         wait::require(received_count >= backlog, || {
             format!("{received_count} events received")
         })
@@ -269,13 +277,13 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     // The two extra streams are those of the prefix watcher and the lagging watcher.
     let streams = watchers.div_ceil(WATCHERS_PER_STREAM) + 2;
     println!(
-        "resident KiB: {baseline_kib} before, {with_watchers_kib} with {streams} streams and {stuck} stuck ones, {final_kib} after the \
+        "resident KiB: {baseline_kib} before, {with_watchers_kib} with {streams} streams and {stuck_clients} stuck ones, {final_kib} after the \
          load; load average {}",
         load_average()
     );
-    let bound = BASE_KIB + streams * STREAM_KIB + stuck * STUCK_KIB;
+    let budget_kib = BASE_BUDGET_KIB + streams * STREAM_BUDGET_KIB + stuck_clients * STUCK_CLIENT_BUDGET_KIB;
     assert!(
-        final_kib <= baseline_kib + bound,
+        final_kib <= baseline_kib + budget_kib,
         "{final_kib} KiB, {baseline_kib} before"
     );
 
@@ -316,19 +324,19 @@ async fn start_healthy_watchers(
         vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", FROM_NOW)],
     )
     .await;
-    let received_clone = received.clone();
+    let prefix_received = received.clone();
     tasks.spawn("watcher of everything", Kind::Background, async move {
-        record_events(prefix_stream, received_clone, start).await;
+        record_events(prefix_stream, prefix_received, start).await;
         Ok(())
     });
     (received, channels)
 }
 
 /// Stuck clients never read. Each has its own connection, and each of its watchers matches every event.
-async fn open_stuck_streams(address: &str, stuck: usize) -> Vec<WatchStream> {
+async fn open_stuck_streams(address: &str, stuck_clients: usize) -> Vec<WatchStream> {
     let mut stuck_streams = Vec::new();
-    for _ in 0..stuck {
-        let creates = (1..=10)
+    for _ in 0..stuck_clients {
+        let creates = (1..=WATCHERS_PER_STREAM as i64)
             .map(|id| create_watch_request(id, "w/", "w0", FROM_NOW))
             .collect();
         stuck_streams.push(open_watch_stream(&connect(address), creates).await);
@@ -336,7 +344,8 @@ async fn open_stuck_streams(address: &str, stuck: usize) -> Vec<WatchStream> {
     stuck_streams
 }
 
-/// Watches the whole history. Returns the sender that keeps the stream open, and the count of received events.
+/// Watches the whole history. Returns the sender that keeps the stream open, and the count of received
+/// events.
 async fn start_lagging_watcher(
     tasks: &Tasks,
     address: &str,
@@ -348,29 +357,34 @@ async fn start_lagging_watcher(
     )
     .await;
     let lag_started = Instant::now();
-    let caught_up = Arc::new(AtomicUsize::new(0));
-    let seen = caught_up.clone();
+    let backlog_events_received = Arc::new(AtomicUsize::new(0));
+    let event_count = backlog_events_received.clone();
     tasks.spawn("lagging watcher", Kind::Background, async move {
-        let mut next = FIRST_WRITE_REVISION;
+        let mut expected_revision = FIRST_WRITE_REVISION;
         while let Ok(Some(reply)) = lagging.message().await {
             for event in reply.events {
-                assert_eq!(event.kv.unwrap().mod_revision, next, "a gap, or out of order");
-                next += 1;
-                seen.fetch_add(1, Ordering::SeqCst);
+                assert_eq!(
+                    event.kv.unwrap().mod_revision,
+                    expected_revision,
+                    "a gap, or out of order"
+                );
+                expected_revision += 1;
+                event_count.fetch_add(1, Ordering::SeqCst);
             }
-            if seen.load(Ordering::SeqCst) == backlog {
+            if event_count.load(Ordering::SeqCst) == backlog {
                 println!("caught up {backlog} revisions in {:.1?}", lag_started.elapsed());
             }
         }
         Ok(())
     });
-    (requests, caught_up)
+    (requests, backlog_events_received)
 }
 
 /// Each watcher must receive every matching event exactly once, in order.
 fn expected_revisions_by_watcher(written: &[(String, i64)]) -> BTreeMap<i64, Vec<i64>> {
     let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     for (key, revision) in written {
+        // The watcher of the key `w/N` has the id N + 1.
         let id: i64 = key["w/".len()..].parse::<i64>().unwrap() + 1;
         expected.entry(id).or_default().push(*revision);
         expected.entry(PREFIX_WATCH_ID).or_default().push(*revision);
@@ -410,8 +424,8 @@ async fn check_stuck_client_catches_up(
 ) {
     let (_requests, replies) = stuck_streams.first_mut().unwrap();
     let mut delivered: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
-    // Each of the stream's ten watchers gets every put.
-    while delivered.values().map(Vec::len).sum::<usize>() < 10 * puts {
+    // Each of the stream's watchers gets every put.
+    while delivered.values().map(Vec::len).sum::<usize>() < WATCHERS_PER_STREAM * puts {
         let reply = timeout(WAIT_TIMEOUT, replies.message())
             .await
             .expect("a lost event")
@@ -433,16 +447,18 @@ async fn check_stuck_client_catches_up(
 /// Shared bookkeeping for the leases that the test keeps alive.
 struct RenewalTracker {
     ttl: Duration,
-    /// For each lease, the time at which its last confirmed renewal was sent.
-    renewed: Mutex<Vec<Instant>>,
+    /// For each lease, the time at which its last confirmed renewal was sent. The position in this list is
+    /// the lease's *index*, which `renewed_lease_id` turns into its id.
+    last_renewed_at: Mutex<Vec<Instant>>,
     /// Descriptions of the leases that expired before their TTL had passed. Any entry fails the test.
     expired_early: Mutex<Vec<String>>,
     /// Leases that expired because the test itself renewed them too late, on an overloaded host.
-    missed: Mutex<BTreeSet<usize>>,
+    renewed_too_late: Mutex<BTreeSet<usize>>,
     renewals: AtomicUsize,
 }
 
-/// First id of the renewed leases. The ids of abandoned leases start at 1.
+/// First id of the leases that the test renews. The *abandoned* leases, which are granted but never renewed,
+/// have ids from 1.
 const FIRST_RENEWED_ID: usize = 1_000_000;
 
 fn renewed_lease_id(index: usize) -> i64 {
@@ -466,12 +482,12 @@ async fn grant(address: &str, ids: impl Iterator<Item = i64>, ttl_s: i64) {
 /// stream fails.
 async fn renew_leases(
     endpoints: Vec<String>,
-    first: usize,
+    first_endpoint: usize,
     indices: Vec<usize>,
     tracker: Arc<RenewalTracker>,
 ) {
     let interval = tracker.ttl / 3 / u32::try_from(indices.len()).unwrap();
-    let mut endpoint = first;
+    let mut endpoint = first_endpoint;
     loop {
         endpoint += 1;
         let address = &endpoints[endpoint % endpoints.len()];
@@ -483,8 +499,9 @@ async fn renew_leases(
             continue;
         };
         let mut replies = replies.into_inner();
+        // Replies arrive in the order of the requests. Each entry is a lease's index and the time of sending.
         let in_flight = Mutex::new(VecDeque::new());
-        let send_renewal = async {
+        let send_renewals = async {
             let mut next_send = Instant::now();
             for index in indices.iter().cycle() {
                 in_flight.lock().unwrap().push_back((*index, Instant::now()));
@@ -504,25 +521,27 @@ async fn renew_leases(
                 let (index, sent) = in_flight.lock().unwrap().pop_front().unwrap();
                 assert_eq!(reply.id, renewed_lease_id(index));
                 tracker.renewals.fetch_add(1, Ordering::Relaxed);
-                let mut renewed = tracker.renewed.lock().unwrap();
+                let mut last_renewed_at = tracker.last_renewed_at.lock().unwrap();
+                let earliest_expiry = last_renewed_at[index] + tracker.ttl;
                 // A TTL of 0 means that the lease is gone: either too early, or because this renewal was
                 // late.
                 if reply.ttl > 0 {
-                    renewed[index] = sent;
-                } else if Instant::now() < renewed[index] + tracker.ttl {
-                    let remaining = renewed[index] + tracker.ttl - Instant::now();
+                    last_renewed_at[index] = sent;
+                } else if Instant::now() < earliest_expiry {
+                    let remaining = earliest_expiry - Instant::now();
                     tracker
                         .expired_early
                         .lock()
                         .unwrap()
                         .push(format!("{index}: {remaining:?} early"));
                 } else {
-                    tracker.missed.lock().unwrap().insert(index);
+                    tracker.renewed_too_late.lock().unwrap().insert(index);
                 }
             }
         };
+        // Either half ends only when the stream has failed.
         tokio::select! {
-            () = send_renewal => {}
+            () = send_renewals => {}
             () = receive_replies => {}
         }
     }
@@ -531,8 +550,11 @@ async fn renew_leases(
 /// Sleeps briefly, then measures the latency of one put. All lease measurements use this pace so that they
 /// are comparable: with or without leases, a briefly idle member responds more slowly than one that handles
 /// back-to-back puts.
+///
+/// Returns `None` if the put fails or times out.
 async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
-    sleep(Duration::from_millis(test_env::size(50, 10))).await;
+    let pause_ms = test_env::size(50, 10);
+    sleep(Duration::from_millis(pause_ms)).await;
     let put = pb::PutRequest {
         key: "beside".into(),
         value: vec![b'x'; 1024].into(),
@@ -543,36 +565,44 @@ async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
     Some(sent.elapsed())
 }
 
-/// Measures paced puts through a follower.
+/// Measures paced puts through a follower. Failed puts are left out.
 async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
-    let mut kv = KvClient::new(connect(&cluster.members[(cluster.leader().await + 1) % 3].client));
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut kv = KvClient::new(connect(&cluster.members[follower].client));
     let mut times = Vec::new();
     for _ in 0..size_for_level(20, 3_000) {
-        times.extend(paced_put(&mut kv).await);
+        if let Some(latency) = paced_put(&mut kv).await {
+            times.push(latency);
+        }
     }
     times
 }
 
 /// Measures the CPU cost of the renewals in the steady state.
 async fn print_renewal_cpu_cost(cluster: &Cluster, tracker: &RenewalTracker) {
-    let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
-    let total_cpu_time = |members: &[u32]| members.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
+    let pids: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
+    let total_cpu_time = |pids: &[u32]| pids.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
     let window = Duration::from_secs(size_for_level(2, 20) as u64);
-    let cpu_before = total_cpu_time(&members);
+    let cpu_before = total_cpu_time(&pids);
     let renewals_before = tracker.renewals.load(Ordering::Relaxed);
     sleep(window).await;
     let renewals = tracker.renewals.load(Ordering::Relaxed) - renewals_before;
-    let percent = (total_cpu_time(&members) - cpu_before).as_secs_f64() / window.as_secs_f64() * 100.0;
+    let percent = (total_cpu_time(&pids) - cpu_before).as_secs_f64() / window.as_secs_f64() * 100.0;
     println!("{renewals} renewals in {window:?}: {percent:.1} % of a core, three members together");
 }
 
+/// Returns `false` if the member does not answer.
 async fn has_expired(address: &str, id: i64) -> bool {
     let mut stub = LeaseClient::new(connect(address));
     let request = stub.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false });
-    let result = timeout(Duration::from_secs(5), request).await;
-    result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.get_ref().ttl < 0))
+    let Ok(Ok(reply)) = timeout(Duration::from_secs(5), request).await else {
+        return false;
+    };
+    // A lease that does not exist has the TTL -1.
+    reply.get_ref().ttl < 0
 }
 
+/// Returns `None` if the member does not answer.
 async fn live_lease_ids(address: &str) -> Option<BTreeSet<i64>> {
     let mut stub = LeaseClient::new(connect(address));
     let listing = timeout(
@@ -581,6 +611,19 @@ async fn live_lease_ids(address: &str) -> Option<BTreeSet<i64>> {
     );
     let listing = listing.await.ok()?.ok()?.into_inner();
     Some(listing.leases.into_iter().map(|lease| lease.id).collect())
+}
+
+/// Returns whether the member confirms that none of the `abandoned_count` abandoned leases is left.
+async fn abandoned_leases_are_gone(address: &str, abandoned_count: usize) -> bool {
+    // Listing all leases is expensive, so first ask only for the abandoned lease that was requested last.
+    let last_abandoned_id = i64::try_from(abandoned_count).unwrap();
+    if !has_expired(address, last_abandoned_id).await {
+        return false;
+    }
+    let Some(live_ids) = live_lease_ids(address).await else {
+        return false;
+    };
+    live_ids.iter().all(|id| *id >= renewed_lease_id(0))
 }
 
 struct ExpiryMeasurements {
@@ -593,7 +636,7 @@ struct ExpiryMeasurements {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_survive_leader_changes_and_expire_without_renewal() {
     let renewed_count = size_for_level(120, 50_000);
-    let abandoned = size_for_level(500, 50_000);
+    let abandoned_count = size_for_level(500, 50_000);
     let ttl_s = i64::try_from(size_for_level(6, 60)).unwrap();
     let ttl = Duration::from_secs(ttl_s.unsigned_abs());
     let mut cluster = Cluster::start(3).await;
@@ -601,16 +644,20 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     let tasks = Tasks::new();
     let mut idle_latencies = paced_puts(&cluster).await;
 
-    let granting = Instant::now();
+    // Grant the leases that must survive, and measure what renewing them costs.
+    let grants_started_at = Instant::now();
     let tracker = Arc::new(RenewalTracker {
         ttl,
-        renewed: Mutex::new(vec![granting; renewed_count]),
+        last_renewed_at: Mutex::new(vec![grants_started_at; renewed_count]),
         expired_early: Mutex::default(),
-        missed: Mutex::default(),
+        renewed_too_late: Mutex::default(),
         renewals: AtomicUsize::new(0),
     });
     grant_and_keep_renewing(&tasks, &endpoints, &tracker, renewed_count, ttl_s).await;
-    println!("{renewed_count} leases granted in {:.1?}", granting.elapsed());
+    println!(
+        "{renewed_count} leases granted in {:.1?}",
+        grants_started_at.elapsed()
+    );
 
     print_renewal_cpu_cost(&cluster, &tracker).await;
     let mut loaded_latencies = paced_puts(&cluster).await;
@@ -618,11 +665,11 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     // Grant leases that are never renewed. Then kill one leader, and pause the next one for twice the TTL.
     grant(
         &endpoints[0],
-        (1..=abandoned).map(|id| i64::try_from(id).unwrap()),
+        (1..=abandoned_count).map(|id| i64::try_from(id).unwrap()),
         ttl_s,
     )
     .await;
-    let all_granted = Instant::now();
+    let all_granted_at = Instant::now();
     let leader = cluster.leader().await;
     cluster.members[leader].kill();
     sleep(Duration::from_secs(2)).await;
@@ -632,9 +679,17 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     println!("leader {leader} is paused for {:?}", ttl * 2);
     cluster.members[leader].signal(Signal::SIGSTOP);
 
-    let other = endpoints[(leader + 1) % 3].clone();
-    let mut other_kv = KvClient::new(connect(&other));
-    let mut expiry = measure_expiry(&other, &mut other_kv, abandoned, ttl, all_granted).await;
+    // The abandoned leases must expire although the old leader is paused.
+    let running_member = endpoints[(leader + 1) % 3].clone();
+    let mut running_member_kv = KvClient::new(connect(&running_member));
+    let mut expiry = measure_expiry(
+        &running_member,
+        &mut running_member_kv,
+        abandoned_count,
+        ttl,
+        all_granted_at,
+    )
+    .await;
     cluster.members[leader].signal(Signal::SIGCONT);
     sleep(ttl / 2).await;
     cluster.ready().await;
@@ -650,7 +705,7 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
         expiry.failed_puts
     );
     println!(
-        "{abandoned} abandoned leases of {ttl:?} gone {:.1?} after the last grant, with two changes of leader; load \
+        "{abandoned_count} abandoned leases of {ttl:?} gone {:.1?} after the last grant, with two changes of leader; load \
          average {}",
         expiry.all_expired_after,
         load_average()
@@ -671,22 +726,23 @@ async fn grant_and_keep_renewing(
     let renewer_count = 12;
     for renewer in 0..renewer_count {
         let indices: Vec<usize> = (renewer..renewed_count).step_by(renewer_count).collect();
-        let before = Instant::now();
+        let grants_sent_at = Instant::now();
         grant(
             &endpoints[0],
             indices.iter().map(|index| renewed_lease_id(*index)),
             ttl_s,
         )
         .await;
-        indices
-            .iter()
-            .for_each(|index| tracker.renewed.lock().unwrap()[*index] = before);
-        let stop = tasks.clone();
+        // The grant counts as the first renewal.
+        for index in &indices {
+            tracker.last_renewed_at.lock().unwrap()[*index] = grants_sent_at;
+        }
+        let renewer_tasks = tasks.clone();
         let endpoints = endpoints.to_vec();
         let tracker = tracker.clone();
         tasks.spawn("lease renewer", Kind::Background, async move {
             tokio::select! {
-                () = stop.stopping() => {}
+                () = renewer_tasks.stopping() => {}
                 () = renew_leases(endpoints, renewer, indices, tracker) => {}
             }
             Ok(())
@@ -694,40 +750,35 @@ async fn grant_and_keep_renewing(
     }
 }
 
-/// Measures puts through the running member `other`, until twice the TTL has passed and the abandoned leases
-/// are gone.
+/// Measures puts through `running_member` while the old leader is paused. Returns when twice the TTL has
+/// passed and the abandoned leases are gone.
 async fn measure_expiry(
-    other: &str,
-    other_kv: &mut KvClient<Channel>,
-    abandoned: usize,
+    running_member: &str,
+    running_member_kv: &mut KvClient<Channel>,
+    abandoned_count: usize,
     ttl: Duration,
-    all_granted: Instant,
+    all_granted_at: Instant,
 ) -> ExpiryMeasurements {
-    let paused = Instant::now();
+    let paused_at = Instant::now();
     let mut all_expired_after = None;
-    let mut last_listed = paused;
+    let mut last_checked_at = paused_at;
     let mut latencies_during_expiry = Vec::new();
     let mut failed = 0;
-    while paused.elapsed() < ttl * 2 || all_expired_after.is_none() {
-        if all_expired_after.is_none() && last_listed.elapsed() > ttl / 60 {
-            // List the leases only after the last abandoned one has expired, because listing is itself
-            // expensive.
-            if has_expired(other, i64::try_from(abandoned).unwrap()).await
-                && live_lease_ids(other)
-                    .await
-                    .is_some_and(|live_ids| live_ids.iter().all(|id| *id >= renewed_lease_id(0)))
-            {
-                all_expired_after = Some(all_granted.elapsed());
+    let check_interval = ttl / 60;
+    while paused_at.elapsed() < ttl * 2 || all_expired_after.is_none() {
+        if all_expired_after.is_none() && last_checked_at.elapsed() > check_interval {
+            if abandoned_leases_are_gone(running_member, abandoned_count).await {
+                all_expired_after = Some(all_granted_at.elapsed());
             }
-            last_listed = Instant::now();
+            last_checked_at = Instant::now();
         }
-        match paced_put(other_kv).await {
+        match paced_put(running_member_kv).await {
             Some(latency) => latencies_during_expiry.push(latency),
             None => failed += 1,
         }
         // With two leader changes, allow twice the TTL, plus time for the elections and for a busy host.
         assert!(
-            all_granted.elapsed() < ttl * 2 + WAIT_TIMEOUT * 2,
+            all_granted_at.elapsed() < ttl * 2 + WAIT_TIMEOUT * 2,
             "abandoned leases did not expire"
         );
     }
@@ -746,18 +797,19 @@ async fn check_renewed_leases_survived(cluster: &Cluster, endpoints: &[String], 
     let early = tracker.expired_early.lock().unwrap().clone();
     assert!(early.is_empty(), "revoked early: {early:?}\n{}", cluster.logs());
     // Every lease that was renewed in time must still exist, on every member.
-    let missed = tracker.missed.lock().unwrap().clone();
-    println!("{} leases were renewed too late by this test", missed.len());
+    let renewed_too_late = tracker.renewed_too_late.lock().unwrap().clone();
+    println!(
+        "{} leases were renewed too late by this test",
+        renewed_too_late.len()
+    );
     for address in endpoints {
         let live_ids = live_lease_ids(address).await.unwrap();
         assert!(!live_ids.is_empty(), "no lease was kept alive");
-        let renewed = tracker.renewed.lock().unwrap().clone();
-        for (index, renewed) in renewed.iter().enumerate() {
+        let last_renewed_at = tracker.last_renewed_at.lock().unwrap().clone();
+        for (index, renewed_at) in last_renewed_at.iter().enumerate() {
             let alive = live_ids.contains(&renewed_lease_id(index));
-            assert!(
-                alive || renewed.elapsed() > tracker.ttl || missed.contains(&index),
-                "{index} is gone"
-            );
+            let may_have_expired = renewed_at.elapsed() > tracker.ttl || renewed_too_late.contains(&index);
+            assert!(alive || may_have_expired, "{index} is gone");
         }
     }
 }

@@ -19,18 +19,23 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+/// Value of a request's `lease` field that names no lease.
+const NO_LEASE: i64 = 0;
+
 fn channel(address: &str) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
         .connect_lazy()
 }
 
+/// Grants a lease that outlasts the test, and returns the ID that the server chose.
 async fn grant_lease(channel: &Channel) -> i64 {
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 0 };
     let granted = LeaseClient::new(channel.clone()).lease_grant(grant).await;
     granted.unwrap().into_inner().id
 }
 
+/// Returns the revision of the write.
 async fn put(channel: &Channel, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
     let put = pb::PutRequest {
         key: key.into(),
@@ -71,12 +76,12 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
         name: "mutex".into(),
         lease,
     };
-    let first = grant_lease(&channel).await;
-    let second = grant_lease(&channel).await;
-    let held = locks.lock(request(first)).await.unwrap().into_inner();
-    assert_eq!(held.key, format!("mutex/{first:x}"));
+    let first_lease = grant_lease(&channel).await;
+    let second_lease = grant_lease(&channel).await;
+    let held = locks.lock(request(first_lease)).await.unwrap().into_inner();
+    assert_eq!(held.key, format!("mutex/{first_lease:x}"));
     // Locking again with the same lease returns the same key immediately.
-    let relocked = timeout(WAIT_TIMEOUT, locks.lock(request(first)))
+    let relocked = timeout(WAIT_TIMEOUT, locks.lock(request(first_lease)))
         .await
         .unwrap()
         .unwrap()
@@ -84,16 +89,16 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
     assert_eq!(relocked.key, held.key);
 
     // A waiter that cancels its call must not leave its key behind.
-    let waiting = timeout(Duration::from_millis(500), locks.lock(request(second))).await;
+    let waiting = timeout(Duration::from_millis(500), locks.lock(request(second_lease))).await;
     assert!(waiting.is_err(), "the second lease must wait for the lock");
     eventually("the candidate is withdrawn", async || {
         count_keys(&channel, "mutex/").await == 1
     })
     .await;
 
-    // Unlocking passes the lock to the waiter.
+    // Unlocking passes the lock to the waiter. The revision in a lock response is its fencing token.
     let mut waiter = locks.clone();
-    let waiting = async { waiter.lock(request(second)).await.unwrap().into_inner() };
+    let waiting = async { waiter.lock(request(second_lease)).await.unwrap().into_inner() };
     let release = async {
         eventually("the second lease is waiting", async || {
             count_keys(&channel, "mutex/").await == 2
@@ -108,10 +113,13 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
         .await
         .unwrap();
     let revision = |header: Option<pb::ResponseHeader>| header.unwrap().revision;
-    let token = revision(acquired.header);
-    let before = revision(held.header);
-    assert!(token > before, "the fencing token grows: {before}, {token}");
-    assert!(token >= revision(released.into_inner().header));
+    let second_token = revision(acquired.header);
+    let first_token = revision(held.header);
+    assert!(
+        second_token > first_token,
+        "the fencing token grows: {first_token}, {second_token}"
+    );
+    assert!(second_token >= revision(released.into_inner().header));
 
     let unknown_lease_id = 12345;
     let unknown_lease = locks.lock(request(unknown_lease_id)).await.unwrap_err();
@@ -120,23 +128,17 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
     check_lock_without_a_lease(&mut locks).await;
 }
 
-/// With lease 0, the server creates a lease.
+/// If the request names no lease, the server creates one.
 async fn check_lock_without_a_lease(locks: &mut LockClient<Channel>) {
     let session = LockRequest {
         name: "session".into(),
-        lease: 0,
+        lease: NO_LEASE,
     };
-    assert!(
-        locks
-            .lock(session)
-            .await
-            .unwrap()
-            .into_inner()
-            .key
-            .starts_with(b"session/")
-    );
+    let held = locks.lock(session).await.unwrap().into_inner();
+    assert!(held.key.starts_with(b"session/"));
 }
 
+/// Keys under `/aegis/` are reserved for Hearth's Aegis service, and this client has no certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_and_gateway_use_the_callers_permissions() {
     let cluster = Cluster::start(1).await;
@@ -144,7 +146,7 @@ async fn locks_and_gateway_use_the_callers_permissions() {
     let mut locks = LockClient::new(channel.clone());
     let reserved = LockRequest {
         name: "/aegis/mutex".into(),
-        lease: 0,
+        lease: NO_LEASE,
     };
     let error = locks.lock(reserved).await.unwrap_err();
     assert_eq!(error.message(), "etcdserver: permission denied");
@@ -162,6 +164,7 @@ async fn locks_and_gateway_use_the_callers_permissions() {
     assert_eq!(status, 403, "{body}");
 }
 
+/// All election requests in this file are for the election `e`, whose candidates have keys under `e/`.
 fn campaign(lease: i64, value: &'static str) -> epb::CampaignRequest {
     epb::CampaignRequest {
         name: "e".into(),
@@ -196,8 +199,8 @@ async fn an_election_has_one_leader_after_another() {
     let second_lease = grant_lease(&channel).await;
     let observe = epb::LeaderRequest { name: "e".into() };
     let mut observer = elections.clone();
-    let observed = async { observer.observe(observe).await.unwrap().into_inner() };
-    let won = async {
+    let start_observing = async { observer.observe(observe).await.unwrap().into_inner() };
+    let first_campaign = async {
         elections
             .clone()
             .campaign(campaign(first_lease, "1"))
@@ -206,11 +209,13 @@ async fn an_election_has_one_leader_after_another() {
             .into_inner()
     };
     // The observer is notified of the leader whether it starts before or after the campaign.
-    let (mut observed, won) = timeout(WAIT_TIMEOUT, async { tokio::join!(observed, won) })
-        .await
-        .unwrap();
+    let (mut observations, won) = timeout(WAIT_TIMEOUT, async {
+        tokio::join!(start_observing, first_campaign)
+    })
+    .await
+    .unwrap();
     let mut next_observed_value = async || {
-        let reply = timeout(WAIT_TIMEOUT, observed.message())
+        let reply = timeout(WAIT_TIMEOUT, observations.message())
             .await
             .expect("a leader")
             .unwrap();
@@ -219,12 +224,13 @@ async fn an_election_has_one_leader_after_another() {
     assert_eq!(next_observed_value().await, "1");
     let leader_key = won.leader.unwrap();
     assert_eq!(leader_key.rev, won.header.unwrap().revision);
-    // A second campaign by the current leader proclaims the new value.
+    // The leader changes its value by campaigning again, or by proclaiming.
     elections.campaign(campaign(first_lease, "1b")).await.unwrap();
     assert_eq!(next_observed_value().await, "1b");
     elections.proclaim(proclaim(&leader_key, "1c")).await.unwrap();
     assert_eq!(next_observed_value().await, "1c");
 
+    // When the leader resigns, the waiting candidate takes over.
     let successor = resign_while_a_candidate_waits(&elections, &channel, &leader_key, second_lease).await;
     assert_eq!(next_observed_value().await, "2");
     assert!(
@@ -266,6 +272,7 @@ async fn resign_while_a_candidate_waits(
     won
 }
 
+/// `leader_key` must belong to a leader that has resigned.
 async fn check_stale_and_missing_leader_keys(
     elections: &mut ElectionClient<Channel>,
     leader_key: &epb::LeaderKey,
@@ -288,10 +295,11 @@ async fn streamed_range_equals_unary_range() {
     const PAIRS: i64 = 60;
     let cluster = Cluster::start(1).await;
     let channel = channel(&cluster.members[0].client);
+    // Write 6 MB, so that a stream needs several chunks.
     let value = Bytes::from(vec![b'v'; 100_000]);
-    let mut revision = 0;
+    let mut last_revision = 0;
     for n in 0..PAIRS {
-        revision = put(&channel, format!("r{n:03}"), value.clone()).await;
+        last_revision = put(&channel, format!("r{n:03}"), value.clone()).await;
     }
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let all = pb::RangeRequest {
@@ -318,14 +326,16 @@ async fn streamed_range_equals_unary_range() {
             ..all.clone()
         },
         pb::RangeRequest {
-            revision: revision - 5,
+            revision: last_revision - 5,
             ..all.clone()
         },
+        // A single key.
         pb::RangeRequest {
             key: "r007".into(),
             range_end: Bytes::new(),
             ..all.clone()
         },
+        // An empty result: there is no key from `x` on.
         pb::RangeRequest {
             key: "x".into(),
             range_end: "\0".into(),
@@ -344,9 +354,11 @@ async fn assert_stream_equals_unary(kv: &mut KvClient<Channel>, request: &pb::Ra
     let unary = kv.range(request.clone()).await.unwrap().into_inner();
     let mut stream = kv.range_stream(request.clone()).await.unwrap().into_inner();
     let mut kvs = Vec::new();
+    // Only the last chunk has the header and the other fields of the response.
     let last = loop {
         let chunk = stream.message().await.unwrap().unwrap().range_response.unwrap();
         let bytes: usize = chunk.kvs.iter().map(|kv| kv.value.len()).sum();
+        // A chunk is cut at about 1.5 MiB, and may exceed that by one value.
         assert!(bytes < 1_700_000, "a chunk of {bytes} bytes");
         kvs.extend(chunk.kvs.clone());
         if chunk.header.is_some() {
@@ -428,6 +440,7 @@ fn curl(address: &str, path: &str, body: &str) -> HttpResponse {
     curl_with(address, path, &["-d", body])
 }
 
+/// Sends a GET request, unless `extra_args` adds a body. curl prints the status as the last line.
 fn curl_with(address: &str, path: &str, extra_args: &[&str]) -> HttpResponse {
     let out = Command::new("curl")
         .args(["-s", "-N", "-m", "2", "-w", "\n%{http_code}"])
@@ -443,6 +456,7 @@ fn curl_with(address: &str, path: &str, extra_args: &[&str]) -> HttpResponse {
     }
 }
 
+/// A running etcd process; killed when dropped.
 struct Etcd(Child);
 
 impl Drop for Etcd {
@@ -452,6 +466,7 @@ impl Drop for Etcd {
     }
 }
 
+/// Returns the process and its client address, or `None` if etcd is not installed.
 fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, String)> {
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);
@@ -490,16 +505,13 @@ fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, String)> {
 fn strip_server_ids(text: &str) -> String {
     let mut out = text.to_owned();
     for name in ["cluster_id", "member_id", "raft_term"] {
-        let begin = format!("\"{name}\":\"");
-        // Drop the digits after each occurrence of the field's name.
-        let parts: Vec<&str> = out.split(&begin).collect();
-        let rest = parts[1..]
-            .iter()
-            .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()));
-        out = std::iter::once(parts[0])
-            .chain(rest)
-            .collect::<Vec<_>>()
-            .join(&begin);
+        let field_start = format!("\"{name}\":\"");
+        let mut parts: Vec<&str> = out.split(&field_start).collect();
+        // Each part except the first begins with the digits of the field's value.
+        for part in &mut parts[1..] {
+            *part = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        }
+        out = parts.join(&field_start);
     }
     out
 }
@@ -528,6 +540,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
     ("kv/range", ""),
     ("kv/range", r#"{"key":"YQ==","revision":99}"#),
     (
+        // Transactions: a compare that holds, a compare that fails, and a key that is put twice.
         "kv/txn",
         r#"{"compare":[{"key":"YQ==","result":"EQUAL","target":"VALUE","value":"PD4/"}],"success":[{"request_range":{"key":"YQ=="}},{"requestPut":{"key":"Yg==","value":"Yg=="}}]}"#,
     ),
@@ -571,6 +584,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
         "election/resign",
         r#"{"leader":{"name":"ZQ==","key":"ZS81","rev":"1","lease":"5"}}"#,
     ),
+    // Watches. The second body holds two messages of one stream.
     (
         "watch",
         r#"{"create_request":{"key":"YQ==","start_revision":"1","prev_kv":true}}"#,
@@ -579,6 +593,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
         "watch",
         r#"{"create_request":{"key":"YQ==","watch_id":"7","start_revision":"1","filters":["NOPUT"]}} {"cancel_request":{"watch_id":7}}"#,
     ),
+    // Users and roles. Enabling authentication fails, because there is no user `root`.
     ("auth/user/add", r#"{"name":"u","password":"p"}"#),
     ("auth/user/add", r#"{"name":"u","password":"p"}"#),
     ("auth/user/changepw", r#"{"name":"u","password":"q"}"#),
@@ -611,6 +626,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
         r#"{"ID":"1","peerURLs":["http://127.0.0.1:9"]}"#,
     ),
     ("cluster/member/remove", r#"{"ID":"1"}"#),
+    // A compaction, the same one again, and one at a future revision.
     ("kv/compaction", r#"{"revision":"5"}"#),
     ("kv/compaction", r#"{"revision":"5"}"#),
     ("kv/compaction", r#"{"revision":"500"}"#),
@@ -628,8 +644,11 @@ async fn gateway_responses_match_etcd() {
             compare_gateways(chainfire_address, etcd_address).await;
         }
     }
+
+    // Bad requests: a field of the wrong type, an unknown path, a GET, and a request from a foreign web page.
     let HttpResponse { status, body } = curl(chainfire_address, "/v3/kv/range", r#"{"key":5}"#);
     assert_eq!(status, 400, "{body}");
+    // 3 is gRPC's `InvalidArgument`.
     assert!(body.contains("\"code\":3"), "{body}");
     assert_eq!(curl(chainfire_address, "/v3/kv/nothing", "{}").status, 404);
     assert_eq!(curl_with(chainfire_address, "/v3/kv/range", &[]).status, 405);
@@ -638,6 +657,7 @@ async fn gateway_responses_match_etcd() {
         curl_with(chainfire_address, "/v3/kv/range", &cross_origin).status,
         403
     );
+
     let status = curl(chainfire_address, "/v3/maintenance/status", "{}").body;
     assert!(status.contains("\"version\":\"3.6."), "{status}");
 }
@@ -697,11 +717,12 @@ async fn health_probes_are_compatible_with_etcd() {
     let metrics = get("/metrics").body;
     assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
     // The reads that waited for the cluster to be ready must have been counted, with their status code.
-    let reads = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",\
+    let reads_metric = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",\
                  grpc_type=\"unary\"} ";
-    let reads = metrics.lines().find_map(|line| line.strip_prefix(reads));
-    assert!(reads.is_some_and(|count| count != "0"), "{metrics}");
+    let read_count = metrics.lines().find_map(|line| line.strip_prefix(reads_metric));
+    assert!(read_count.is_some_and(|count| count != "0"), "{metrics}");
 
+    // Without a quorum, only the probes that read locally still pass.
     cluster.members[1].kill();
     cluster.members[2].kill();
     eventually("the member is not ready without a quorum", async || {
@@ -728,15 +749,20 @@ async fn long_list_is_streamed_at_a_single_revision() {
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
     let mut listed = Vec::new();
-    let mut longest = 0;
+    let mut largest_chunk = 0;
     let listing = client.list_pages("list/", |page| {
         // The last key is deleted while the list is read, and must still be listed.
         let deleting = client.delete("list/2999");
+        // The callback is synchronous, so it must block until the delete is done.
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(deleting)).unwrap();
-        longest = longest.max(page.len());
+        largest_chunk = largest_chunk.max(page.len());
         listed.extend(page.iter().map(|kv| kv.key_text().into_owned()));
     });
     listing.await.unwrap();
     assert_eq!(listed, keys);
-    assert!(longest > 500, "only a stream returns chunks larger than a page");
+    // The client asks for pages of 500 keys.
+    assert!(
+        largest_chunk > 500,
+        "only a stream returns chunks larger than a page"
+    );
 }

@@ -1,5 +1,7 @@
 //! Storage tests: reclaiming space across `kill -9`, exceeding the quota and recovering, detecting a member
 //! with corrupt state, and the restart time with a large data set (at full size only on demand).
+//!
+//! A compaction only marks old revisions as obsolete. *Reclamation* then deletes them in the background.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,8 +52,8 @@ async fn list_alarms(mut admin: MaintenanceClient<Channel>) -> Vec<AlarmMember> 
 /// Puts `count` keys concurrently.
 async fn fill(kv: &KvClient<Channel>, count: usize, key: impl Fn(usize) -> String, value: &[u8]) {
     let keys: Vec<String> = (0..count).map(key).collect();
-    let size = count.div_ceil(CONCURRENT_PUTS);
-    let workers = keys.chunks(size.max(1)).map(|keys| {
+    let keys_per_worker = count.div_ceil(CONCURRENT_PUTS).max(1);
+    let workers = keys.chunks(keys_per_worker).map(|keys| {
         let mut kv = kv.clone();
         async move {
             for key in keys {
@@ -79,7 +81,7 @@ fn range_all(revision: i64) -> RangeRequest {
     }
 }
 
-async fn pairs(kv: &mut KvClient<Channel>, revision: i64) -> BTreeMap<Vec<u8>, Vec<u8>> {
+async fn pairs_at(kv: &mut KvClient<Channel>, revision: i64) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let reply = kv.range(range_all(revision)).await.unwrap().into_inner();
     reply
         .kvs
@@ -106,22 +108,21 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
     let mut cluster = Cluster::start(1).await;
     let mut kv = kv_client(&cluster, 0).await;
     write_mostly_obsolete_history(&mut kv).await;
-    let last = kv
-        .range(range_all(LATEST_REVISION))
-        .await
-        .unwrap()
-        .into_inner()
-        .header
-        .unwrap()
-        .revision;
+
+    // Record the data at three revisions. All three stay readable through the compactions in the loop.
+    let reply = kv.range(range_all(LATEST_REVISION)).await.unwrap().into_inner();
+    let last = reply.header.unwrap().revision;
     let middle = last - 1500;
     let recent = last - 50;
-    let expected: Vec<_> = [
-        pairs(&mut kv, middle).await,
-        pairs(&mut kv, recent).await,
-        pairs(&mut kv, last).await,
-    ]
-    .into();
+    let pairs_at_middle = pairs_at(&mut kv, middle).await;
+    let pairs_at_recent = pairs_at(&mut kv, recent).await;
+    let pairs_at_last = pairs_at(&mut kv, last).await;
+    let expected_pairs = [
+        (middle, &pairs_at_middle),
+        (recent, &pairs_at_recent),
+        (last, &pairs_at_last),
+    ];
+
     // Kill the member at varying times after a compaction, while it reclaims space.
     let (_, initial_size) = hash_and_size(&cluster, 0).await;
     let mut previous_size = initial_size;
@@ -136,14 +137,16 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
         cluster.members[0].kill();
         cluster.members[0].start();
         cluster.ready().await;
+
+        // The compaction has survived the kill, later revisions are intact, and the size has not grown.
         kv = kv_client(&cluster, 0).await;
         let error = kv.range(range_all(compaction.revision - 1)).await.unwrap_err();
         assert_eq!(
             error.message(),
             "etcdserver: mvcc: required revision has been compacted"
         );
-        for (revision, expected) in [middle, recent, last].into_iter().zip(&expected) {
-            assert!(pairs(&mut kv, revision).await == *expected, "at {revision}");
+        for (revision, expected) in expected_pairs {
+            assert!(pairs_at(&mut kv, revision).await == *expected, "at {revision}");
         }
         let (_, current_size) = hash_and_size(&cluster, 0).await;
         assert!(
@@ -153,10 +156,10 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
         previous_size = current_size;
     }
     check_reclamation_finishes(&cluster, &mut kv, recent, last).await;
-    assert!(pairs(&mut kv, last).await == expected[2]);
+    assert!(pairs_at(&mut kv, last).await == pairs_at_last);
 }
 
-/// Writes 300 keys 4 000 times in all, then deletes 100 of them.
+/// Makes 4 000 puts to 300 keys, then deletes 100 of the keys.
 async fn write_mostly_obsolete_history(kv: &mut KvClient<Channel>) {
     for round in 0..8 {
         fill(kv, 500, |n| format!("k/{:03}", n % 300), &[b'0' + round; 100]).await;
@@ -170,23 +173,25 @@ async fn write_mostly_obsolete_history(kv: &mut KvClient<Channel>) {
     }
 }
 
-/// The hash does not depend on how far reclamation has progressed. A physical compaction responds only
-/// after reclamation has finished.
+/// Compacts to `recent` and then to `last`, and checks that only the live data remains.
 async fn check_reclamation_finishes(cluster: &Cluster, kv: &mut KvClient<Channel>, recent: i64, last: i64) {
+    // The hash must not depend on how far reclamation has progressed, so take it twice while that runs.
     let compaction = CompactionRequest {
         revision: recent,
         physical: false,
     };
     kv.compact(compaction).await.unwrap();
-    let (hash, _) = hash_and_size(cluster, 0).await;
+    let (first_hash, _) = hash_and_size(cluster, 0).await;
+    let (second_hash, _) = hash_and_size(cluster, 0).await;
+    assert_eq!(second_hash, first_hash);
+
+    // A physical compaction responds only after reclamation has finished.
     let compaction = CompactionRequest {
         revision: last,
         physical: true,
     };
-    let (later_hash, _) = hash_and_size(cluster, 0).await;
     kv.compact(compaction).await.unwrap();
     let (_, remaining_bytes) = hash_and_size(cluster, 0).await;
-    assert_eq!(later_hash, hash);
     // Of about 4 100 changes, 200 live keys remain, plus the deletion at the compaction revision.
     // Each counts for its key, a value of 100 bytes, and 100 bytes of overhead.
     assert!(
@@ -206,6 +211,8 @@ async fn delete_and_compact_recover_from_an_exhausted_quota() {
         value: vec![7; 2000].into(),
         ..Default::default()
     };
+
+    // Write until a put is refused. Each put counts for about 2 100 bytes, so about 475 fit.
     let mut written = 0;
     let quota_error = loop {
         match kv.put(put(written)).await {
@@ -277,6 +284,7 @@ async fn check_disarmed_alarm_returns(admin: &mut MaintenanceClient<Channel>) {
             alarm: alarm.alarm,
         };
         let disarmed = admin.alarm(disarm).await.unwrap().into_inner().alarms;
+        // The response lists the alarm, unless it was already gone.
         assert!(disarmed.len() <= 1);
     }
     eventually("the alarm is raised again", async || {
@@ -286,8 +294,8 @@ async fn check_disarmed_alarm_returns(admin: &mut MaintenanceClient<Channel>) {
 }
 
 /// Replaces `from` with `to` in the one stored revision that contains it. The member must be stopped.
-fn tamper(state: &std::path::Path, from: &[u8], to: &[u8]) {
-    let engine = Engine::open(state, &EngineConfig::default()).unwrap();
+fn tamper(state_dir: &std::path::Path, from: &[u8], to: &[u8]) {
+    let engine = Engine::open(state_dir, &EngineConfig::default()).unwrap();
     let revisions = engine.keyspace("revisions").unwrap();
     let mut batch = Batch::new();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
@@ -309,13 +317,14 @@ async fn only_the_member_with_corrupt_state_stops() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
     root.put("secret", "right-value").await.unwrap();
-    let corrupt = (cluster.leader().await + 1) % 3;
-    let corrupt_client = cluster.client_of(corrupt, "operator/root");
+    let corrupt_member = (cluster.leader().await + 1) % 3;
+    let corrupt_client = cluster.client_of(corrupt_member, "operator/root");
     eventually("the member has the value", async || {
         corrupt_client.get("secret").await.unwrap().is_some()
     })
     .await;
-    // While all members agree, none may stop. Wait for longer than two hash comparisons take.
+    // The members compare their state hashes every five seconds. While they agree, none may stop, so wait for
+    // more than two comparisons.
     sleep(Duration::from_secs(11)).await;
     assert!(
         cluster.members.iter_mut().all(|member| member.is_running()),
@@ -323,56 +332,62 @@ async fn only_the_member_with_corrupt_state_stops() {
         cluster.logs()
     );
 
-    make_member_diverge(&mut cluster, corrupt, &root).await;
+    // A follower's state is corrupted. It stops, and the others report its alarm.
+    make_member_diverge(&mut cluster, corrupt_member, &root).await;
     wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {
-        wait::require(!cluster.members[corrupt].is_running(), || cluster.logs())
+        wait::require(!cluster.members[corrupt_member].is_running(), || cluster.logs())
     })
     .await;
-    let log = cluster.members[corrupt].log();
+    let log = cluster.members[corrupt_member].log();
     assert!(
         log.contains("state of this member differs from the majority's"),
         "{log}"
     );
-    let other = (corrupt + 1) % 3;
+    let healthy_member = (corrupt_member + 1) % 3;
 
-    let alarms = list_alarms(maintenance(&cluster, other).await).await;
+    let alarms = list_alarms(maintenance(&cluster, healthy_member).await).await;
     assert_eq!(alarms.len(), 1, "{alarms:?}");
     assert_eq!(alarms[0].alarm, i32::from(AlarmType::Corrupt));
+
     // The other members must keep running and accepting writes after another hash comparison.
     sleep(Duration::from_secs(6)).await;
-    let healthy_client = cluster.client_of(other, "operator/root");
+    let healthy_client = cluster.client_of(healthy_member, "operator/root");
     healthy_client.put("after", "x").await.unwrap();
     for (member, process) in cluster.members.iter_mut().enumerate() {
         let running = process.is_running();
-        assert_eq!(running, member != corrupt, "member {member}");
+        assert_eq!(running, member != corrupt_member, "member {member}");
     }
+    // The healthy members compared the real value of `secret`.
     assert_eq!(
         &healthy_client.get("outcome").await.unwrap().unwrap().value[..],
         b"then"
     );
+
     // The state is still corrupt after a restart, so the member stops again.
-    cluster.members[corrupt].start();
+    cluster.members[corrupt_member].start();
     wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {
-        !cluster.members[corrupt].is_running()
+        !cluster.members[corrupt_member].is_running()
     })
     .await;
 }
 
 /// Corrupts the value of `secret` on one member, then commits a transaction that depends on it.
-async fn make_member_diverge(cluster: &mut Cluster, corrupt: usize, root: &chainfire_client::Client) {
-    // After the tampering, the transaction takes another branch on this member, so its hash diverges.
-    cluster.members[corrupt].kill();
+async fn make_member_diverge(cluster: &mut Cluster, corrupt_member: usize, root: &chainfire_client::Client) {
+    // After the tampering, the transaction takes the `otherwise` branch on this member only, so its hash
+    // diverges.
+    cluster.members[corrupt_member].kill();
     tamper(
-        &cluster.members[corrupt].dir.join("data/state"),
+        &cluster.members[corrupt_member].dir.join("data/state"),
         b"right-value",
         b"wrong-value",
     );
-    cluster.members[corrupt].start();
+    cluster.members[corrupt_member].start();
     cluster.ready().await;
     let txn = Txn::new()
         .when([Compare::value("secret").equal("right-value")])
         .then([Op::put("outcome", "then")])
         .otherwise([Op::put("outcome", "else")]);
+    // The restart may have caused an election, so retry temporary errors.
     eventually("the transaction commits", async || {
         match root.txn(txn.clone()).await {
             Ok(_) => true,
@@ -383,6 +398,22 @@ async fn make_member_diverge(cluster: &mut Cluster, corrupt: usize, root: &chain
     .await;
 }
 
+/// Returns whether the member at `address` accepts a connection and finds `key`.
+async fn serves_key(address: &str, key: String) -> bool {
+    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
+    let Ok(channel) = endpoint.connect().await else {
+        return false;
+    };
+    let read = RangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let reply = KvClient::new(channel).range(read).await;
+    reply.is_ok_and(|reply| reply.into_inner().count == 1)
+}
+
+/// Prints the time and memory that a restart takes. It asserts only that the member serves within five
+/// minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_reads_the_keys_only() {
     // Size of the live data, which is stored in values of 1 KiB.
@@ -395,13 +426,15 @@ async fn a_restart_reads_the_keys_only() {
     let value: Vec<u8> = (0..1024u32)
         .map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
-    let keys = |n: usize| format!("/registry/objects/{n:09}");
-    for from in (0..count).step_by(100_000) {
-        let until = count.min(from + 100_000);
-        fill(&kv, until - from, |n| keys(from + n), &value).await;
+    let key = |n: usize| format!("/registry/objects/{n:09}");
+    // Write in batches, because each call of `fill` has a timeout.
+    for batch_start in (0..count).step_by(100_000) {
+        let batch_end = count.min(batch_start + 100_000);
+        fill(&kv, batch_end - batch_start, |n| key(batch_start + n), &value).await;
     }
     println!("{count} keys in {:.1} s", started.elapsed().as_secs_f64());
     let (_, in_use) = hash_and_size(&cluster, 0).await;
+
     cluster.members[0].kill();
     let started = Instant::now();
     cluster.members[0].start();
@@ -410,21 +443,7 @@ async fn a_restart_reads_the_keys_only() {
     while !is_serving {
         assert!(started.elapsed() < Duration::from_secs(300), "{}", cluster.logs());
         sleep(Duration::from_millis(20)).await;
-        let Ok(channel) = Channel::from_shared(format!("http://{}", cluster.members[0].client))
-            .unwrap()
-            .connect()
-            .await
-        else {
-            continue;
-        };
-        let read = RangeRequest {
-            key: keys(count - 1).into(),
-            ..Default::default()
-        };
-        is_serving = KvClient::new(channel)
-            .range(read)
-            .await
-            .is_ok_and(|reply| reply.into_inner().count == 1);
+        is_serving = serves_key(&cluster.members[0].client, key(count - 1)).await;
     }
     let restart_time = started.elapsed();
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.members[0].pid())).unwrap();

@@ -22,14 +22,16 @@ use nix::sys::signal::Signal;
 
 /// Environment variable that names a directory with one subdirectory of programs for each release.
 const BASELINE_ENV_VAR: &str = "HEARTH_BASELINE_PROGRAMS";
-/// The subdirectory of the release to upgrade from.
+/// The subdirectory of the release to upgrade from. Releases are named by their commit hash.
 const PREVIOUS_RELEASE: &str = "42771329";
 
 /// Counters and stop flag of the upgrade test's writer.
 #[derive(Default)]
 struct WriterState {
+    /// Number of acknowledged writes. It is also the number in the next key.
     acknowledged: AtomicU64,
-    unknown: AtomicU64,
+    /// Number of writes that were repeated because their outcome was unknown.
+    unknown_outcomes: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -66,10 +68,13 @@ impl Workload {
         }
     }
 
+    /// Repeatedly reads the key `kept`, which exists only as long as the test's lease is renewed.
     async fn read(&self, client: Client) {
         while self.should_continue() {
             match client.get("kept").await {
-                Ok(Some(_)) => drop(self.reads.fetch_add(1, Ordering::SeqCst)),
+                Ok(Some(_)) => {
+                    self.reads.fetch_add(1, Ordering::SeqCst);
+                }
                 Ok(None) => self.record_failure("a key is gone".to_owned()),
                 Err(error) => self.record_failure(format!("a read: {error}")),
             }
@@ -96,6 +101,7 @@ struct Etcdctl {
 }
 
 impl Etcdctl {
+    /// Returns `None` if etcdctl is not installed.
     fn start(cluster: &Cluster, dir: &std::path::Path, lease: i64) -> Option<Etcdctl> {
         if cluster.etcdctl(&["version"]).is_none() {
             println!("SKIPPED: etcdctl is not installed (apt install etcd-client)");
@@ -132,6 +138,7 @@ async fn members_restart_one_by_one_and_no_call_fails() {
     root.put_with_lease("kept", "x", lease.id()).await.unwrap();
     let mut etcdctl = Etcdctl::start(&cluster, dir.path(), lease.id());
     let tasks = Tasks::new();
+    // Without etcdctl, the test renews the lease itself.
     if etcdctl.is_none() {
         lease.keep_alive_in(&tasks);
     }
@@ -140,10 +147,11 @@ async fn members_restart_one_by_one_and_no_call_fails() {
     spawn_clients(&cluster, &tasks, &workload);
     let write_count = || workload.written.lock().unwrap().len();
     eventually("every client writes", async || write_count() > 50).await;
+
     let mut stops = 0;
     let mut leadership_transfers = 0;
-    // Restart every member once, and continue until a leader has been restarted. Leadership can change
-    // between looking up the leader and stopping it.
+    // Restart every member once. Then restart the current leader until a log shows that a leader was stopped.
+    // That may take several tries, because leadership can change between looking it up and stopping it.
     while stops < 3 || leadership_transfers == 0 {
         let n = if stops < 3 { stops } else { cluster.leader().await };
         cluster.members[n].signal(Signal::SIGTERM);
@@ -151,6 +159,7 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         cluster.members[n].start();
         cluster.ready().await;
         let before = write_count();
+        // A failure stops the clients. End the wait then, so that the assertion below reports it.
         eventually("writes resume", async || {
             write_count() > before + 50 || !workload.should_continue()
         })
@@ -220,13 +229,14 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     if test_env::requires_full("the upgrade from the baseline release") {
         return;
     }
-    let Some(old_program) = std::env::var_os(BASELINE_ENV_VAR)
-        .map(|baseline_dir| PathBuf::from(baseline_dir).join(PREVIOUS_RELEASE).join("hearthd"))
-    else {
+    let Some(baseline_dir) = std::env::var_os(BASELINE_ENV_VAR) else {
         return test_env::skip(format_args!(
             "{BASELINE_ENV_VAR} is not set; ./test --full sets it"
         ));
     };
+    let old_program = PathBuf::from(baseline_dir).join(PREVIOUS_RELEASE).join("hearthd");
+
+    // Start three members of the previous release, with a lease and a continuous writer.
     let cluster_dir = tempfile::tempdir().unwrap();
     let extra_config = "";
     let injected_bug = None;
@@ -251,15 +261,20 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     writer_state.stop.store(true, Ordering::SeqCst);
     tasks.stop("the upgrade is finished");
     assert!(tasks.finished(WAIT_TIMEOUT).await);
-    let unknown = writer_state.unknown.load(Ordering::SeqCst);
+    let unknown = writer_state.unknown_outcomes.load(Ordering::SeqCst);
     assert!(
         unknown <= 6,
         "{unknown} writes were aborted; each stop may abort one, and an election another"
     );
 
-    let count = writer_state.acknowledged.load(Ordering::SeqCst);
+    // The upgraded cluster has every write and the lease.
+    let write_count = writer_state.acknowledged.load(Ordering::SeqCst);
     let stored = root.list("w/").await.unwrap();
-    assert_eq!(stored.kvs.len() as u64, count, "an acknowledged write is gone");
+    assert_eq!(
+        stored.kvs.len() as u64,
+        write_count,
+        "an acknowledged write is gone"
+    );
     let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
     assert!(
         lease_status.ttl > 0 && lease_status.granted_ttl == 600,
@@ -269,9 +284,9 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     root.lease_revoke(lease.id()).await.unwrap();
     assert!(root.get("kept").await.unwrap().is_none());
     check_state_hashes_agree(&cluster, &root).await;
-    println!("{count} writes, none lost, {unknown} repeated");
+    println!("{write_count} writes, none lost, {unknown} repeated");
 
-    roll_back_each_member(&mut cluster, &old_program, count).await;
+    roll_back_each_member(&mut cluster, &old_program, write_count).await;
 }
 
 /// Starts a task that writes numbered keys under `w/`, and repeats each write whose outcome is unknown.
@@ -280,13 +295,15 @@ fn spawn_writer(tasks: &Tasks, writer: Client, writer_state: Arc<WriterState>) {
         while !writer_state.stop.load(Ordering::SeqCst) {
             let n = writer_state.acknowledged.load(Ordering::SeqCst);
             match writer.put(format!("w/{n:06}"), "x").await {
-                Ok(_) => writer_state.acknowledged.fetch_add(1, Ordering::SeqCst),
+                Ok(_) => {
+                    writer_state.acknowledged.fetch_add(1, Ordering::SeqCst);
+                }
                 Err(Error::UnknownOutcome { detail }) => {
                     println!("w/{n:06} is repeated: {detail}");
-                    writer_state.unknown.fetch_add(1, Ordering::SeqCst)
+                    writer_state.unknown_outcomes.fetch_add(1, Ordering::SeqCst);
                 }
                 Err(error) => return Err(error.into()),
-            };
+            }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Ok(())
@@ -300,7 +317,7 @@ async fn upgrade_each_member(cluster: &mut Cluster, writer_state: &WriterState) 
     for (done, n) in order.into_iter().enumerate() {
         cluster.members[n].signal(Signal::SIGTERM);
         cluster.members[n].wait_for_exit().await;
-        // Without a release, the member runs this build.
+        // `release` is the path of another release's program. Without it, the member runs this build.
         cluster.members[n].release = None;
         cluster.members[n].start();
         cluster.ready().await;
@@ -313,11 +330,12 @@ async fn upgrade_each_member(cluster: &mut Cluster, writer_state: &WriterState) 
     }
 }
 
-/// Once all members are upgraded, the cluster's feature level is raised.
+/// The cluster's *feature level* selects the features that all members support. It is raised once every
+/// member has been upgraded.
 async fn wait_for_raised_feature_level(cluster: &Cluster) {
     eventually("the level is raised", async || {
-        // If the baseline release has the same level, it has already raised it, and logged the second
-        // message.
+        // The previous release may support the same level as this build. In that case, it has already raised
+        // the level, and has logged that in its own wording, which is the second message.
         let logs = cluster.logs();
         logs.contains("raised the cluster's feature level")
             || logs.contains("all members understand this: the cluster's level is raised")
@@ -329,19 +347,14 @@ async fn check_state_hashes_agree(cluster: &Cluster, root: &Client) {
     let revision = root.put("last", "x").await.unwrap().revision;
     let mut hashes = Vec::new();
     for n in 0..3 {
-        hashes.push(
-            cluster
-                .client_of(n, "operator/root")
-                .state_hash(revision)
-                .await
-                .unwrap()
-                .hash,
-        );
+        let client = cluster.client_of(n, "operator/root");
+        hashes.push(client.state_hash(revision).await.unwrap().hash);
     }
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
 }
 
-/// Rolls back each member, after a defragmentation has rewritten its tables and it has been killed.
+/// Moves each member back to the previous release. The member is first defragmented and killed, so the old
+/// program must read tables that this build has rewritten, and recover from a crash of this build.
 async fn roll_back_each_member(cluster: &mut Cluster, old_program: &std::path::Path, write_count: u64) {
     for n in 0..3 {
         let member = cluster.client_of(n, "operator/root").with_deadline(WAIT_TIMEOUT);

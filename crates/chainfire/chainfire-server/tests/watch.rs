@@ -21,6 +21,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+/// An empty store is at revision 1.
+const FIRST_WRITE_REVISION: i64 = 2;
+
+/// Both directions of one watch stream.
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
     replies: Streaming<WatchResponse>,
@@ -30,10 +34,10 @@ impl Stream {
     async fn open(channel: &Channel) -> Stream {
         let (requests, queue) = mpsc::channel(16);
         let mut stub = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        // etcd sends the response headers only with its first response, so queue a request before opening the
-        // stream.
+        // etcd sends the response headers only with its first response, so opening a stream without a request
+        // would block. Queue the creation of a dummy watcher first, and cancel that watcher afterwards.
         let warm_up_id = 77;
-        let first = create("warm-up", |create| create.watch_id = warm_up_id);
+        let first = create_request("warm-up", |create| create.watch_id = warm_up_id);
         requests.send(first).await.unwrap();
         let replies = stub.watch(ReceiverStream::new(queue)).await.unwrap().into_inner();
         let mut stream = Stream { requests, replies };
@@ -53,7 +57,7 @@ impl Stream {
     }
 
     async fn create(&self, key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) {
-        self.requests.send(create(key, customize)).await.unwrap();
+        self.requests.send(create_request(key, customize)).await.unwrap();
     }
 
     async fn cancel(&self, watch_id: i64) {
@@ -89,14 +93,15 @@ impl Stream {
                 lines.push(format!("{} {flags}", reply.watch_id));
             }
             for event in reply.events {
+                // In etcd's protocol, event type 0 is a put.
+                let event_type = if event.r#type == 0 { "put" } else { "delete" };
                 let kv = event.kv.unwrap();
                 let prev = event
                     .prev_kv
                     .map(|prev| format!(" prev {:?}@{}", prev.value, prev.mod_revision));
                 lines.push(format!(
-                    "{} {flags}{} {:?}={:?}@{} created {} version {}{}",
+                    "{} {flags}{event_type} {:?}={:?}@{} created {} version {}{}",
                     reply.watch_id,
-                    if event.r#type == 0 { "put" } else { "delete" },
                     kv.key,
                     kv.value,
                     kv.mod_revision,
@@ -111,7 +116,7 @@ impl Stream {
     }
 }
 
-fn create(key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) -> pb::WatchRequest {
+fn create_request(key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) -> pb::WatchRequest {
     let mut create = WatchCreateRequest {
         key: Bytes::from_static(key.as_bytes()),
         ..Default::default()
@@ -122,6 +127,7 @@ fn create(key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) ->
     }
 }
 
+/// Returns the revision of the write.
 async fn put(kv: &mut KvClient<Channel>, key: &'static str, value: &'static str) -> i64 {
     let put = pb::PutRequest {
         key: Bytes::from_static(key.as_bytes()),
@@ -139,36 +145,41 @@ async fn delete(kv: &mut KvClient<Channel>, key: &'static str) {
     kv.delete_range(delete).await.unwrap();
 }
 
-/// Runs the script against a fresh server, and returns the transcript.
+/// Runs the script against a fresh server, and returns the transcript. The server confirms each creation and
+/// each cancellation of a watcher, which adds one line.
 async fn run_script(channel: Channel) -> Vec<String> {
     let mut kv = KvClient::new(channel.clone());
     let mut stream = Stream::open(&channel).await;
     let mut transcript = Vec::new();
     let end = Bytes::from_static(b"b");
 
-    // Watch from the current revision, then from revision 2 with previous values, then a single key with a
-    // filter.
-    assert_eq!(put(&mut kv, "a1", "one").await, 2);
+    // Watch the keys from `a` to `b`, starting now. The watcher sees only the second put.
+    assert_eq!(put(&mut kv, "a1", "one").await, FIRST_WRITE_REVISION);
     stream.create("a", |create| create.range_end = end.clone()).await;
     transcript.extend(stream.lines(1).await);
     put(&mut kv, "a1", "two").await;
     transcript.extend(stream.lines(1).await);
+
+    // Watch the same keys from the first write, with previous values.
     stream
         .create("a", |create| {
             create.range_end = end.clone();
-            create.start_revision = 2;
+            create.start_revision = FIRST_WRITE_REVISION;
             create.prev_kv = true;
         })
         .await;
     // The confirmation is followed by both earlier puts.
     transcript.extend(stream.lines(3).await);
+
+    // Cancel the first watcher, to which the server gave the id 0. Then watch one key, and filter out puts.
     let first_watch_id = 0;
+    let chosen_watch_id = 9;
     stream.cancel(first_watch_id).await;
     transcript.extend(stream.lines(1).await);
     stream
         .create("a1", |create| {
-            create.watch_id = 9;
-            create.start_revision = 2;
+            create.watch_id = chosen_watch_id;
+            create.start_revision = FIRST_WRITE_REVISION;
             create.filters = vec![pb::watch_create_request::FilterType::Noput.into()];
         })
         .await;
@@ -179,8 +190,10 @@ async fn run_script(channel: Channel) -> Vec<String> {
     delete_events.sort();
     transcript.extend(delete_events);
 
-    // Reuse a watch id that is taken, and cancel an id that does not exist.
-    stream.create("a", |create| create.watch_id = 9).await;
+    // Reusing a watch id that is taken is refused. Cancelling an id that does not exist gets no response.
+    stream
+        .create("a", |create| create.watch_id = chosen_watch_id)
+        .await;
     transcript.extend(stream.lines(1).await);
     stream.cancel(1234).await;
 
@@ -191,7 +204,7 @@ async fn run_script(channel: Channel) -> Vec<String> {
     assert_eq!(put(&mut kv, "f", "in time").await, 6);
     transcript.extend(stream.lines(1).await);
 
-    // Watch from a revision that has been compacted.
+    // A watch from a compacted revision is first confirmed and then cancelled.
     kv.compact(pb::CompactionRequest {
         revision: 5,
         physical: true,
@@ -219,6 +232,7 @@ async fn run_script(channel: Channel) -> Vec<String> {
     transcript
 }
 
+/// A running etcd process; killed when dropped.
 struct Etcd(Child);
 
 impl Drop for Etcd {
@@ -228,11 +242,11 @@ impl Drop for Etcd {
     }
 }
 
+/// Returns the process and a channel to it, or `None` if etcd is not installed.
 fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, Channel)> {
-    let urls: Vec<String> = free_ports(2)
-        .iter()
-        .map(|port| format!("http://127.0.0.1:{port}"))
-        .collect();
+    let ports = free_ports(2);
+    let client_url = format!("http://127.0.0.1:{}", ports[0]);
+    let peer_url = format!("http://127.0.0.1:{}", ports[1]);
     let child = Command::new("etcd")
         .args([
             "--data-dir",
@@ -244,24 +258,24 @@ fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, Channel)> {
         ])
         .args([
             "--listen-client-urls",
-            &urls[0],
+            &client_url,
             "--advertise-client-urls",
-            &urls[0],
+            &client_url,
         ])
         .args([
             "--listen-peer-urls",
-            &urls[1],
+            &peer_url,
             "--initial-advertise-peer-urls",
-            &urls[1],
+            &peer_url,
         ])
-        .args(["--initial-cluster", &format!("one={}", urls[1])])
+        .args(["--initial-cluster", &format!("one={peer_url}")])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .ok()?;
     Some((
         Etcd(child),
-        Endpoint::from_shared(urls[0].clone()).unwrap().connect_lazy(),
+        Endpoint::from_shared(client_url).unwrap().connect_lazy(),
     ))
 }
 
@@ -276,14 +290,14 @@ async fn watch_transcript_matches_etcd() {
     let cluster = Cluster::start(1).await;
     let chainfire_transcript = run_script(channel(&cluster)).await;
     let dir = tempfile::tempdir().unwrap();
-    let Some((_etcd, etcd)) = start_etcd(dir.path()) else {
+    let Some((_etcd_process, etcd_channel)) = start_etcd(dir.path()) else {
         println!(
             "SKIPPED: the comparison, etcd is not installed (apt install etcd-server)\n{chainfire_transcript:#?}"
         );
         return;
     };
     common::eventually("etcd serves", async || {
-        KvClient::new(etcd.clone())
+        KvClient::new(etcd_channel.clone())
             .range(pb::RangeRequest {
                 key: "x".into(),
                 ..Default::default()
@@ -292,7 +306,7 @@ async fn watch_transcript_matches_etcd() {
             .is_ok()
     })
     .await;
-    let etcd_transcript = run_script(etcd).await;
+    let etcd_transcript = run_script(etcd_channel).await;
     assert_eq!(chainfire_transcript, etcd_transcript);
 }
 
@@ -302,10 +316,13 @@ async fn stuck_watcher_blocks_no_other_and_catches_up_from_storage() {
     let mut kv = KvClient::new(channel(&cluster));
     // This watcher has its own connection and does not read, so flow control blocks the server's sends to it.
     let mut stuck = Stream::open(&channel(&cluster)).await;
-    stuck.create("k", |create| create.start_revision = 2).await;
+    stuck
+        .create("k", |create| create.start_revision = FIRST_WRITE_REVISION)
+        .await;
     let value: &'static str = "x".repeat(64 * 1024).leak();
     let started = std::time::Instant::now();
-    // Write more than the event ring, the queues and the connection's windows can hold together.
+    // Write more than the member's in-memory event buffer, its send queues and the connection's flow control
+    // windows can hold together. The stuck watcher must later be served from storage.
     for _ in 0..400 {
         put(&mut kv, "k", value).await;
     }
@@ -313,31 +330,31 @@ async fn stuck_watcher_blocks_no_other_and_catches_up_from_storage() {
         "400 puts of 64 KiB beside a stuck watcher: {:?}",
         started.elapsed()
     );
+
+    // A new watcher gets its event at once.
     let mut healthy = Stream::open(&channel(&cluster)).await;
     healthy.create("k", |_| {}).await;
     assert!(healthy.next().await.created);
     put(&mut kv, "k", "now").await;
-    assert_eq!(
-        timeout(Duration::from_secs(2), healthy.lines(1))
-            .await
-            .expect("the stuck watcher blocked another one")
-            .len(),
-        1
-    );
+    let lines = timeout(Duration::from_secs(2), healthy.lines(1))
+        .await
+        .expect("the stuck watcher blocked another one");
+    assert_eq!(lines.len(), 1);
 
     // When the stuck watcher finally reads, it gets every event once, in order.
     assert!(stuck.next().await.created);
-    let mut next = 2;
-    // The 401 puts have the revisions 2 to 402.
-    while next < 403 {
+    // There were 400 large puts and a small one.
+    let end_revision = FIRST_WRITE_REVISION + 401;
+    let mut expected_revision = FIRST_WRITE_REVISION;
+    while expected_revision < end_revision {
         for event in stuck.next().await.events {
-            assert_eq!(event.kv.unwrap().mod_revision, next);
-            next += 1;
+            assert_eq!(event.kv.unwrap().mod_revision, expected_revision);
+            expected_revision += 1;
         }
     }
 }
 
-/// Three transactions of 64 puts.
+/// Number of keys that `put_large_keys` writes: three transactions of 64 puts.
 const LARGE_KEY_COUNT: usize = 3 * 64;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,6 +366,7 @@ async fn large_revision_is_fragmented_only_on_request() {
     let mut kv = KvClient::new(channel.clone());
     let mut stream = Stream::open(&channel).await;
 
+    // Two watchers ask for previous values, so deleting all keys gives each a very large revision.
     let end = Bytes::from_static(b"l");
     put_large_keys(&mut kv).await;
     stream
@@ -374,28 +392,33 @@ async fn large_revision_is_fragmented_only_on_request() {
         prev_kv: false,
     };
     kv.delete_range(all).await.unwrap();
-    // Read until both watchers have all delete events.
-    let mut unfragmented = Vec::new();
-    let mut fragments = Vec::new();
-    while unfragmented.iter().sum::<usize>() < LARGE_KEY_COUNT
-        || fragments.iter().map(|(count, _)| count).sum::<usize>() < LARGE_KEY_COUNT
+
+    // Read until both watchers have all delete events. Record the number of events in each response.
+    let mut unfragmented_sizes = Vec::new();
+    let mut fragmented_sizes = Vec::new();
+    let mut fragment_flags = Vec::new();
+    while unfragmented_sizes.iter().sum::<usize>() < LARGE_KEY_COUNT
+        || fragmented_sizes.iter().sum::<usize>() < LARGE_KEY_COUNT
     {
         let reply = stream.next().await;
-        match reply.watch_id {
-            UNFRAGMENTED_WATCH => unfragmented.push(reply.events.len()),
-            _ => fragments.push((reply.events.len(), reply.fragment)),
+        if reply.watch_id == UNFRAGMENTED_WATCH {
+            unfragmented_sizes.push(reply.events.len());
+        } else {
+            fragmented_sizes.push(reply.events.len());
+            fragment_flags.push(reply.fragment);
         }
     }
     assert_eq!(
-        unfragmented,
+        unfragmented_sizes,
         [LARGE_KEY_COUNT],
         "all events of a revision in one response"
     );
-    assert!(fragments.len() > 1, "{fragments:?}");
-    let ((_, last_is_fragment), before) = fragments.split_last().unwrap();
+    assert!(fragmented_sizes.len() > 1, "{fragmented_sizes:?}");
+    // The flag `fragment` means that more follows, so every response but the last has it.
+    let (last_flag, earlier_flags) = fragment_flags.split_last().unwrap();
     assert!(
-        !*last_is_fragment && before.iter().all(|(_, fragment)| *fragment),
-        "{fragments:?}"
+        !*last_flag && earlier_flags.iter().all(|flag| *flag),
+        "{fragment_flags:?}"
     );
 }
 

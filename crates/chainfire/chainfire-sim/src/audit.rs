@@ -33,7 +33,8 @@ impl Log {
     }
 }
 
-/// The state digest at each log index at which a member took a snapshot.
+/// The state digest at each log index at which a member took a snapshot. A *digest* covers a member's whole
+/// state, so it is computed only for snapshots. The cheaper *running hash* is compared after every entry.
 type Digests = Arc<Mutex<BTreeMap<u64, u64>>>;
 
 /// The records that the wrappers of all members share.
@@ -45,7 +46,8 @@ pub(crate) struct SharedAudit {
     pub(crate) now: Arc<AtomicU64>,
 }
 
-/// A member reclaims space after a batch whose last index, plus the node id, is a multiple of this.
+/// A member reclaims the space of compacted revisions after a batch whose last index, plus the node id, is a
+/// multiple of this.
 const RECLAIM_INTERVAL_ENTRIES: u64 = 3;
 
 /// A state machine that records what it applies, and reports divergence to the simulator's journal.
@@ -55,6 +57,7 @@ pub(crate) struct AuditedMachine {
     pub(crate) member: Member,
     pub(crate) journal: SharedJournal,
     pub(crate) audit: SharedAudit,
+    /// Index of the last entry that was applied or restored.
     pub(crate) applied: u64,
 }
 
@@ -64,35 +67,42 @@ impl StateMachine for AuditedMachine {
     }
 
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
-        let before = self.member.revision();
+        let revision_before = self.member.revision();
         let results = self.inner.apply(entries)?;
         // Members reclaim space at different indices, to check that nothing visible to clients depends on
         // reclamation.
-        if entries
+        let should_reclaim = entries
             .last()
-            .is_some_and(|entry| (entry.index + self.node).is_multiple_of(RECLAIM_INTERVAL_ENTRIES))
-        {
+            .is_some_and(|entry| (entry.index + self.node).is_multiple_of(RECLAIM_INTERVAL_ENTRIES));
+        if should_reclaim {
             self.member.reclaim()?;
         }
+
         let mut journal = self.journal.lock();
         let mut log = self.audit.log.lock();
-        if self.member.revision() < before {
+        if self.member.revision() < revision_before {
             journal.fail(format!(
-                "the revision of node {} went back from {before}",
+                "the revision of node {} went back from {revision_before}",
                 self.node
             ));
         }
         for (entry, result) in entries.iter().zip(&results) {
-            // The journal compares one fingerprint per entry. Entries without a command get a constant.
-            let (content, command) = match entry.payload {
+            // The journal fails the run if two members record different fingerprints for one index. Entries
+            // without a command get a constant fingerprint.
+            let (entry_fingerprint, command) = match entry.payload {
                 Payload::Command(bytes) => (crc32fast::hash(bytes), Some(bytes)),
                 Payload::Noop => (1, None),
                 Payload::Membership(_) => (2, None),
             };
-            journal.record_entry(self.node, entry.index, entry.term, content);
-            // The running hash must be equal on all members, or the corruption check would stop healthy ones.
-            let hash = self.member.state_hash(entry.index).unwrap_or_default();
-            journal.record_state(self.node, entry.index, u64::from(crc32fast::hash(result)) ^ hash);
+            journal.record_entry(self.node, entry.index, entry.term, entry_fingerprint);
+
+            // The members must also agree on the result and on their running hash. Different hashes would
+            // make the server's corruption check stop healthy members.
+            let running_hash = self.member.state_hash(entry.index).unwrap_or_default();
+            let state_fingerprint = u64::from(crc32fast::hash(result)) ^ running_hash;
+            journal.record_state(self.node, entry.index, state_fingerprint);
+
+            // Only the first member to apply an entry adds it to the shared log.
             log.entry(entry.index).or_insert_with(|| Entry {
                 term: entry.term,
                 command: command.map(Bytes::copy_from_slice),
@@ -129,7 +139,7 @@ impl StateMachine for AuditedMachine {
     }
 
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
-        let before = self.member.revision();
+        let revision_before = self.member.revision();
         self.inner.restore(index, sink)?;
         self.applied = index;
         let digest = self.member.digest()?;
@@ -144,9 +154,9 @@ impl StateMachine for AuditedMachine {
             );
             self.journal.lock().fail(message);
         }
-        if self.member.revision() < before {
+        if self.member.revision() < revision_before {
             let message = format!(
-                "the revision of node {} went back from {before} in a restore",
+                "the revision of node {} went back from {revision_before} in a restore",
                 self.node
             );
             self.journal.lock().fail(message);

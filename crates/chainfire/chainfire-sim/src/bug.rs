@@ -1,6 +1,6 @@
 //! Bugs that can be injected into a simulation, to prove that the checkers detect them.
 
-use chainfire_core::faulty::PlantedBug as Core;
+use chainfire_core::faulty::PlantedBug as CoreBug;
 use testkit::sim::HostBug;
 
 /// A bug that can be injected.
@@ -69,34 +69,37 @@ impl Bug {
 
     /// Looks up a bug by its command-line name.
     pub fn from_name(name: &str) -> Option<Bug> {
-        let mut all = Bug::ALL.into_iter().map(|(bug, _)| bug);
-        all.find(|bug| bug.name() == name)
+        let mut all_bugs = Bug::ALL.into_iter().map(|(bug, _seeds)| bug);
+        all_bugs.find(|bug| bug.name() == name)
     }
 
     /// The corresponding bug in the Raft host, if this bug is located there.
     pub(crate) fn host_bug(self) -> Option<HostBug> {
-        (self == Bug::ReusedReadContext).then_some(HostBug::ReusedReadContext)
+        match self {
+            Bug::ReusedReadContext => Some(HostBug::ReusedReadContext),
+            _ => None,
+        }
     }
 
     /// The corresponding bug in watch streams, if this bug is located there.
-    pub(crate) fn watch_stream_bug(self) -> Option<Core> {
+    pub(crate) fn watch_stream_bug(self) -> Option<CoreBug> {
         match self {
-            Bug::LostWatchEvent => Some(Core::LostWatchEvent),
-            Bug::ProgressOvertakes => Some(Core::ProgressOvertakes),
-            Bug::DuplicateAfterResume => Some(Core::DuplicateAfterResume),
-            Bug::SplitRevision => Some(Core::SplitRevision),
-            Bug::PrevKvAfter => Some(Core::PrevKvAfter),
+            Bug::LostWatchEvent => Some(CoreBug::LostWatchEvent),
+            Bug::ProgressOvertakes => Some(CoreBug::ProgressOvertakes),
+            Bug::DuplicateAfterResume => Some(CoreBug::DuplicateAfterResume),
+            Bug::SplitRevision => Some(CoreBug::SplitRevision),
+            Bug::PrevKvAfter => Some(CoreBug::PrevKvAfter),
             _ => None,
         }
     }
 
     /// The corresponding bug in the state machine, if this bug is located there.
-    pub(crate) fn state_machine_bug(self) -> Option<Core> {
+    pub(crate) fn state_machine_bug(self) -> Option<CoreBug> {
         match self {
-            Bug::OldLeadersClock => Some(Core::OldLeadersClock),
-            Bug::AppliedIndexApart => Some(Core::AppliedIndexApart),
-            Bug::CompactionEatsKey => Some(Core::CompactionEatsKey),
-            Bug::LateCompares => Some(Core::LateCompares),
+            Bug::OldLeadersClock => Some(CoreBug::OldLeadersClock),
+            Bug::AppliedIndexApart => Some(CoreBug::AppliedIndexApart),
+            Bug::CompactionEatsKey => Some(CoreBug::CompactionEatsKey),
+            Bug::LateCompares => Some(CoreBug::LateCompares),
             _ => None,
         }
     }

@@ -1,11 +1,16 @@
 //! Simulates lease owners, which renew their leases through any member, and the leader's task that expires
 //! leases.
 //!
-//! All times are microseconds of true time: the simulator's clock, from which the members' clocks drift. An
-//! incarnation counts the restarts of a member's process. `rng.chance(n)` is true n times in 1000.
+//! All times are microseconds of true time: the simulator's clock, from which the members' clocks drift. A
+//! parameter `at` is the time at which the member produced a reply or changed its role. `rng.chance(n)` is
+//! true n times in 1000.
 //!
 //! `world.free_at(node)` is when a busy or paused process can run again. `world.view(node)` is `None` while
-//! it is down. A *checkpoint* stores a lease's remaining TTL in the log for the next leader.
+//! the process is down. `world.generation(node)` changes when it restarts, so an event that carries an older
+//! generation is ignored.
+//!
+//! A *read barrier* is a Raft read-index request, which confirms the member's leadership. A *checkpoint*
+//! stores a lease's remaining TTL in the log for the next leader.
 
 use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
@@ -19,11 +24,14 @@ const MAX_TIMER_CHECK_INTERVAL_US: u64 = 150 * MS;
 
 const RENEWAL_RETRY_DELAY_US: u64 = 100 * MS;
 const MAX_RENEWAL_RETRIES: u64 = 20;
+const BARRIER_RETRY_DELAY_US: u64 = 100 * MS;
+/// How long the leader waits after a failed proposal before it checks its timers again.
+const PROPOSAL_RETRY_DELAY_US: u64 = 500 * MS;
 
 /// A lease expiry or checkpoint that a leader has proposed.
 #[derive(Debug)]
 pub(crate) struct LeaseProposal {
-    incarnation: u64,
+    generation: u64,
     term: u64,
     command: Command,
     /// The leases to expire. Empty for a checkpoint.
@@ -34,7 +42,7 @@ pub(crate) struct LeaseProposal {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalAttempt {
     /// Index into `Leases::all`.
-    lease: usize,
+    lease_index: usize,
     /// Index into the lease's `renewals`.
     renewal_index: usize,
     /// The member that forwarded the renewal to the leader, if any.
@@ -72,6 +80,7 @@ impl Leases {
 pub(crate) fn on_granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, called_at: u64, at: u64) {
     let leases = &mut world.service.leases;
     let ttl_us = ttl_s.cast_unsigned() * 1_000 * MS;
+    // Half of the owners renew as etcd's client does, and the others leave it later.
     let renewal_interval = if leases.rng.chance(500) {
         ttl_us / 3
     } else {
@@ -87,11 +96,11 @@ pub(crate) fn on_granted(world: &mut World<'_, Chainfire>, id: i64, ttl_s: i64, 
         is_abandoned: false,
         revoked: false,
     });
-    let lease = leases.all.len() - 1;
+    let lease_index = leases.all.len() - 1;
     let first_renewal_at = at + leases.rng.below(renewal_interval);
     world.service.clients.generator.leases.push(id);
     world.faults.add_service_event("LeaseGranted", 1);
-    world.schedule(first_renewal_at, Event::KeepAlive { lease });
+    world.schedule(first_renewal_at, Event::KeepAlive { lease_index });
 }
 
 /// Records that a client has revoked a lease.
@@ -105,56 +114,60 @@ pub(crate) fn on_revoked(world: &mut World<'_, Chainfire>, id: i64) {
 }
 
 /// Sends the owner's next renewal. Occasionally the owner abandons the lease instead.
-pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
+pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease_index: usize) {
+    // At the end of a run, all owners stop renewing, so that every lease must expire.
     let is_draining = world.service.clients.is_draining;
     let now = world.now;
     let should_abandon = world.service.leases.rng.chance(40);
     let node = choose_renewal_target(world);
     let leases = &mut world.service.leases;
-    let Some(state) = leases.all.get_mut(lease).filter(|lease| !lease.is_abandoned) else {
+    let Some(lease) = leases.all.get_mut(lease_index) else {
         return;
     };
+    if lease.is_abandoned {
+        return;
+    }
     if is_draining || should_abandon {
-        state.is_abandoned = true;
-        let id = state.id;
+        lease.is_abandoned = true;
+        let id = lease.id;
         world.service.clients.generator.stop_using_lease(id);
         return;
     }
-    state.renewals.push(Renewal {
+    lease.renewals.push(Renewal {
         called_at: now,
         acknowledged_at: None,
     });
     let attempt = RenewalAttempt {
-        lease,
-        renewal_index: state.renewals.len() - 1,
+        lease_index,
+        renewal_index: lease.renewals.len() - 1,
         via: None,
         retries_left: MAX_RENEWAL_RETRIES,
     };
-    let renewal_interval = state.renewal_interval;
-    world.schedule(now + renewal_interval, Event::KeepAlive { lease });
+    let renewal_interval = lease.renewal_interval;
+    world.schedule(now + renewal_interval, Event::KeepAlive { lease_index });
     if let Some(node) = node {
         send_renewal(world, node, attempt);
     }
 }
 
+/// Picks a running member, or returns `None` if there is none.
 fn choose_renewal_target(world: &mut World<'_, Chainfire>) -> Option<u64> {
-    let up = world.running_nodes();
-    let leases = &mut world.service.leases;
-    let random_node = leases.rng.pick(&up).copied();
-    let prefer_leader = leases.rng.chance(400);
-    // Often pick a member that considers itself the leader. It may be deposed, which is the interesting case.
-    let claimed_leaders: Vec<u64> = up
-        .iter()
-        .copied()
-        .filter(|node| {
-            prefer_leader
-                && world
-                    .leader_of(*node)
-                    .is_some_and(|info| info.leader == Some(*node))
-        })
-        .collect();
-    let leases = &mut world.service.leases;
-    leases.rng.pick(&claimed_leaders).copied().or(random_node)
+    let running_nodes = world.running_nodes();
+    let rng = &mut world.service.leases.rng;
+    let random_node = rng.pick(&running_nodes).copied();
+    let prefer_leader = rng.chance(400);
+    if !prefer_leader {
+        return random_node;
+    }
+    // Pick a member that considers itself the leader. It may be deposed, which is the interesting case.
+    let claims_leadership = |node: &u64| {
+        world
+            .leader_of(*node)
+            .is_some_and(|info| info.leader == Some(*node))
+    };
+    let claimed_leaders: Vec<u64> = running_nodes.iter().copied().filter(claims_leadership).collect();
+    let claimed_leader = world.service.leases.rng.pick(&claimed_leaders).copied();
+    claimed_leader.or(random_node)
 }
 
 /// Sends a renewal to `node`, which forwards it unless it considers itself the leader.
@@ -202,6 +215,7 @@ pub(crate) fn retry_renewal(world: &mut World<'_, Chainfire>, node: u64, attempt
 
 /// Starts a renewal on `node` with a read barrier, which confirms that the member is still the leader.
 fn start_renewal(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt) {
+    // The injected bug skips the barrier.
     if world.service.bug == Some(Bug::RenewalByDeposed) {
         return renew(world, node, attempt, world.free_at(node));
     }
@@ -225,13 +239,17 @@ pub(crate) fn on_renewal_barrier(
 /// Renews the lease on `node`, and sends the result back the way that the request came.
 fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, at: u64) {
     crate::set_clock(world, node);
-    let id = world.service.leases.all.get(attempt.lease).map(|lease| lease.id);
-    let (Some(id), Some(info), Some(view)) = (id, world.leader_of(node), world.view(node)) else {
+    let Some(lease) = world.service.leases.all.get(attempt.lease_index) else {
         return;
     };
-    let ttl_s = match view.member.renew(id, info) {
+    let (Some(info), Some(view)) = (world.leader_of(node), world.view(node)) else {
+        // The member is down.
+        return;
+    };
+    let ttl_s = match view.member.renew(lease.id, info) {
         Ok(ttl_s) => ttl_s,
-        // The lease's stored checkpoint may have to be cleared first, so the leader retries after a delay.
+        // A leader refuses a renewal until its lease task has taken another step, for example to clear the
+        // lease's stored checkpoint. It therefore retries after a delay.
         Err(_) if attempt.retries_left > 0 && info.role == Role::Leader => {
             let attempt = RenewalAttempt {
                 retries_left: attempt.retries_left - 1,
@@ -254,36 +272,31 @@ fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, a
 /// Delivers the result of a renewal to the owner. A TTL of 0 means that the lease no longer exists.
 pub(crate) fn on_renewed(world: &mut World<'_, Chainfire>, attempt: RenewalAttempt, ttl_s: i64) {
     world.record_trace(&[
-        attempt.lease as u64,
+        attempt.lease_index as u64,
         attempt.renewal_index as u64,
         ttl_s.cast_unsigned(),
     ]);
-    let mut abandoned_id = None;
+    let lease_is_gone = ttl_s == 0;
     let now = world.now;
     let leases = &mut world.service.leases;
     // Simulate owners that crash right after a renewal.
     let owner_crashes = leases.rng.chance(150);
-    if let Some(lease) = leases.all.get_mut(attempt.lease) {
-        if ttl_s == 0 {
-            lease.is_abandoned = true;
-            abandoned_id = Some(lease.id);
-        } else if let Some(renewal) = lease.renewals.get_mut(attempt.renewal_index) {
+    if let Some(lease) = leases.all.get_mut(attempt.lease_index) {
+        if !lease_is_gone && let Some(renewal) = lease.renewals.get_mut(attempt.renewal_index) {
             renewal.acknowledged_at = Some(now);
-            if owner_crashes {
-                lease.is_abandoned = true;
-                abandoned_id = Some(lease.id);
-            }
         }
-    }
-    if let Some(id) = abandoned_id {
-        world.service.clients.generator.stop_using_lease(id);
+        if lease_is_gone || owner_crashes {
+            lease.is_abandoned = true;
+            let id = lease.id;
+            world.service.clients.generator.stop_using_lease(id);
+        }
     }
     world
         .faults
         .add_service_event("LeaseRenewed", u64::from(ttl_s > 0));
     world
         .faults
-        .add_service_event("LeaseFoundGone", u64::from(ttl_s == 0));
+        .add_service_event("LeaseFoundGone", u64::from(lease_is_gone));
 }
 
 /// Handles a change of leader or term on a member. Its lease task notices the change after a delay.
@@ -297,18 +310,18 @@ pub(crate) fn leader_changed(world: &mut World<'_, Chainfire>, node: u64, info: 
     if info.role == Role::Leader {
         world.service.leases.leaders.push((at, node));
     }
-    let incarnation = world.generation(node);
-    world.schedule(observed_at, Event::LeaderChangeObserved { node, incarnation });
+    let generation = world.generation(node);
+    world.schedule(observed_at, Event::LeaderChangeObserved { node, generation });
 }
 
 /// Runs a member's lease task after a change of leader or term.
-pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64) {
-    if world.generation(node) != incarnation {
+pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64, generation: u64) {
+    if world.generation(node) != generation {
         return;
     }
     if world.free_at(node) > world.now {
         let at = world.free_at(node);
-        return world.schedule(at, Event::LeaderChangeObserved { node, incarnation });
+        return world.schedule(at, Event::LeaderChangeObserved { node, generation });
     }
     // The task sees only the latest state, not the intermediate ones.
     let Some(info) = world.leader_of(node) else { return };
@@ -321,15 +334,19 @@ pub(crate) fn observe_leader_change(world: &mut World<'_, Chainfire>, node: u64,
     view.observed_role = (info.term, info.role);
     view.member.end_leading();
     if info.role == Role::Leader {
-        start_leader_barrier(world, node, incarnation, info.term);
+        start_leader_barrier(world, node, generation, info.term);
     }
 }
 
+/// Whether the process of this generation still runs, and its lease task believes that it leads `term`.
+fn task_still_leads(world: &World<'_, Chainfire>, node: u64, generation: u64, term: u64) -> bool {
+    world.generation(node) == generation && world.view(node).is_some_and(|view| view.leads_term(term))
+}
+
 /// Starts the read barrier that a new leader must pass before it runs lease timers.
-pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64, term: u64) {
-    let is_leader = world.view(node).is_some_and(|view| view.leads_term(term));
-    if is_leader && world.generation(node) == incarnation {
-        let pending = PendingRequest::LeaderBarrier { incarnation, term };
+pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, node: u64, generation: u64, term: u64) {
+    if task_still_leads(world, node, generation, term) {
+        let pending = PendingRequest::LeaderBarrier { generation, term };
         world.send_request(node, pending, |id| Input::ReadIndex { group: GROUP, id });
     }
 }
@@ -338,17 +355,17 @@ pub(crate) fn start_leader_barrier(world: &mut World<'_, Chainfire>, node: u64, 
 pub(crate) fn on_leader_barrier(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    incarnation: u64,
+    generation: u64,
     term: u64,
     reply: &Reply,
     at: u64,
 ) {
     if !matches!(reply, Reply::Read(_, Ok(_))) {
         return world.schedule(
-            at + 100 * MS,
+            at + BARRIER_RETRY_DELAY_US,
             Event::RetryLeaderBarrier {
                 node,
-                incarnation,
+                generation,
                 term,
             },
         );
@@ -361,7 +378,7 @@ pub(crate) fn on_leader_barrier(
             at,
             Event::CheckLeaseTimers {
                 node,
-                incarnation,
+                generation,
                 term,
             },
         );
@@ -369,13 +386,13 @@ pub(crate) fn on_leader_barrier(
 }
 
 /// Checks the leader's lease timers, and schedules an expiry, a checkpoint or the next check.
-pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnation: u64, term: u64) {
-    if world.generation(node) != incarnation {
+pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, generation: u64, term: u64) {
+    if world.generation(node) != generation {
         return;
     }
     let next_check = Event::CheckLeaseTimers {
         node,
-        incarnation,
+        generation,
         term,
     };
     if world.free_at(node) > world.now {
@@ -396,7 +413,7 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
                 at,
                 Event::ProposeLeaseCommand {
                     node,
-                    incarnation,
+                    generation,
                     term,
                     command,
                     ids,
@@ -409,7 +426,7 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
                 world.now,
                 Event::ProposeLeaseCommand {
                     node,
-                    incarnation,
+                    generation,
                     term,
                     command,
                     ids: Vec::new(),
@@ -419,7 +436,8 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
     }
 }
 
-/// Returns when the leader proposes the expiry that it has just decided on. Sometimes also pauses its process.
+/// Returns when the leader proposes the expiry that it has just decided on. Sometimes also pauses its
+/// process.
 fn delay_expiry_proposal(world: &mut World<'_, Chainfire>, node: u64) -> u64 {
     let rng = &mut world.service.leases.rng;
     // Between the decision and the proposal, the task may be descheduled and the member may lose its
@@ -428,11 +446,15 @@ fn delay_expiry_proposal(world: &mut World<'_, Chainfire>, node: u64) -> u64 {
     if rng.chance(300) {
         delay += rng.below(1_500) * MS;
     }
-    let pause_us = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
+    let should_pause = rng.chance(120);
+    let pause_us = if should_pause {
+        rng.between(1_000, 4_000) * MS
+    } else {
+        0
+    };
     let at = world.now + delay;
-    if let Some(pause_us) = pause_us
-        && !world.healed
-    {
+    // A pause is a fault, so it is allowed only until the simulator ends the faults.
+    if should_pause && !world.healed {
         // Pause the process at the worst moment: after the decision, but before the proposal.
         world.pause(node, pause_us);
     }
@@ -443,14 +465,13 @@ fn delay_expiry_proposal(world: &mut World<'_, Chainfire>, node: u64) -> u64 {
 pub(crate) fn propose_lease_command(
     world: &mut World<'_, Chainfire>,
     node: u64,
-    incarnation: u64,
+    generation: u64,
     term: u64,
     command: Command,
     ids: Vec<i64>,
 ) {
     // Once the task has noticed that it is no longer the leader, it drops its pending work.
-    let is_leader = world.view(node).is_some_and(|view| view.leads_term(term));
-    if world.generation(node) != incarnation || !is_leader {
+    if !task_still_leads(world, node, generation, term) {
         return;
     }
     if world.free_at(node) > world.now {
@@ -459,7 +480,7 @@ pub(crate) fn propose_lease_command(
             at,
             Event::ProposeLeaseCommand {
                 node,
-                incarnation,
+                generation,
                 term,
                 command,
                 ids,
@@ -468,7 +489,7 @@ pub(crate) fn propose_lease_command(
     }
     let Ok(data) = command.encode() else { return };
     let proposal = LeaseProposal {
-        incarnation,
+        generation,
         term,
         command,
         ids,
@@ -489,30 +510,28 @@ pub(crate) fn on_lease_command_reply(
     reply: &Reply,
     at: u64,
 ) {
-    let LeaseProposal {
-        incarnation, term, ..
-    } = *proposal;
+    let LeaseProposal { generation, term, .. } = *proposal;
     // A task that has noticed a loss of leadership or a new term no longer waits for this reply.
-    let is_waiting = world.view(node).is_some_and(|view| view.leads_term(term));
-    if world.generation(node) != incarnation || !is_waiting {
+    if !task_still_leads(world, node, generation, term) {
         return;
     }
     let failed = !matches!(reply, Reply::Proposed(_, Ok(_)));
     crate::set_clock(world, node);
     if let Some(view) = world.view(node) {
-        // Each of these calls does nothing for the other kind of command.
+        // Only a failed expiry and an applied checkpoint need to be reported. For a failed checkpoint, `ids`
+        // is empty, and `on_checkpoint_applied` ignores an applied expiry.
         if failed {
             view.member.on_expiry_failed(&proposal.ids);
         } else {
             view.member.on_checkpoint_applied(&proposal.command);
         }
     }
-    let pause = if failed { 500 * MS } else { 0 };
+    let pause = if failed { PROPOSAL_RETRY_DELAY_US } else { 0 };
     world.schedule(
         at + pause,
         Event::CheckLeaseTimers {
             node,
-            incarnation,
+            generation,
             term,
         },
     );

@@ -7,6 +7,9 @@
 //! Simulated clients, lease owners and watchers use the cluster as etcd's users do, while members are killed,
 //! partitioned, paused, replaced and restored from snapshots.
 //!
+//! *True time* is the simulator's clock, in microseconds; each member's own clock drifts from it. A *round*
+//! is one pass of a member over its inbox. A *read barrier* is a Raft read-index request.
+//!
 //! # What it does not cover
 //! Sockets, gRPC and async tasks. The server's async code does not run here; `chainfire-server` tests it with
 //! real processes.
@@ -60,6 +63,9 @@ const CONVERGENCE_TIMEOUT_MS: u64 = 40_000;
 /// Clients to add to the simulator's default, which is sized for its simpler register workload.
 const EXTRA_CLIENTS: u32 = 3;
 
+/// Length of a tick on a member's own clock.
+const LOCAL_TICK_US: u64 = 100_000;
+
 /// The simulated service: the state of its clients, and the record of what the members applied.
 #[derive(Debug)]
 pub struct Chainfire {
@@ -91,17 +97,17 @@ impl MemberView {
 
 /// An event on the simulator's timeline.
 ///
-/// Events of a member's lease task carry the incarnation of its process, so that they are ignored after a
-/// restart.
+/// Events of a member's lease task carry the generation of its process, which changes with each restart.
+/// Watch events carry the number of their connection, `session`. An event with an outdated number is ignored.
 #[derive(Debug)]
 #[expect(private_interfaces, reason = "only this crate constructs events")]
 pub enum Event {
     /// A client starts its next operation.
     Client { client: u32 },
     /// A client's operation times out.
-    ClientTimeout { client: u32, op: u64 },
+    ClientTimeout { client: u32, op_id: u64 },
     /// A lease's owner sends a renewal.
-    KeepAlive { lease: usize },
+    KeepAlive { lease_index: usize },
     /// A forwarded renewal reaches the leader.
     PeerRenew {
         from: u64,
@@ -113,17 +119,18 @@ pub enum Event {
     /// The result of a forwarded renewal reaches the lease's owner.
     Renewed { attempt: RenewalAttempt, ttl_s: i64 },
     /// A member's lease task notices a change of term or role.
-    LeaderChangeObserved { node: u64, incarnation: u64 },
+    LeaderChangeObserved { node: u64, generation: u64 },
     /// A new leader retries its read barrier.
-    RetryLeaderBarrier { node: u64, incarnation: u64, term: u64 },
+    RetryLeaderBarrier { node: u64, generation: u64, term: u64 },
     /// The leader checks its lease timers.
-    CheckLeaseTimers { node: u64, incarnation: u64, term: u64 },
+    CheckLeaseTimers { node: u64, generation: u64, term: u64 },
     /// The leader proposes a lease expiry or checkpoint.
     ProposeLeaseCommand {
         node: u64,
-        incarnation: u64,
+        generation: u64,
         term: u64,
         command: Command,
+        /// The leases to expire. Empty for a checkpoint, which stores remaining TTLs for the next leader.
         ids: Vec<i64>,
     },
     /// A watch client takes its next action.
@@ -151,11 +158,15 @@ pub enum Event {
 #[expect(private_interfaces, reason = "only this crate constructs requests")]
 pub enum PendingRequest {
     /// A client's proposal or linearizable read.
-    Operation { client: u32, op: u64, to_follower: bool },
+    Operation {
+        client: u32,
+        op_id: u64,
+        to_follower: bool,
+    },
     /// The read barrier before a lease renewal.
     Renew { attempt: RenewalAttempt },
     /// The read barrier after which a new leader starts its lease timers.
-    LeaderBarrier { incarnation: u64, term: u64 },
+    LeaderBarrier { generation: u64, term: u64 },
     /// The proposal of a lease expiry or checkpoint.
     LeaseCommand { proposal: LeaseProposal },
 }
@@ -165,7 +176,9 @@ fn set_clock(world: &World<'_, Chainfire>, node: u64) {
     world.service.audit.now.store(world.now, Ordering::Relaxed);
     if let Some(view) = world.view(node) {
         // A member counts each of its ticks as 100 ms, however long the tick is in true time.
-        let local_ms = world.now * 100_000 / world.tick_us(node).max(1) / MS;
+        let true_tick_us = world.tick_us(node).max(1);
+        let local_us = world.now * LOCAL_TICK_US / true_tick_us;
+        let local_ms = local_us / MS;
         view.clock.store(local_ms, Ordering::Relaxed);
     }
 }
@@ -174,6 +187,7 @@ impl Service for Chainfire {
     type View = MemberView;
     type Event = Event;
     type RequestContext = PendingRequest;
+    // The counters that the clients increase. Each must be nonzero for the runs to count as complete.
     const REQUIRED_EVENTS: &'static [&'static str] = &[
         "LinearizableRead",
         "SerializableRead",
@@ -226,6 +240,7 @@ impl Service for Chainfire {
     }
 
     fn on_start(world: &mut World<'_, Chainfire>) {
+        // Stagger the first actions of the clients.
         for client in 0..world.service.clients.count() {
             world.schedule(u64::from(client) * MS, Event::Client { client });
         }
@@ -237,31 +252,31 @@ impl Service for Chainfire {
     fn on_event(world: &mut World<'_, Chainfire>, event: Event) {
         match event {
             Event::Client { client } => clients::start_operation(world, client),
-            Event::ClientTimeout { client, op } => clients::on_no_reply(world, client, op),
-            Event::KeepAlive { lease } => leases::keep_alive(world, lease),
+            Event::ClientTimeout { client, op_id } => clients::on_no_reply(world, client, op_id),
+            Event::KeepAlive { lease_index } => leases::keep_alive(world, lease_index),
             Event::PeerRenew { from, to, attempt } => leases::on_forwarded_renewal(world, from, to, attempt),
             Event::RetryRenewal { node, attempt } => leases::retry_renewal(world, node, attempt),
             Event::Renewed { attempt, ttl_s } => leases::on_renewed(world, attempt, ttl_s),
-            Event::LeaderChangeObserved { node, incarnation } => {
-                leases::observe_leader_change(world, node, incarnation)
+            Event::LeaderChangeObserved { node, generation } => {
+                leases::observe_leader_change(world, node, generation)
             }
             Event::RetryLeaderBarrier {
                 node,
-                incarnation,
+                generation,
                 term,
-            } => leases::start_leader_barrier(world, node, incarnation, term),
+            } => leases::start_leader_barrier(world, node, generation, term),
             Event::CheckLeaseTimers {
                 node,
-                incarnation,
+                generation,
                 term,
-            } => leases::check_timers(world, node, incarnation, term),
+            } => leases::check_timers(world, node, generation, term),
             Event::ProposeLeaseCommand {
                 node,
-                incarnation,
+                generation,
                 term,
                 command,
                 ids,
-            } => leases::propose_lease_command(world, node, incarnation, term, command, ids),
+            } => leases::propose_lease_command(world, node, generation, term, command, ids),
             Event::Watch { client } => watchers::step_client(world, client),
             Event::WatcherRegistered {
                 client,
@@ -282,17 +297,17 @@ impl Service for Chainfire {
         match pending {
             PendingRequest::Operation {
                 client,
-                op,
+                op_id,
                 to_follower,
             } => {
                 if to_follower && matches!(reply, Reply::Proposed(_, Ok(_))) {
                     world.faults.add(Fault::ProposalForwarded, 1);
                 }
-                clients::on_reply(world, client, op, node, reply, at);
+                clients::on_reply(world, client, op_id, node, reply, at);
             }
             PendingRequest::Renew { attempt } => leases::on_renewal_barrier(world, node, attempt, &reply, at),
-            PendingRequest::LeaderBarrier { incarnation, term } => {
-                leases::on_leader_barrier(world, node, incarnation, term, &reply, at)
+            PendingRequest::LeaderBarrier { generation, term } => {
+                leases::on_leader_barrier(world, node, generation, term, &reply, at)
             }
             PendingRequest::LeaseCommand { proposal } => {
                 leases::on_lease_command_reply(world, node, &proposal, &reply, at)
@@ -301,8 +316,8 @@ impl Service for Chainfire {
     }
 
     fn on_request_lost(world: &mut World<'_, Chainfire>, pending: PendingRequest) {
-        if let PendingRequest::Operation { client, op, .. } = pending {
-            clients::on_no_reply(world, client, op);
+        if let PendingRequest::Operation { client, op_id, .. } = pending {
+            clients::on_no_reply(world, client, op_id);
         }
     }
 
@@ -336,12 +351,13 @@ impl Service for Chainfire {
                 .view(node)
                 .is_some_and(|view| !view.member.leases().is_empty())
         };
-        let published = |node: u64| Some(world.view(node)?.member.published());
+        let published_revision = |node: u64| world.view(node).map(|view| view.member.published());
         if service.clients.is_busy() {
             Some("a client operation is in flight")
         } else if world.leader().is_none_or(has_leases) {
+            // Without a leader, no lease can expire, so that counts as pending too.
             Some("a lease has not expired")
-        } else if service.watchers.is_busy(published) {
+        } else if service.watchers.is_busy(published_revision) {
             Some("a watcher has undelivered events")
         } else {
             None
@@ -389,9 +405,9 @@ impl Service for Chainfire {
 pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report> {
     let mut options = Options {
         planted_bug: bug.and_then(Bug::host_bug),
+        agree_ms: CONVERGENCE_TIMEOUT_MS,
         ..Options::from_seed(seed, members)
     };
-    options.agree_ms = CONVERGENCE_TIMEOUT_MS;
     options.clients += EXTRA_CLIENTS;
     sim::run(&options, |options, mut rng: SimRng| Chainfire {
         bug,
@@ -411,9 +427,9 @@ pub fn run_many(
     jobs: usize,
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
-    let run = |seed| run(seed, members, None);
+    let run_seed = |seed| run(seed, members, None);
     let replay_command = |seed| format!("cargo xtask sim chainfire --seed {seed} --members {members}");
-    sim::run_many(first, seeds, jobs, &run, &replay_command, progress)
+    sim::run_many(first, seeds, jobs, &run_seed, &replay_command, progress)
 }
 
 /// Runs at most `seeds` seeds with `bug` injected, and returns the report of the first run that detects it.

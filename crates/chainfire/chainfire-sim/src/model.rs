@@ -18,6 +18,7 @@ use chainfire_member::simulation::{Command, CommandResponse};
 /// The shortest TTL that is granted, in seconds.
 const MIN_TTL_S: i64 = 2;
 
+/// All key-value pairs that exist at one revision.
 type State = BTreeMap<Bytes, KeyValue>;
 
 /// The key-value store with its complete history.
@@ -27,10 +28,11 @@ pub(crate) struct Model {
     states: Vec<State>,
     /// Events of each revision.
     events: BTreeMap<i64, Vec<Event>>,
-    pub(crate) compacted: i64,
+    /// The revision of the latest compaction, or -1 before the first.
+    pub(crate) compact_revision: i64,
     /// The TTL of each existing lease, by id.
     pub(crate) leases: BTreeMap<i64, i64>,
-    /// The log index of each lease's latest grant, which distinguishes the grants of a reused id.
+    /// The log index of each lease's latest grant. It tells apart the grants of an id that is reused.
     grant_indices: BTreeMap<i64, u64>,
 }
 
@@ -132,7 +134,7 @@ impl Model {
             // Revision 0 does not exist, but has a slot so that revisions are indexes.
             states: vec![State::new(), State::new()],
             events: BTreeMap::new(),
-            compacted: -1,
+            compact_revision: -1,
             leases: BTreeMap::new(),
             grant_indices: BTreeMap::new(),
         }
@@ -174,8 +176,9 @@ impl Model {
         }
     }
 
-    /// Applies one entry of the log.
+    /// Applies the command of the log entry at `index`.
     pub(crate) fn apply(&mut self, index: u64, command: &Command) -> Result<CommandResponse, OpError> {
+        // Puts, deletes and transactions write to the draft. The other commands return without committing it.
         let mut draft = self.draft();
         let response = match command {
             Command::Put(put) => {
@@ -188,19 +191,17 @@ impl Model {
             Command::Compact(compact) => return self.compact(compact.revision),
             Command::Grant(grant) => return self.grant(index, grant),
             Command::Revoke(revoke) => {
-                let existed = self.remove_lease(revoke.id);
-                return if existed {
-                    Ok(CommandResponse::Done(self.revision()))
-                } else {
-                    Err(OpError::LeaseNotFound)
-                };
+                if !self.remove_lease(revoke.id) {
+                    return Err(OpError::LeaseNotFound);
+                }
+                return Ok(CommandResponse::Done(self.revision()));
             }
-            // A checkpoint only stores the remaining TTLs, which the model does not track.
+            // A checkpoint only stores the leases' remaining TTLs, which the model does not track.
             Command::Checkpoint(..) => return Ok(CommandResponse::Done(self.revision())),
             Command::Expire(expiry) => {
                 for (id, grant_index) in expiry.ids.iter().zip(&expiry.grant_indexes) {
-                    // The id may have been revoked and granted again since the decision. The new lease has
-                    // not expired.
+                    // Since the leader decided on the expiry, the id may have been revoked and granted again.
+                    // The expiry does not apply to such a newer grant.
                     if self.grant_indices.get(id) == Some(grant_index) {
                         self.remove_lease(*id);
                     }
@@ -213,13 +214,13 @@ impl Model {
     }
 
     fn compact(&mut self, revision: i64) -> Result<CommandResponse, OpError> {
-        if revision <= self.compacted {
+        if revision <= self.compact_revision {
             return Err(OpError::Compacted);
         }
         if revision > self.revision() {
             return Err(OpError::FutureRevision);
         }
-        self.compacted = revision;
+        self.compact_revision = revision;
         Ok(CommandResponse::Done(self.revision()))
     }
 
@@ -261,6 +262,7 @@ impl Model {
     }
 
     fn check_lease_exists(&self, put: &pb::PutRequest) -> Result<(), OpError> {
+        // Lease 0 means that the key gets no lease.
         if put.lease != 0 && !self.leases.contains_key(&put.lease) {
             return Err(OpError::LeaseNotFound);
         }
@@ -309,6 +311,7 @@ impl Model {
         ops
     }
 
+    /// Validates every operation that will run, and only then executes the transaction on `draft`.
     fn txn(&self, draft: &mut Draft, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, OpError> {
         let before = draft.state.clone();
         let selected = Model::selected_ops(&before, txn);
@@ -329,6 +332,8 @@ impl Model {
         Ok(reply)
     }
 
+    /// Runs the chosen branch on `draft`. Conditions, including nested ones, are evaluated on `before`. The
+    /// caller sets the response's header.
     fn execute_txn(
         &self,
         draft: &mut Draft,
@@ -358,6 +363,7 @@ impl Model {
                     };
                     Response::ResponseRange(evaluate_range(state, range, draft.visible_revision()))
                 }
+                // etcd reports an operation without a request as a missing key.
                 None => return Err(OpError::KeyNotFound),
             };
             responses.push(pb::ResponseOp {
@@ -371,10 +377,11 @@ impl Model {
         })
     }
 
+    /// Checks that `revision` can be read. Revision 0 means the latest, which is always readable.
     fn check_revision(&self, revision: i64, current_revision: i64) -> Result<(), OpError> {
         if revision > current_revision {
             Err(OpError::FutureRevision)
-        } else if revision > 0 && revision < self.compacted {
+        } else if revision > 0 && revision < self.compact_revision {
             Err(OpError::Compacted)
         } else {
             Ok(())
@@ -382,6 +389,7 @@ impl Model {
     }
 
     /// Evaluates a range request as if `current_revision` were the latest revision. Ignores compaction.
+    /// Returns `None` if the revision to read does not exist.
     pub(crate) fn range_at(
         &self,
         range: &pb::RangeRequest,
@@ -442,7 +450,9 @@ fn evaluate_range(state: &State, range: &pb::RangeRequest, current_revision: i64
         .filter(|kv| in_range(&kv.key, &range.key, &range.range_end))
         .cloned()
         .collect();
+    // As in etcd, the count ignores the filters and the limit.
     let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
+
     // A bound of 0 is disabled.
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     kvs.retain(|kv| {
@@ -453,6 +463,7 @@ fn evaluate_range(state: &State, range: &pb::RangeRequest, current_revision: i64
                 range.max_create_revision,
             )
     });
+
     // The pairs are in key order and the sort is stable, so ties stay in ascending key order.
     let compare = |a: &KeyValue, b: &KeyValue| match range.sort_target() {
         SortTarget::Key => a.key.cmp(&b.key),
@@ -467,10 +478,11 @@ fn evaluate_range(state: &State, range: &pb::RangeRequest, current_revision: i64
         SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
     }
 
-    let limit = usize::try_from(range.limit)
-        .ok()
-        .filter(|limit| *limit > 0)
-        .unwrap_or(usize::MAX);
+    // A limit of 0 is disabled.
+    let limit = match usize::try_from(range.limit) {
+        Ok(limit) if limit > 0 => limit,
+        _ => usize::MAX,
+    };
     let more = !range.count_only && kvs.len() > limit;
     kvs.truncate(limit);
     if range.count_only {

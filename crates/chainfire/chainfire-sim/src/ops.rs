@@ -1,4 +1,7 @@
 //! Generates the random operations of the simulated clients. `rng.chance(n)` is true n times in 1000.
+//!
+//! There are two groups of keys. The *shared keys* `k/N` get every kind of operation. The *registers* `r/N`
+//! get only single-key operations, so that a separate checker can search their history for linearizability.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
@@ -8,11 +11,13 @@ use chainfire_client::wire::etcdserverpb::{
 use chainfire_member::simulation::Command;
 use testkit::sim::SimRng;
 
+/// Value of a put's `lease` field that attaches no lease.
+const NO_LEASE: i64 = 0;
 /// Number of keys that all clients share.
 const KEY_COUNT: u64 = 6;
 /// Maximum nesting of generated transactions. The outermost has depth 0.
 const MAX_TXN_DEPTH: u64 = 2;
-/// Number of registers in use at a time. A register is a key that gets only single-key operations.
+/// Number of registers in use at a time.
 const REGISTER_COUNT: u64 = 2;
 /// The registers move to fresh keys at this interval. Otherwise, an operation with an unknown outcome would
 /// slow down the linearizability search for the rest of the run.
@@ -26,7 +31,7 @@ pub(crate) enum ClientRequest {
     /// A range read, which is linearizable unless the message says otherwise.
     Range(pb::RangeRequest),
     /// A linearizable, read-only transaction.
-    Read(pb::TxnRequest),
+    ReadTxn(pb::TxnRequest),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,20 +44,20 @@ enum TxnKind {
 #[derive(Debug)]
 pub(crate) struct OpGenerator {
     rng: SimRng,
-    next_value: u64,
+    last_value_number: u64,
     /// The newest revision in any response so far.
-    pub(crate) revision: i64,
+    pub(crate) known_revision: i64,
     /// Ids of the leases that clients believe to exist.
     pub(crate) leases: Vec<i64>,
-    next_lease: i64,
+    last_lease_id: i64,
     /// Ids of revoked leases, which may be granted again.
     pub(crate) revoked_leases: Vec<i64>,
-    /// The last value written to each register.
-    registers: Vec<Bytes>,
+    /// The last value that was sent to each register. A compare-and-swap expects this value.
+    register_values: Vec<Bytes>,
 }
 
 /// Returns the shared key with this number.
-fn key(number: u64) -> Bytes {
+fn shared_key(number: u64) -> Bytes {
     format!("k/{number}").into()
 }
 
@@ -70,12 +75,12 @@ impl OpGenerator {
     pub(crate) fn new(rng: SimRng) -> OpGenerator {
         OpGenerator {
             rng,
-            next_value: 1,
-            revision: 1,
+            last_value_number: 1,
+            known_revision: 1,
             leases: Vec::new(),
-            next_lease: 1,
+            last_lease_id: 1,
             revoked_leases: Vec::new(),
-            registers: vec![Bytes::new(); usize::try_from(REGISTER_COUNT).unwrap_or(1)],
+            register_values: vec![Bytes::new(); usize::try_from(REGISTER_COUNT).unwrap_or(1)],
         }
     }
 
@@ -83,12 +88,12 @@ impl OpGenerator {
         &mut self.rng
     }
 
-    /// Stops attaching keys to a lease and revoking it.
+    /// Forgets a lease, so that later operations neither attach keys to it nor revoke it.
     pub(crate) fn stop_using_lease(&mut self, id: i64) {
         self.leases.retain(|other| *other != id);
     }
 
-    /// Generates the next operation. `now` is the true time, in microseconds.
+    /// Generates the next operation. `now` is the simulator's time, in microseconds.
     pub(crate) fn next(&mut self, now: u64) -> ClientRequest {
         match self.rng.below(100) {
             0..=15 => ClientRequest::Write(Command::Put(self.put())),
@@ -108,33 +113,37 @@ impl OpGenerator {
 
     /// Returns a value that no other operation writes.
     fn unique_value(&mut self) -> Bytes {
-        self.next_value += 1;
-        format!("v{}", self.next_value).into()
+        self.last_value_number += 1;
+        format!("v{}", self.last_value_number).into()
     }
 
     fn any_key(&mut self) -> Bytes {
-        key(self.rng.below(KEY_COUNT))
+        shared_key(self.rng.below(KEY_COUNT))
     }
 
     /// Generates a key and a range end that select one key, several keys, or all keys.
     fn key_range(&mut self) -> (Bytes, Bytes) {
         let start = self.rng.below(KEY_COUNT);
         match self.rng.below(4) {
+            // All shared keys.
             0 => ("k/".into(), "k0".into()),
-            1 => (key(start), key(start + self.rng.below(KEY_COUNT))),
+            // Some shared keys, or an empty range.
+            1 => (shared_key(start), shared_key(start + self.rng.below(KEY_COUNT))),
+            // The whole store, including the registers.
             2 if self.rng.chance(300) => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
-            _ => (key(start), Bytes::new()),
+            // One key.
+            _ => (shared_key(start), Bytes::new()),
         }
     }
 
     fn put(&mut self) -> pb::PutRequest {
         let lease = if self.rng.chance(350) {
-            self.rng.pick(&self.leases).copied().unwrap_or(0)
+            self.rng.pick(&self.leases).copied().unwrap_or(NO_LEASE)
         } else {
-            0
+            NO_LEASE
         };
         let ignore_value = self.rng.chance(80);
-        let ignore_lease = lease == 0 && self.rng.chance(80);
+        let ignore_lease = lease == NO_LEASE && self.rng.chance(80);
         let value = self.unique_value();
         pb::PutRequest {
             key: self.any_key(),
@@ -152,7 +161,8 @@ impl OpGenerator {
         } else {
             // Stay within the shared keys, because registers must not be deleted.
             let start = self.rng.below(KEY_COUNT);
-            (key(start), key(start + 1 + self.rng.below(KEY_COUNT - 1)))
+            let end = start + 1 + self.rng.below(KEY_COUNT - 1);
+            (shared_key(start), shared_key(end))
         };
         pb::DeleteRangeRequest {
             key,
@@ -163,8 +173,9 @@ impl OpGenerator {
 
     /// Generates a revision near the newest known one: usually in the past, sometimes just in the future.
     fn nearby_revision(&mut self) -> i64 {
+        let furthest_future = self.known_revision + 2;
         let distance = i64::try_from(self.rng.below(40)).unwrap_or(0);
-        (self.revision - distance + 2).max(1)
+        (furthest_future - distance).max(1)
     }
 
     fn range(&mut self) -> pb::RangeRequest {
@@ -183,13 +194,12 @@ impl OpGenerator {
             range.limit = i64::try_from(self.rng.between(1, 4)).unwrap_or(1);
         }
         if self.rng.chance(250) {
-            let descend = self.rng.chance(500);
-            range.sort_order = if descend {
+            let order = if self.rng.chance(500) {
                 SortOrder::Descend
             } else {
                 SortOrder::Ascend
-            }
-            .into();
+            };
+            range.sort_order = order.into();
             let targets = [
                 SortTarget::Key,
                 SortTarget::Version,
@@ -224,7 +234,7 @@ impl OpGenerator {
             ),
             3 => {
                 // A recently written value, so that the comparison sometimes holds.
-                let value = format!("v{}", self.next_value.saturating_sub(self.rng.below(12)));
+                let value = format!("v{}", self.last_value_number.saturating_sub(self.rng.below(12)));
                 (CompareTarget::Value, TargetUnion::Value(value.into()))
             }
             // Version 0 tests whether the key exists.
@@ -241,13 +251,9 @@ impl OpGenerator {
         } else {
             self.key_range()
         };
+        let result = self.rng.pick(&results).copied().unwrap_or(CompareResult::Equal);
         pb::Compare {
-            result: self
-                .rng
-                .pick(&results)
-                .copied()
-                .unwrap_or(CompareResult::Equal)
-                .into(),
+            result: result.into(),
             target: target.into(),
             key,
             range_end,
@@ -255,22 +261,25 @@ impl OpGenerator {
         }
     }
 
+    /// Generates the operations of one branch of a transaction.
     fn ops(&mut self, depth: u64, kind: TxnKind) -> Vec<pb::RequestOp> {
         let count = self.rng.below(4);
+        // Writes go to consecutive keys. That makes duplicates rare, which matters because a transaction that
+        // writes a key twice is refused.
         let mut key_number = self.rng.below(KEY_COUNT);
-        let ops = (0..count).map(|_| {
+        let mut ops = Vec::new();
+        for _ in 0..count {
+            // A draw whose guard does not hold becomes a range read.
             let request = match self.rng.below(10) {
                 0..=4 if kind == TxnKind::ReadWrite => {
-                    // Write consecutive keys to make duplicates rare, because a transaction may write each
-                    // key only once.
                     key_number += 1;
-                    let key = key(key_number % KEY_COUNT);
+                    let key = shared_key(key_number % KEY_COUNT);
                     Request::RequestPut(pb::PutRequest { key, ..self.put() })
                 }
                 5..=6 if kind == TxnKind::ReadWrite => {
                     key_number += 1;
                     Request::RequestDeleteRange(pb::DeleteRangeRequest {
-                        key: key(key_number % KEY_COUNT),
+                        key: shared_key(key_number % KEY_COUNT),
                         range_end: Bytes::new(),
                         prev_kv: self.rng.chance(300),
                     })
@@ -278,15 +287,16 @@ impl OpGenerator {
                 7 if depth < MAX_TXN_DEPTH => Request::RequestTxn(self.txn(depth + 1, kind)),
                 _ => {
                     let mut range = self.range();
+                    // Within a transaction, always read the latest revision.
                     range.revision = 0;
                     Request::RequestRange(range)
                 }
             };
-            pb::RequestOp {
+            ops.push(pb::RequestOp {
                 request: Some(request),
-            }
-        });
-        ops.collect()
+            });
+        }
+        ops
     }
 
     fn txn(&mut self, depth: u64, kind: TxnKind) -> pb::TxnRequest {
@@ -322,8 +332,9 @@ impl OpGenerator {
             2 => self.txn(0, TxnKind::ReadOnly),
             _ => self.txn(0, TxnKind::ReadWrite),
         };
+        // A transaction that may write can still turn out to have no write.
         if chainfire_member::simulation::Member::is_read_only(&txn) {
-            ClientRequest::Read(txn)
+            ClientRequest::ReadTxn(txn)
         } else {
             ClientRequest::Write(Command::Txn(txn))
         }
@@ -342,10 +353,13 @@ impl OpGenerator {
         } else {
             None
         };
-        let id = reused_id.unwrap_or_else(|| {
-            self.next_lease += 1;
-            self.next_lease
-        });
+        let id = match reused_id {
+            Some(id) => id,
+            None => {
+                self.last_lease_id += 1;
+                self.last_lease_id
+            }
+        };
         // Some TTLs are long enough for the leader to checkpoint their remaining time for its successor.
         let ttl = if self.rng.chance(200) {
             self.rng.between(10, 12)
@@ -356,6 +370,7 @@ impl OpGenerator {
         Command::Grant(pb::LeaseGrantRequest { ttl, id })
     }
 
+    /// Revokes a known lease, or grants a lease if none is known.
     fn revoke(&mut self) -> ClientRequest {
         match self.rng.pick(&self.leases).copied() {
             Some(id) => ClientRequest::Write(Command::Revoke(pb::LeaseRevokeRequest { id })),
@@ -369,16 +384,10 @@ impl OpGenerator {
         let epoch = now / REGISTER_EPOCH_US;
         let key: Bytes = format!("r/{}", epoch * REGISTER_COUNT + slot).into();
         let value = self.unique_value();
-        let last = self.registers.get_mut(usize::try_from(slot).unwrap_or(0));
-        let old = last.as_ref().map(|last| (**last).clone()).unwrap_or_default();
-        let record_write = |value: &Bytes| {
-            if let Some(last) = last {
-                *last = value.clone();
-            }
-        };
+        let slot = usize::try_from(slot).unwrap_or(0);
         match self.rng.below(10) {
             0..=3 => {
-                record_write(&value);
+                self.replace_register_value(slot, value.clone());
                 ClientRequest::Write(Command::Put(pb::PutRequest {
                     key,
                     value,
@@ -390,8 +399,8 @@ impl OpGenerator {
                 ..Default::default()
             }),
             _ => {
-                record_write(&value);
-                let compare = value_equals(key.clone(), old);
+                let old_value = self.replace_register_value(slot, value.clone());
+                let compare = value_equals(key.clone(), old_value);
                 let put = Request::RequestPut(pb::PutRequest {
                     key,
                     value,
@@ -403,6 +412,14 @@ impl OpGenerator {
                     failure: Vec::new(),
                 }))
             }
+        }
+    }
+
+    /// Remembers the value that is sent to a register, and returns the one that was sent before.
+    fn replace_register_value(&mut self, slot: usize, value: Bytes) -> Bytes {
+        match self.register_values.get_mut(slot) {
+            Some(last_value) => std::mem::replace(last_value, value),
+            None => Bytes::new(),
         }
     }
 }

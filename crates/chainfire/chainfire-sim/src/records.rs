@@ -11,6 +11,9 @@ use chainfire_member::simulation::CommandResponse;
 
 use crate::ops::ClientRequest;
 
+/// The log index recorded for an operation that is not known to have a log entry.
+pub(crate) const NOT_APPLIED: u64 = 0;
+
 /// All records of a finished run.
 pub(crate) struct RunHistory<'a> {
     pub(crate) operations: &'a [Record],
@@ -31,7 +34,7 @@ pub(crate) struct RunHistory<'a> {
 pub(crate) enum Outcome {
     Wrote(CommandResponse),
     Range(pb::RangeResponse),
-    Read(pb::TxnResponse),
+    ReadTxn(pb::TxnResponse),
     Refused(OpError),
     /// The operation was rejected before it was committed, and will never be applied.
     Dropped,
@@ -44,14 +47,14 @@ pub(crate) enum Outcome {
 pub(crate) struct Record {
     pub(crate) client: u32,
     pub(crate) node: u64,
-    /// The incarnation of the node's process, which increases with each restart.
-    pub(crate) incarnation: u64,
+    /// Identifies the node's process. It changes when the node restarts.
+    pub(crate) generation: u64,
     pub(crate) request: ClientRequest,
     pub(crate) called_at: u64,
     pub(crate) returned_at: u64,
     pub(crate) outcome: Outcome,
-    /// The operation's log index if it was applied, successfully or not. Otherwise 0.
-    pub(crate) index: u64,
+    /// The operation's log index if it was applied, successfully or not. Otherwise [`NOT_APPLIED`].
+    pub(crate) log_index: u64,
 }
 
 /// Returns the revision in the response's header, if the outcome has a response.
@@ -63,7 +66,7 @@ pub(crate) fn revision_of(outcome: &Outcome) -> Option<i64> {
         Outcome::Wrote(CommandResponse::Txn(reply)) => &reply.header,
         Outcome::Wrote(CommandResponse::Granted(reply)) => &reply.header,
         Outcome::Range(reply) => &reply.header,
-        Outcome::Read(reply) => &reply.header,
+        Outcome::ReadTxn(reply) => &reply.header,
         Outcome::Refused(_) | Outcome::Dropped | Outcome::Unknown => return None,
     };
     header.as_ref().map(|header| header.revision)
@@ -109,9 +112,10 @@ pub(crate) struct WatchSpec {
 pub(crate) struct Watcher {
     pub(crate) spec: WatchSpec,
     pub(crate) node: u64,
+    /// The number of the connection.
     pub(crate) session: u64,
     /// The requested start revision, or 0 to receive only new events.
-    pub(crate) start: i64,
+    pub(crate) start_revision: i64,
     /// Each response with its arrival time, including creation, progress and cancellation responses.
     pub(crate) responses: Vec<(u64, Response)>,
     /// Whether the watcher was still open at the end of the run.

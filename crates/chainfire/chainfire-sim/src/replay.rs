@@ -9,7 +9,7 @@ use chainfire_member::simulation::{Command, CommandResponse};
 use crate::audit::Entry;
 use crate::model::Model;
 
-/// The result of replaying the log on the model. Times are microseconds of true time.
+/// The result of replaying the log on the model. Times are microseconds on the simulator's clock.
 pub(crate) struct Replay {
     pub(crate) model: Model,
     pub(crate) log: BTreeMap<u64, Entry>,
@@ -45,14 +45,15 @@ pub(crate) fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
         lease_grants: Vec::new(),
         log: BTreeMap::new(),
     };
-    let mut last = log.keys().next().map_or(0, |first| first - 1);
+    // The log must have no gaps.
+    let mut previous_index = log.keys().next().map_or(0, |first| first - 1);
     for (index, entry) in &log {
-        if *index != last + 1 {
+        if *index != previous_index + 1 {
             return Err(format!(
-                "no member applied the entries between {last} and {index}"
+                "no member applied the entries between {previous_index} and {index}"
             ));
         }
-        last = *index;
+        previous_index = *index;
         if let Some(bytes) = &entry.command {
             let command =
                 Command::decode(bytes).ok_or_else(|| format!("entry {index} is of no known kind"))?;
@@ -63,49 +64,60 @@ pub(crate) fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
     Ok(replay)
 }
 
+/// Whether `command` is a lease expiry or checkpoint that a leader decided in another term than the one in
+/// which it entered the log. That decision came from an old leader's clock, and is no longer valid.
+fn is_stale(command: &Command, entry_term: u64) -> bool {
+    match command {
+        Command::Expire(lease_set) | Command::Checkpoint(lease_set, _) => lease_set.term != entry_term,
+        _ => false,
+    }
+}
+
 impl Replay {
     /// Applies one command to the model, compares the result, and records when its effects happened.
     fn step(&mut self, index: u64, entry: &Entry, command: &Command) -> Result<(), String> {
         let leases_before: Vec<i64> = self.model.leases.keys().copied().collect();
-        let is_stale = match command {
-            Command::Expire(lease_set) | Command::Checkpoint(lease_set, _) => lease_set.term != entry.term,
-            _ => false,
-        };
-        let expected = if is_stale {
-            // A leader of another term made this decision by its own clock, so the entry must have no effect
-            // and no result.
+        let expected = if is_stale(command, entry.term) {
+            // The members must ignore the entry, which they report with an empty result.
+            if !entry.result.is_empty() {
+                return Err(format!(
+                    "entry {index}, {command:?}, of term {} had an effect",
+                    entry.term
+                ));
+            }
+            // No client waits for this entry, so its recorded result is only a placeholder.
             Ok(CommandResponse::Done(0))
         } else {
-            self.model.apply(index, command)
-        };
-        // An expiry can create several revisions, one for each lease that had keys.
-        while self.revision_times.len() <= usize::try_from(self.model.revision()).unwrap_or(0) {
-            self.revision_times.push(entry.applied_at);
-        }
-        if is_stale && !entry.result.is_empty() {
-            return Err(format!(
-                "entry {index}, {command:?}, of term {} had an effect",
-                entry.term
-            ));
-        }
-        if !is_stale {
+            let expected = self.model.apply(index, command);
             let actual = CommandResponse::decode(&entry.result);
             if actual != expected {
                 return Err(format!(
                     "entry {index}, {command:?}, returned\n  {actual:?}\nbut the model returned\n  {expected:?}"
                 ));
             }
+            expected
+        };
+
+        // Record when the new revisions appeared. An expiry can create several, one for each lease with keys.
+        let newest_revision = usize::try_from(self.model.revision()).unwrap_or(0);
+        while self.revision_times.len() <= newest_revision {
+            self.revision_times.push(entry.applied_at);
         }
         match (command, &expected) {
             (Command::Compact(compact), Ok(_)) => self.compactions.push((entry.applied_at, compact.revision)),
             (Command::Grant(grant), Ok(_)) => self.lease_grants.push((grant.id, entry.applied_at)),
             _ => {}
         }
-        let expiry_term = matches!(command, Command::Expire(..)).then_some(entry.term);
-        for id in leases_before
-            .into_iter()
-            .filter(|id| !self.model.leases.contains_key(id))
-        {
+
+        // Any lease that has disappeared was either revoked or expired by this command.
+        let expiry_term = match command {
+            Command::Expire(..) => Some(entry.term),
+            _ => None,
+        };
+        for id in leases_before {
+            if self.model.leases.contains_key(&id) {
+                continue;
+            }
             self.lease_ends.push(LeaseEnd {
                 id,
                 at: entry.applied_at,
@@ -125,8 +137,13 @@ impl Replay {
 
     /// Describes the log entries that concern a lease, for failure messages.
     pub(crate) fn lease_history(&self, id: i64) -> Vec<String> {
-        let entries = self.log.iter().filter_map(|(index, entry)| {
-            let description = match Command::decode(entry.command.as_ref()?)? {
+        let mut history = Vec::new();
+        for (index, entry) in &self.log {
+            let Some(bytes) = &entry.command else { continue };
+            let Some(command) = Command::decode(bytes) else {
+                continue;
+            };
+            let description = match command {
                 Command::Grant(grant) if grant.id == id => "granted".to_owned(),
                 Command::Revoke(revoke) if revoke.id == id => "revoked".to_owned(),
                 Command::Checkpoint(lease_set, remaining) if lease_set.ids.contains(&id) => {
@@ -135,18 +152,18 @@ impl Replay {
                 Command::Expire(lease_set) if lease_set.ids.contains(&id) => {
                     format!("expired with {lease_set:?}")
                 }
-                _ => return None,
+                _ => continue,
             };
             let at = entry.applied_at;
             let term = entry.term;
-            Some(format!("{description} at {at} us (entry {index} of term {term})"))
-        });
-        entries.collect()
+            history.push(format!("{description} at {at} us (entry {index} of term {term})"));
+        }
+        history
     }
 
     /// Returns the highest compaction revision that any member had applied by `time`, or -1 if there was
     /// none.
-    pub(crate) fn compacted_at(&self, time: u64) -> i64 {
+    pub(crate) fn compact_revision_at(&self, time: u64) -> i64 {
         let before = self.compactions.iter().filter(|(at, _)| *at <= time);
         before.map(|(_, revision)| *revision).max().unwrap_or(-1)
     }

@@ -1,13 +1,17 @@
 //! Simulated watch clients. Each opens a stream with several watchers on a random member, reads at a varying
-//! speed, and resumes its watchers when the connection breaks. A pump is one run of the server's task for a
-//! stream. `rng.chance(n)` is true n times in 1000.
+//! speed, and resumes its watchers when the connection breaks. `rng.chance(n)` is true n times in 1000.
+//!
+//! A *subscription* is what a client wants to watch. It outlives connections. A *session* is one connection,
+//! and a *watcher* serves one subscription on one session. A *pump* is one run of the server's task for a
+//! session's stream.
 //!
 //! ```text
 //!   published revisions ──> Session (the server's real stream) ──pull──> responses in flight ──> client records them
 //! ```
 //!
 //! A revision is *published* once the member may send it to watchers. `world.free_at(node)` is when a busy or
-//! paused process can run again.
+//! paused process can run again, and `world.view(node)` is `None` while it is down. At the end of a run, the
+//! clients are *draining*: they stop causing trouble, so that every event can be delivered.
 
 use bytes::Bytes;
 use chainfire_core::KeyRange;
@@ -29,15 +33,17 @@ const LIMITS: Limits = Limits {
 };
 /// Maximum number of pulls before a stream's task yields.
 const MAX_PULLS_PER_PUMP: usize = 64;
+/// The start revision of a watch that asks only for new events.
+const FROM_NOW: i64 = 0;
 
 /// A client's watch, which is resumed with a new [`Watcher`] on each connection.
 #[derive(Debug)]
 struct Subscription {
     spec: WatchSpec,
-    /// The revision at which to resume, or 0 to receive only new events.
+    /// The revision at which to resume, or `FROM_NOW`.
     resume_revision: i64,
     /// Index in `Watchers::all` of the watcher on the current connection.
-    current: Option<usize>,
+    watcher_index: Option<usize>,
 }
 
 /// One connection of a client to a member, with the server's side of the stream.
@@ -45,10 +51,12 @@ struct Subscription {
 pub(crate) struct Session {
     number: u64,
     node: u64,
-    incarnation: u64,
+    /// Identifies the node's process. It changes when the node restarts.
+    generation: u64,
     stream: Stream,
     /// The newest published revision that the stream has been notified of.
     notified_revision: i64,
+    /// Number of responses that were sent and have not reached the client.
     in_flight: usize,
     /// Number of watchers that the member has not finished registering.
     pending_registrations: usize,
@@ -62,6 +70,17 @@ pub(crate) struct Session {
     max_read_delay_us: u64,
 }
 
+impl Session {
+    /// Whether the session has work left. `published` is `None` if its member is down.
+    fn is_busy(&self, published: Option<i64>) -> bool {
+        self.in_flight > 0
+            || self.pending_registrations > 0
+            || self.pump_at.is_some()
+            || self.storage_read_at.is_some()
+            || published.is_none_or(|revision| revision > self.notified_revision)
+    }
+}
+
 #[derive(Debug)]
 struct Client {
     session: Option<Session>,
@@ -72,24 +91,32 @@ struct Client {
 pub(crate) struct Watchers {
     rng: SimRng,
     clients: Vec<Client>,
+    /// Every watcher of the run, including those of closed sessions. The checker reads this list.
     pub(crate) all: Vec<Watcher>,
     /// Number of sessions opened so far, which also numbers them.
-    sessions: u64,
+    session_count: u64,
 }
 
 impl Watchers {
     pub(crate) fn new(mut rng: SimRng) -> Watchers {
-        let clients = (0..CLIENT_COUNT).map(|_| Client {
-            session: None,
-            subscriptions: (0..rng.between(1, MAX_WATCHERS_PER_CLIENT))
-                .map(|_| Subscription::new(&mut rng, 0))
-                .collect(),
-        });
+        // No revision is known yet, so the first subscriptions start from now.
+        let known_revision = 0;
+        let mut clients = Vec::new();
+        for _ in 0..CLIENT_COUNT {
+            let count = rng.between(1, MAX_WATCHERS_PER_CLIENT);
+            let subscriptions = (0..count)
+                .map(|_| Subscription::new(&mut rng, known_revision))
+                .collect();
+            clients.push(Client {
+                session: None,
+                subscriptions,
+            });
+        }
         Watchers {
-            clients: clients.collect(),
+            clients,
             rng,
             all: Vec::new(),
-            sessions: 0,
+            session_count: 0,
         }
     }
 
@@ -111,7 +138,7 @@ impl Watchers {
             .filter(|session| session.number == session_number)
     }
 
-    /// Gives the client a new read speed. At the end of a run (`is_draining`), every client reads quickly.
+    /// Gives the client a new read speed. A draining client always reads quickly.
     fn vary_read_speed(&mut self, client: usize, is_draining: bool) {
         if let Some(session) = self
             .clients
@@ -126,28 +153,22 @@ impl Watchers {
         }
     }
 
-    /// Whether any watcher may still receive a response.
+    /// Whether any watcher may still receive a response. `published` returns a node's published revision.
     pub(crate) fn is_busy(&self, published: impl Fn(u64) -> Option<i64>) -> bool {
-        self.clients.iter().any(|client| {
-            client.session.as_ref().is_none_or(|session| {
-                session.in_flight > 0
-                    || session.pending_registrations > 0
-                    || session.pump_at.is_some()
-                    || session.storage_read_at.is_some()
-                    || published(session.node).is_none_or(|revision| revision > session.notified_revision)
-            })
+        self.clients.iter().any(|client| match &client.session {
+            Some(session) => session.is_busy(published(session.node)),
+            // The client has yet to reconnect.
+            None => true,
         })
     }
 
     /// Marks the watchers that are still open at the end of the run.
     pub(crate) fn finish(&mut self) {
         for client in &self.clients {
-            for current in client
-                .subscriptions
-                .iter()
-                .filter_map(|subscription| subscription.current)
-            {
-                if let Some(watcher) = self.all.get_mut(current) {
+            for subscription in &client.subscriptions {
+                if let Some(index) = subscription.watcher_index
+                    && let Some(watcher) = self.all.get_mut(index)
+                {
                     watcher.open = client.session.is_some();
                 }
             }
@@ -156,8 +177,10 @@ impl Watchers {
 }
 
 impl Subscription {
-    /// Creates a random subscription. `revision` is the newest known one, or 0 at the start of the run.
-    fn new(rng: &mut SimRng, revision: i64) -> Subscription {
+    /// Creates a random subscription. `known_revision` is the newest revision that any client has seen, or 0
+    /// at the start of the run.
+    fn new(rng: &mut SimRng, known_revision: i64) -> Subscription {
+        // The key-value clients write the keys `k/0` to `k/5`. Watch all of them, one, or a few.
         let key = |key_number: u64| Bytes::from(format!("k/{key_number}"));
         let start = rng.below(6);
         let (key, range_end) = match rng.below(4) {
@@ -166,10 +189,14 @@ impl Subscription {
             _ => (key(start), key(start + 1 + rng.below(4))),
         };
         let resume_revision = match rng.below(5) {
-            // Start in the past, possibly at a compacted revision, or in the future.
-            0 | 1 if revision > 0 => (revision - 30 + i64::try_from(rng.below(45)).unwrap_or(0)).max(1),
-            _ => 0,
+            // Start up to 30 revisions in the past, possibly at a compacted one, or up to 14 in the future.
+            0 | 1 if known_revision > 0 => {
+                let offset = i64::try_from(rng.below(45)).unwrap_or(0) - 30;
+                (known_revision + offset).max(1)
+            }
+            _ => FROM_NOW,
         };
+        // One subscription in six ignores puts, and one in six ignores deletes.
         let filter = rng.below(6);
         Subscription {
             spec: WatchSpec {
@@ -182,7 +209,7 @@ impl Subscription {
                 progress_notify: rng.chance(500),
             },
             resume_revision,
-            current: None,
+            watcher_index: None,
         }
     }
 }
@@ -193,8 +220,7 @@ pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     let pause = world.service.watchers.rng.between(100, 900) * MS;
     world.schedule(world.now + pause, Event::Watch { client });
     let is_draining = world.service.clients.is_draining;
-    let connected = is_connected(world, client);
-    if !connected {
+    if !is_connected(world, client) {
         drop_session(world, client);
         return connect(world, client);
     }
@@ -222,56 +248,59 @@ fn watcher_index_of(watch_id: i64) -> Option<usize> {
 }
 
 fn is_connected(world: &World<'_, Chainfire>, client: usize) -> bool {
-    let session = world.service.watchers.current_session(client);
-    let is_draining = world.service.clients.is_draining;
-    session.is_some_and(|session| {
-        // At the end of a run, clients leave a member that has been removed but has not noticed.
-        world.view(session.node).is_some()
-            && world.generation(session.node) == session.incarnation
-            && (!is_draining || world.is_member(session.node))
-    })
+    let Some(session) = world.service.watchers.current_session(client) else {
+        return false;
+    };
+    let process_is_running =
+        world.view(session.node).is_some() && world.generation(session.node) == session.generation;
+    process_is_running && may_use_node(world, session.node)
+}
+
+/// A draining client avoids nodes that were removed from the cluster or have not joined it yet, because their
+/// watchers would never catch up.
+fn may_use_node(world: &World<'_, Chainfire>, node: u64) -> bool {
+    !world.service.clients.is_draining || world.is_member(node)
 }
 
 /// Closes a client's connection. Responses in flight are lost.
 fn drop_session(world: &mut World<'_, Chainfire>, client: usize) {
-    let watchers = &mut world.service.watchers;
-    if let Some(client) = watchers.clients.get_mut(client)
-        && client.session.take().is_some()
-    {
-        client
-            .subscriptions
-            .iter_mut()
-            .for_each(|subscription| subscription.current = None);
-        world.faults.add_service_event("WatchBroken", 1);
+    let Some(client_state) = world.service.watchers.clients.get_mut(client) else {
+        return;
+    };
+    if client_state.session.is_none() {
+        return;
     }
+    client_state.session = None;
+    for subscription in &mut client_state.subscriptions {
+        subscription.watcher_index = None;
+    }
+    world.faults.add_service_event("WatchBroken", 1);
 }
 
 fn connect(world: &mut World<'_, Chainfire>, client: usize) {
-    let up = world.running_nodes();
-    // At the end of a run, avoid nodes that are not members yet, whose watchers would never catch up.
-    let is_draining = world.service.clients.is_draining;
-    let members: Vec<u64> = up
+    let usable_nodes: Vec<u64> = world
+        .running_nodes()
         .into_iter()
-        .filter(|node| !is_draining || world.is_member(*node))
+        .filter(|node| may_use_node(world, *node))
         .collect();
-    let Some(node) = world.service.watchers.rng.pick(&members).copied() else {
+    let Some(node) = world.service.watchers.rng.pick(&usable_nodes).copied() else {
         return;
     };
     let Some(notified_revision) = world.view(node).map(|view| view.member.published()) else {
         return;
     };
-    let incarnation = world.generation(node);
+    let generation = world.generation(node);
     let now = world.now;
     let watchers = &mut world.service.watchers;
-    watchers.sessions += 1;
+    watchers.session_count += 1;
     let mut stream = Stream::new(LIMITS, notified_revision);
     if let Some(bug) = world.service.bug.and_then(crate::Bug::watch_stream_bug) {
         stream.plant(bug);
     }
     let session = Session {
-        number: watchers.sessions,
+        number: watchers.session_count,
         node,
-        incarnation,
+        generation,
         stream,
         notified_revision,
         in_flight: 0,
@@ -281,39 +310,44 @@ fn connect(world: &mut World<'_, Chainfire>, client: usize) {
         storage_read_at: None,
         max_read_delay_us: 3 * MS,
     };
-    if let Some(client) = watchers.clients.get_mut(client) {
-        client.session = Some(session);
+    if let Some(client_state) = watchers.clients.get_mut(client) {
+        client_state.session = Some(session);
     }
     create_missing_watchers(world, client);
 }
 
 /// Creates a watcher for each of the client's subscriptions that has none on the current connection.
 fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
-    let session = world.service.watchers.current_session(client);
-    let Some((node, session_number)) = session.map(|session| (session.node, session.number)) else {
+    let Some(session) = world.service.watchers.current_session(client) else {
         return;
     };
-    let Some(revision) = world.view(node).map(|view| view.member.revision()) else {
+    let node = session.node;
+    let session_number = session.number;
+    let Some(store_revision) = world.view(node).map(|view| view.member.revision()) else {
         return;
     };
-    let at = world.now;
+    let now = world.now;
     let watchers = &mut world.service.watchers;
     let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
+
+    // The member registers each watcher after a short delay. The events are scheduled after the loop, because
+    // the loop borrows part of `world`.
     let mut registrations = Vec::new();
     let mut resumed = 0;
     for subscription in &mut client_state.subscriptions {
-        if subscription.current.is_some() {
+        if subscription.watcher_index.is_some() {
             continue;
         }
         let Some(session) = client_state.session.as_mut() else {
             continue;
         };
-        subscription.current = Some(watchers.all.len());
+        let watcher_index = watchers.all.len();
+        subscription.watcher_index = Some(watcher_index);
         let spec = &subscription.spec;
         let create = CreateWatcher {
-            watch_id: watch_id_of(watchers.all.len()),
+            watch_id: watch_id_of(watcher_index),
             filter: WatchFilter {
                 keys: KeyRange::new(spec.key.clone(), spec.range_end.clone()),
                 no_put: spec.no_put,
@@ -331,13 +365,14 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
             spec: spec.clone(),
             node,
             session: session_number,
-            start: subscription.resume_revision,
+            start_revision: subscription.resume_revision,
             responses: Vec::new(),
             open: false,
         });
+        // The server checks the client's permissions here. The simulation allows every watch.
         let permitted = Ok(());
-        if let Some(registration) = session.stream.create(create, revision, permitted) {
-            let run_at = at + watchers.rng.below(5 * MS);
+        if let Some(registration) = session.stream.create(create, store_revision, permitted) {
+            let run_at = now + watchers.rng.below(5 * MS);
             session.pending_registrations += 1;
             registrations.push((run_at, registration.watch_id));
         }
@@ -353,30 +388,29 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
             },
         );
     }
-    schedule_pump(world, client, at);
+    schedule_pump(world, client, now);
 }
 
 /// Cancels one of the client's subscriptions, and replaces it with a new one.
 fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
-    let revision = world.service.clients.generator.revision;
+    let known_revision = world.service.clients.generator.known_revision;
     let watchers = &mut world.service.watchers;
     let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
-    let index = usize::try_from(watchers.rng.below(client_state.subscriptions.len() as u64)).unwrap_or(0);
-    let new = Subscription::new(&mut watchers.rng, revision);
-    let Some(old) = client_state.subscriptions.get_mut(index) else {
+    let count = client_state.subscriptions.len() as u64;
+    let index = usize::try_from(watchers.rng.below(count)).unwrap_or(0);
+    let new = Subscription::new(&mut watchers.rng, known_revision);
+    let Some(subscription) = client_state.subscriptions.get_mut(index) else {
         return;
     };
-    let old = std::mem::replace(old, new);
-    let current_revision = client_state
-        .session
-        .as_ref()
-        .map(|session| session.notified_revision)
-        .unwrap_or(0);
-    if let (Some(current), Some(session)) = (old.current, client_state.session.as_mut()) {
-        let watch_id = watch_id_of(current);
-        session.stream.cancel(watch_id, current_revision);
+    let old = std::mem::replace(subscription, new);
+    if let Some(watcher_index) = old.watcher_index
+        && let Some(session) = &mut client_state.session
+    {
+        session
+            .stream
+            .cancel(watch_id_of(watcher_index), session.notified_revision);
     }
     world.faults.add_service_event("WatchCancelled", 1);
     create_missing_watchers(world, client);
@@ -420,7 +454,7 @@ pub(crate) fn on_registered(
     schedule_pump(world, client, world.now);
 }
 
-/// Wakes the streams of a member that has published new revisions.
+/// Runs after a member has processed its inbox. Wakes the member's streams if it has published new revisions.
 pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) {
     let Some(published) = world.view(node).map(|view| view.member.published()) else {
         return;
@@ -436,11 +470,12 @@ pub(crate) fn after_round(world: &mut World<'_, Chainfire>, node: u64, at: u64) 
 
 /// Schedules the stream's task to run at `at`, unless it is already scheduled for that time or earlier.
 fn schedule_pump(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
-    let session = world.service.watchers.current_session_mut(client);
-    let Some(session) = session.filter(|session| session.pump_at.is_none_or(|scheduled| at < scheduled))
-    else {
+    let Some(session) = world.service.watchers.current_session_mut(client) else {
         return;
     };
+    if session.pump_at.is_some_and(|scheduled| scheduled <= at) {
+        return;
+    }
     session.pump_at = Some(at);
     let session_number = session.number;
     world.schedule(
@@ -457,9 +492,9 @@ fn schedule_pump(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
 fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) -> Option<u64> {
     let session = world.service.watchers.session(client, session_number)?;
     let node = session.node;
-    let incarnation = session.incarnation;
+    let generation = session.generation;
     let published = world.view(node).map(|view| view.member.published())?;
-    if world.generation(node) != incarnation {
+    if world.generation(node) != generation {
         return None;
     }
     let one_at_a_time = world.service.watchers.rng.chance(500);
@@ -470,6 +505,7 @@ fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_num
         } else {
             published
         };
+        // A mark tells the watchers that these revisions may have events for them.
         session.stream.mark_all(Mark {
             first: session.notified_revision + 1,
             last,
@@ -483,11 +519,15 @@ fn notify_published(world: &mut World<'_, Chainfire>, client: usize, session_num
 /// Runs a stream's task: pulls responses and sends them, until the stream is idle or too many are in flight.
 pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_number: u64) {
     let now = world.now;
-    match world.service.watchers.session(client, session_number) {
-        Some(session) if session.pump_at.is_some_and(|at| at <= now) => session.pump_at = None,
-        // The session has closed, or an earlier pump has replaced this one.
-        _ => return,
+    let Some(session) = world.service.watchers.session(client, session_number) else {
+        return;
+    };
+    // A scheduled event cannot be cancelled. If an earlier pump has replaced this one, it is no longer due.
+    let is_due = session.pump_at.is_some_and(|at| at <= now);
+    if !is_due {
+        return;
     }
+    session.pump_at = None;
     let Some(node) = notify_published(world, client, session_number) else {
         return;
     };
@@ -513,6 +553,7 @@ pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_numb
             Err(error) => return world.fail(format!("a watch stream of node {node} failed: {error}")),
         }
     }
+    // The stream has more to send, so yield and run again soon.
     schedule_pump(world, client, now + MS);
 }
 
@@ -543,6 +584,7 @@ pub(crate) fn on_storage_read(world: &mut World<'_, Chainfire>, client: usize, s
     session.storage_read_at = None;
     let node = session.node;
     if world.free_at(node) > world.now {
+        // The process is busy or paused, so the read completes later.
         let at = world.free_at(node);
         if let Some(session) = world.service.watchers.session(client, session_number) {
             session.storage_read_at = Some(at);
@@ -574,13 +616,15 @@ pub(crate) fn on_storage_read(world: &mut World<'_, Chainfire>, client: usize, s
     schedule_pump(world, client, world.now);
 }
 
+/// Puts a response in flight. It arrives after the earlier ones, plus the time that the client takes to read.
 fn send(world: &mut World<'_, Chainfire>, client: usize, session_number: u64, response: Response) {
+    const MIN_DELAY_US: u64 = 100;
     let now = world.now;
     let watchers = &mut world.service.watchers;
     let max_read_delay_us = watchers
         .session(client, session_number)
         .map_or(0, |session| session.max_read_delay_us);
-    let delay = 100 + watchers.rng.below(max_read_delay_us);
+    let delay = MIN_DELAY_US + watchers.rng.below(max_read_delay_us);
     let Some(session) = watchers.session(client, session_number) else {
         return;
     };
@@ -606,6 +650,7 @@ pub(crate) fn on_response(
     response: Response,
 ) {
     let now = world.now;
+    // The trace is a checksum of the run, which detects nondeterminism.
     world.record_trace(&[
         client as u64,
         response.watch_id.cast_unsigned(),
@@ -619,32 +664,38 @@ pub(crate) fn on_response(
     let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
-    let index = watcher_index_of(response.watch_id);
     if let ResponseKind::Refused { reason } = response.kind {
         return world.fail(format!("a watcher was refused: {reason}"));
     }
-    let stream_wide = response.watch_id == NO_WATCHER && response.kind == ResponseKind::Progress;
+
+    // A response is for one watcher, except for a stream-wide progress notification. That one is for every
+    // watcher whose creation has been confirmed.
+    let addressed_index = watcher_index_of(response.watch_id);
+    let is_stream_wide = response.watch_id == NO_WATCHER && response.kind == ResponseKind::Progress;
+    // The kind of response, once a subscription has received it.
     let mut delivered_kind = None;
     for subscription in &mut client_state.subscriptions {
         let Some(watcher) = subscription
-            .current
-            .and_then(|current| watchers.all.get_mut(current))
+            .watcher_index
+            .and_then(|index| watchers.all.get_mut(index))
         else {
             continue;
         };
-        let created = watcher
+        let is_confirmed = watcher
             .responses
             .iter()
             .any(|(_, received)| received.kind == ResponseKind::Created);
-        if (stream_wide && created) || subscription.current == index {
+        if (is_stream_wide && is_confirmed) || subscription.watcher_index == addressed_index {
             watcher.responses.push((now, response.clone()));
             delivered_kind = Some(subscription.advance(&response));
         }
     }
-    if let Some(watcher) = index.and_then(|index| watchers.all.get_mut(index))
-        && delivered_kind.is_none()
+    // If no subscription has received the response, its watcher was cancelled while it was in flight. The
+    // checker must still see the response.
+    if delivered_kind.is_none()
+        && let Some(index) = addressed_index
+        && let Some(watcher) = watchers.all.get_mut(index)
     {
-        // The watcher was cancelled while the response was in flight.
         watcher.responses.push((now, response));
     }
     if let Some(kind) = delivered_kind {
@@ -658,7 +709,7 @@ impl Subscription {
     fn advance(&mut self, response: &Response) -> &'static str {
         match &response.kind {
             ResponseKind::Created => {
-                if self.resume_revision == 0 {
+                if self.resume_revision == FROM_NOW {
                     self.resume_revision = response.revision + 1;
                 }
                 "WatchCreated"
@@ -668,18 +719,20 @@ impl Subscription {
                 "WatchProgress"
             }
             ResponseKind::Events { events, fragment } => {
-                let last = events.last().map_or(0, |event| event.event.kv.mod_revision);
+                let last_revision = events.last().map_or(0, |event| event.event.kv.mod_revision);
                 if *fragment {
                     // The revision is incomplete, so a reconnection must request it again.
-                    self.resume_revision = last;
+                    self.resume_revision = last_revision;
                     "WatchFragment"
                 } else {
-                    self.resume_revision = last + 1;
+                    self.resume_revision = last_revision + 1;
                     "WatchEvents"
                 }
             }
             ResponseKind::Canceled { compact_revision, .. } => {
-                self.current = None;
+                // A compaction has cancelled the watcher. The client's next step creates a new one, which
+                // starts at the oldest revision that is left.
+                self.watcher_index = None;
                 self.resume_revision = (*compact_revision).max(self.resume_revision);
                 "WatchCompacted"
             }

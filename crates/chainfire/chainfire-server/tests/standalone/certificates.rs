@@ -3,7 +3,8 @@
 use super::{CHAINFIRE_COMMAND, Member, WorkDir, wait_until};
 
 /// Shell script that creates a CA and a server certificate, and defines `issue NAME SUBJECT [EXTENSIONS
-/// [ISSUER [DAYS]]]`.
+/// [ISSUER [DAYS]]]`. That function writes `NAME.key` and `NAME.crt`. By default, a certificate has no
+/// extensions, is signed by `ca` and is valid for one day.
 ///
 /// Without extensions, Debian 12's OpenSSL creates a version 1 certificate. Newer versions do not, and other
 /// tools may put one on `PATH`, so the script prefers `/usr/bin`.
@@ -19,8 +20,15 @@ pub(super) const CA_SCRIPT: &str = r#"
     issue server /CN=server subjectAltName=IP:127.0.0.1
 "#;
 
-/// Shell script that issues client certificates: first those that must be accepted, then those that must be
-/// refused.
+/// Shell script that issues client certificates. It must run after `CA_SCRIPT`.
+///
+/// The first group must be accepted, although most of it is unusual: no common name (`nameless`), a URI as
+/// the alternative name (`uri`, `spiffe`), version 1 (`v1`), an intermediate CA (`sub`) and a certificate
+/// that it signed (`chained`), and a key usage of `any`.
+///
+/// The second group must be refused: another CA (`foreign`, `foreign-v1`), a validity of zero days
+/// (`expired-v1`), an issuer that is not a CA (`below-leaf`), no usage for clients (`server-only`), and
+/// `revoked`. The last three lines set up a minimal `openssl ca`, which writes the revocation list `crl.pem`.
 const CLIENT_CERTS_SCRIPT: &str = r#"
     issue root /CN=root extendedKeyUsage=clientAuth
     issue nameless /O=example extendedKeyUsage=clientAuth
@@ -60,7 +68,7 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         "curl -sSf --cacert ca.crt {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
         member.client
     );
-    let put = |name: &str, extra_flags: &str| {
+    let put_with_cert = |name: &str, extra_flags: &str| {
         work_dir.try_run(&format!(
             "{curl} --cert {name}.crt --key {name}.key {extra_flags}"
         ))
@@ -69,7 +77,8 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         "root", "nameless", "uri", "spiffe", "v1", "sub", "chained", "any", "ca",
     ] {
         for version in ["--tlsv1.3", "--tls-max 1.2"] {
-            assert_eq!(put(name, version).map(drop), Ok(()), "{name} {version}");
+            let outcome = put_with_cert(name, version);
+            assert!(outcome.is_ok(), "{name} {version}: {outcome:?}");
         }
     }
 
@@ -83,25 +92,31 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         ("server-only", "InvalidPurpose"),
         ("revoked", "Revoked"),
     ] {
-        assert!(put(name, "").is_err(), "{name}");
+        assert!(put_with_cert(name, "").is_err(), "{name}");
         server.wait_for_log(reason);
     }
+    // So are a request without a certificate and a request without TLS.
     assert!(work_dir.try_run(&curl).is_err());
     assert!(work_dir.try_run(&curl.replace("https:", "http:")).is_err());
     server.wait_for_log("sent no certificate");
     server.wait_for_log("plain text to a TLS port");
 
+    // With authentication enabled, the gateway also takes the user from the certificate.
     enable_auth_and_check_common_names(&work_dir, &member);
-    assert!(put("root", "").is_ok());
-    // A browser sends its certificate for any page, so with an `Origin` it identifies no user.
-    assert!(put("root", "-H 'Origin: https://example.org'").is_err());
+    assert!(put_with_cert("root", "").is_ok());
+    // A browser sends its certificate on behalf of any web page. A request with an `Origin` header is
+    // therefore not authenticated by its certificate.
+    assert!(put_with_cert("root", "-H 'Origin: https://example.org'").is_err());
 
     // A new CA and certificate are used without a restart.
     work_dir.run(&format!(
         "mkdir new; cd new\n{CA_SCRIPT}\nissue root /CN=root; mv *.crt *.key .."
     ));
-    wait_until("the new certificate is served", || put("root", "").is_ok());
-    assert!(put("v1", "").is_err());
+    wait_until("the new certificate is served", || {
+        put_with_cert("root", "").is_ok()
+    });
+    // `v1` was signed by the old CA.
+    assert!(put_with_cert("v1", "").is_err());
 }
 
 fn check_validation_of_tls_files(work_dir: &WorkDir, flags: &str) {
@@ -120,8 +135,8 @@ fn check_validation_of_tls_files(work_dir: &WorkDir, flags: &str) {
     );
 }
 
-/// Standalone mode reserves no keys. With authentication enabled, only the certificate's common name
-/// identifies the user.
+/// Enables authentication, and checks that only a certificate's common name identifies the user. Expects
+/// that the store has exactly one key.
 fn enable_auth_and_check_common_names(work_dir: &WorkDir, member: &Member) {
     let etcdctl = |name: &str| {
         format!(
@@ -131,7 +146,8 @@ fn enable_auth_and_check_common_names(work_dir: &WorkDir, member: &Member) {
     };
     // The certificate `v1` has the common name `root`.
     let root = etcdctl("v1");
-    // The delete counts this key and `a`, which was put through the gateway.
+    // Hearth reserves `/aegis/`, but standalone mode reserves no keys. The delete prints its count: this key,
+    // and `a`, which the caller put through the gateway.
     assert_eq!(
         work_dir.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
         "2"
@@ -139,6 +155,7 @@ fn enable_auth_and_check_common_names(work_dir: &WorkDir, member: &Member) {
     work_dir.run(&format!(
         "{root} user add root --no-password; {root} auth enable; {root} put a 1"
     ));
+    // `spiffe` has the URI of Hearth's root operator, but its common name `alice` has no permissions.
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");
 }

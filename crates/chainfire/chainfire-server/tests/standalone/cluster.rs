@@ -1,11 +1,16 @@
 //! Tests of a cluster of standalone members: bootstrap, adding a member, the metrics that etcd's alerts use,
 //! and quorum loss.
 
-use super::{CHAINFIRE_COMMAND, Member, WorkDir, certificates::CA_SCRIPT, sample, wait_until};
+use super::{
+    CHAINFIRE_COMMAND, Member, WorkDir,
+    certificates::CA_SCRIPT,
+    protocol::{next_line, websocket},
+    sample, wait_until,
+};
 use crate::common::free_ports;
 
-/// The metrics that are queried by the alerts and dashboard of etcd's mixin, and that must be positive after
-/// a write.
+/// The metrics that etcd's standard alerts and dashboard query, and that must be positive after a write. Each
+/// word is the beginning of a sample line, so it may end in the middle of the labels.
 const NONZERO_METRICS: &str = "etcd_server_has_leader etcd_server_leader_changes_seen_total etcd_server_quota_backend_bytes \
     etcd_disk_wal_fsync_duration_seconds_count etcd_disk_backend_commit_duration_seconds_count \
     etcd_mvcc_db_total_size_in_bytes etcd_mvcc_db_total_size_in_use_in_bytes process_resident_memory_bytes \
@@ -14,6 +19,7 @@ const NONZERO_METRICS: &str = "etcd_server_has_leader etcd_server_leader_changes
     etcd_network_peer_round_trip_time_seconds_count grpc_server_handling_seconds_count \
     grpc_server_started_total{grpc_method=\"Put\" grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"";
 
+/// Returns the command for a member that accepts only peers with the common name `peer`.
 fn member_command(member: &Member, extra_flags: &str) -> String {
     format!(
         "{CHAINFIRE_COMMAND} {} --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
@@ -32,12 +38,15 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     work_dir.run(&format!(
         "{CA_SCRIPT}\nissue peer /CN=peer subjectAltName=IP:127.0.0.1"
     ));
+    // Clients connect without TLS, and peers with TLS.
     let [a, b, c] = ["a", "b", "c"].map(|name| {
         let member = Member::new(name, "http");
         let peer = member.peer.replace("http:", "https:");
         Member { peer, ..member }
     });
 
+    // Members `a` and `b` form the cluster. `a` cannot become ready until `b` runs, so wait for it
+    // afterwards.
     let metrics_url = format!("http://127.0.0.1:{}", free_ports(1)[0]);
     let initial_flags = format!(
         "--initial-cluster a={},b={} --initial-cluster-token t",
@@ -75,24 +84,18 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     let healthy_metrics = check_metrics_port(&work_dir, &metrics_url, &etcdctl);
 
     // Losing the quorum ends a keep-alive stream that requires a leader, and shows in the metrics.
-    let lease = work_dir.run(&format!(
+    let keepalive_request = work_dir.run(&format!(
         "curl -sSf {}/v3/lease/grant -d '{{\"TTL\":600}}' | jq -c '{{ID}}'",
         a.client
     ));
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let mut renewals = runtime.block_on(super::protocol::websocket(&a, "lease/keepalive", &lease));
-    assert!(
-        runtime
-            .block_on(super::protocol::next_line(&mut renewals))
-            .contains("\"TTL\":\"600\"")
-    );
+    let mut renewals = runtime.block_on(websocket(&a, "lease/keepalive", &keepalive_request));
+    let first_reply = runtime.block_on(next_line(&mut renewals));
+    assert!(first_reply.contains("\"TTL\":\"600\""));
     // Dropping a server kills it.
     drop((server_b, server_c));
-    assert!(
-        runtime
-            .block_on(super::protocol::next_line(&mut renewals))
-            .contains("no leader")
-    );
+    let last_reply = runtime.block_on(next_line(&mut renewals));
+    assert!(last_reply.contains("no leader"));
     check_quorum_loss_is_reported(&work_dir, &a, &metrics_url, &healthy_metrics);
     drop(server_a);
 
@@ -101,14 +104,10 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
 
 fn wait_until_c_has_joined(work_dir: &WorkDir, a: &Member, b: &Member, c: &Member) {
     let etcdctl = a.etcdctl();
+    // A learner serves only serializable reads (`--consistency s`).
+    let read_on_learner = format!("{} get k --consistency s --print-value-only", c.etcdctl());
     wait_until("the learner has the data", || {
-        work_dir
-            .try_run(&format!(
-                "{} get k --consistency s --print-value-only",
-                c.etcdctl()
-            ))
-            .as_deref()
-            == Ok("v")
+        work_dir.try_run(&read_on_learner).is_ok_and(|value| value == "v")
     });
     wait_until("all URLs are advertised", || {
         let list = work_dir.run(&format!("{etcdctl} member list"));
@@ -137,12 +136,13 @@ fn check_metrics_port(work_dir: &WorkDir, metrics_url: &str, etcdctl: &str) -> S
         .lines()
         .filter(|line| line.starts_with("# TYPE") && line.ends_with("histogram"))
     {
-        // `sample` panics if the metric is missing. The line is `# TYPE NAME histogram`.
-        sample(
-            &healthy_metrics,
-            &format!("{}_bucket{{le=\"+Inf\"", line.split(' ').nth(2).unwrap()),
-        );
+        // The line is `# TYPE NAME histogram`.
+        let name = line.split(' ').nth(2).unwrap();
+        // `sample` panics if the bucket is missing.
+        sample(&healthy_metrics, &format!("{name}_bucket{{le=\"+Inf\""));
     }
+
+    // The metrics and the status report the same database size.
     let in_use = work_dir.run(&format!(
         "{etcdctl} endpoint status -w json | jq '.[0].Status.dbSizeInUse'"
     ));
@@ -150,6 +150,7 @@ fn check_metrics_port(work_dir: &WorkDir, metrics_url: &str, etcdctl: &str) -> S
         sample(&healthy_metrics, "etcd_mvcc_db_total_size_in_use_in_bytes").to_string(),
         in_use
     );
+
     work_dir.run(&format!(
         "curl -sSf {metrics_url}/readyz {metrics_url}/livez {metrics_url}/health"
     ));
@@ -157,15 +158,11 @@ fn check_metrics_port(work_dir: &WorkDir, metrics_url: &str, etcdctl: &str) -> S
     healthy_metrics
 }
 
+/// Expects that `a` is the only running member. `healthy_metrics` is a scrape from before the quorum was
+/// lost.
 fn check_quorum_loss_is_reported(work_dir: &WorkDir, a: &Member, metrics_url: &str, healthy_metrics: &str) {
-    assert!(
-        work_dir
-            .try_run(&format!(
-                "curl -sSf {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
-                a.client
-            ))
-            .is_err()
-    );
+    let put = format!("curl -sSf {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'", a.client);
+    assert!(work_dir.try_run(&put).is_err());
     let degraded_metrics = scrape(work_dir, metrics_url);
     let total = |metrics: &str, name| -> f64 {
         metrics
@@ -186,7 +183,8 @@ fn check_quorum_loss_is_reported(work_dir: &WorkDir, a: &Member, metrics_url: &s
     work_dir.assert_fails_with(&format!("curl -sSf {metrics_url}/health"), "503");
 }
 
-/// The survivor continues alone, even if the flag is left in place for another start.
+/// With `--force-new-cluster`, the stopped member `a` continues alone. A second start with the flag left in
+/// place changes nothing.
 fn check_force_new_cluster(work_dir: &WorkDir, a: &Member, initial_flags: &str) {
     let etcdctl = a.etcdctl();
     for _ in 0..2 {
@@ -194,6 +192,7 @@ fn check_force_new_cluster(work_dir: &WorkDir, a: &Member, initial_flags: &str) 
             a,
             &format!("{initial_flags} --force-new-cluster"),
         ));
+        // The key still has its value, and the list has one member.
         assert_eq!(
             work_dir.run(&format!(
                 "{etcdctl} get k --print-value-only; {etcdctl} member list | wc -l"
@@ -201,7 +200,7 @@ fn check_force_new_cluster(work_dir: &WorkDir, a: &Member, initial_flags: &str) 
             "v\n1"
         );
     }
-    // The two entries are the member's data and the copy from before the recovery.
+    // The data directory has two entries: the member's data, and the copy from before the recovery.
     assert_eq!(
         work_dir.run("ls a.etcd | wc -l"),
         "2",

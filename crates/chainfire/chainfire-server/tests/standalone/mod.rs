@@ -1,4 +1,5 @@
-//! Tests of `hearthd etcd`, which is run like etcd itself: from a shell, with etcdctl, curl and openssl.
+//! Tests of standalone mode (`hearthd etcd`), in which Chainfire replaces etcd and takes etcd's flags. The
+//! tests run it like etcd itself: from a shell, with etcdctl, curl and openssl.
 
 mod certificates;
 mod cluster;
@@ -47,7 +48,7 @@ struct WorkDir {
 /// A running server; killed when dropped.
 struct Server(Process);
 
-/// A member's name and ports.
+/// A member's name, and the URLs of its client and peer ports.
 struct Member {
     name: &'static str,
     client: String,
@@ -64,6 +65,7 @@ impl Member {
         }
     }
 
+    /// Returns the flags for a cluster of only this member. A flag that is repeated later overrides these.
     fn flags(&self) -> String {
         let Member { name, client, peer } = self;
         format!(
@@ -82,12 +84,11 @@ impl Member {
 
 /// The value of `--initial-cluster`.
 fn initial_cluster(members: &[Member]) -> String {
-    Vec::from_iter(
-        members
-            .iter()
-            .map(|member| format!("{}={}", member.name, member.peer)),
-    )
-    .join(",")
+    let entries: Vec<String> = members
+        .iter()
+        .map(|member| format!("{}={}", member.name, member.peer))
+        .collect();
+    entries.join(",")
 }
 
 impl WorkDir {
@@ -104,14 +105,21 @@ impl WorkDir {
             test_env::skip("etcd, etcdctl, openssl, curl or jq is not installed");
             return None;
         }
-        let run = match std::env::var("HEARTH_TEST_HEARTHD") {
+        // The wrapper runs a real `hearthd` if one is named. Otherwise it runs this test binary's `process`
+        // entry point. The test harness owns that command line, so the arguments go in an environment
+        // variable.
+        let wrapper_body = match std::env::var("HEARTH_TEST_HEARTHD") {
             Ok(hearthd) => format!("exec '{hearthd}' etcd \"$@\""),
             Err(_) => format!(
                 "{ARGUMENTS_ENV_VAR}=$(printf '%s\\n' \"$@\") exec '{}' --exact standalone::process --ignored --nocapture",
                 std::env::current_exe().unwrap().display()
             ),
         };
-        fs::write(work_dir.path(CHAINFIRE_COMMAND), format!("#!/bin/bash\n{run}\n")).unwrap();
+        fs::write(
+            work_dir.path(CHAINFIRE_COMMAND),
+            format!("#!/bin/bash\n{wrapper_body}\n"),
+        )
+        .unwrap();
         fs::set_permissions(
             work_dir.path(CHAINFIRE_COMMAND),
             fs::Permissions::from_mode(0o755),
@@ -160,6 +168,7 @@ impl WorkDir {
         );
     }
 
+    /// Starts a server with a new log file, and does not wait for it.
     fn spawn(&self, command: &str) -> Server {
         let (_, log) = tempfile::NamedTempFile::new_in(self.dir.path())
             .unwrap()
@@ -168,6 +177,7 @@ impl WorkDir {
         Server(Process::spawn(command, self.shell(&format!("exec {command}")), &log).unwrap())
     }
 
+    /// Starts a server and waits until it serves clients.
     fn start(&self, command: &str) -> Server {
         let mut server = self.spawn(command);
         server.wait_until_ready();

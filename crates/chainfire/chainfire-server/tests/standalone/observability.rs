@@ -16,6 +16,7 @@ fn logs_are_json_and_slow_requests_are_reported() {
         member.etcdctl(),
         member.client
     ));
+    // The slow applies are the two puts, the get and the delete.
     for (name, count) in [
         ("mvcc_put", 2.0),
         ("mvcc_range", 1.0),
@@ -28,11 +29,13 @@ fn logs_are_json_and_slow_requests_are_reported() {
     server.terminate();
     // Every line has the keys of etcd's JSON log.
     work_dir.run(r#"jq -se 'all(.ts and .caller and .msg and (.level | IN("info", "warn")))' etcd.log"#);
+    // Only the warnings about slow requests have the field `took`. Check the first one.
     let slow = work_dir.run("jq -sc 'map(select(.took))[0] | [.msg, .request, .key]' etcd.log");
     assert_eq!(slow, r#"["apply request took too long","put","first"]"#);
-    // Neither a value nor the warning for the request threshold is logged.
+    // The log has neither the stored value `secret` nor the request threshold's warning, `request stats`.
     work_dir.run("! grep -e secret -e 'request stats' etcd.log");
 
+    // The console format prints the level in capitals.
     assert!(
         work_dir
             .start(&format!("{start_command} --log-format console"))

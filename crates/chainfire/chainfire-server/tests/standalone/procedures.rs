@@ -3,16 +3,24 @@
 //!
 //! In the shell scripts, `$CTL` is etcdctl with the member's endpoint.
 //!
-//! In a data directory, `member` holds etcd's files and `chainfire` holds Chainfire's.
+//! The default data directory of member `NAME` is `NAME.etcd`. In it, `member` holds etcd's files and
+//! `chainfire` holds Chainfire's. Chainfire *imports* a new `member` directory when it starts, and keeps the
+//! data that this replaces in `chainfire.before-restore`. Dropping a server kills it.
 
 use super::{CHAINFIRE_COMMAND, Member, WorkDir, initial_cluster, wait_until};
 
+/// Creates the users `root` and `guest`, both with the password `pw`, and enables authentication.
 const ENABLE_AUTH: &str =
     "$CTL user add root:pw; $CTL user grant-role root root; $CTL user add guest:pw; $CTL auth enable";
 
 /// Reads the key `k` from a member.
 fn read_value(work_dir: &WorkDir, member: &Member) -> String {
     work_dir.run(&format!("{} get k --print-value-only", member.etcdctl()))
+}
+
+/// Returns a shell command that prints the member's ID, which is the first column of `member list`.
+fn member_id_command(etcdctl: &str, member: &Member) -> String {
+    format!("{etcdctl} member list | grep {} | cut -d , -f 1", member.peer)
 }
 
 #[test]
@@ -32,8 +40,8 @@ fn joining_member_responds_only_after_it_has_the_cluster_state() {
         a.peer,
         b.peer
     ));
-    // Read as soon as the port opens. A member without the cluster's state would not know that auth is
-    // enabled, and would serve this anonymous read.
+    // Read `k` (`aw==` in base64) as soon as the port opens. A member without the cluster's state would not
+    // know that auth is enabled, and would serve this anonymous read.
     let first_response = work_dir.run(&format!(
         r#"for _ in $(seq 5000); do curl -s -m 60 {}/v3/kv/range -d '{{"key":"aw==","serializable":true}}' && break; done"#,
         b.client
@@ -51,15 +59,16 @@ fn only_root_compacts_and_hashes() {
         a.etcdctl()
     ));
     for (path, body) in [("maintenance/hash", "{}"), ("kv/compaction", r#"{"revision":2}"#)] {
-        let call = |user: &str| {
+        // The script logs in as `user`, and sends the request with the token.
+        let call_as = |user: &str| {
             format!(
                 r#"token=$(curl -sSf {0}/v3/auth/authenticate -d '{{"name":"{user}","password":"pw"}}' | jq -r .token)
                 curl -sS --fail-with-body -H "Authorization: $token" {0}/v3/{path} -d '{body}'"#,
                 a.client
             )
         };
-        work_dir.assert_fails_with(&call("guest"), "permission denied");
-        work_dir.run(&call("root"));
+        work_dir.assert_fails_with(&call_as("guest"), "permission denied");
+        work_dir.run(&call_as("root"));
     }
 }
 
@@ -67,65 +76,73 @@ fn only_root_compacts_and_hashes() {
 fn a_directory_that_etcds_tools_restored_is_imported_once() {
     let Some(work_dir) = WorkDir::new() else { return };
     let a = Member::new("a", "http");
-    let start = format!("{CHAINFIRE_COMMAND} {}", a.flags());
+    let start_command = format!("{CHAINFIRE_COMMAND} {}", a.flags());
     let etcdctl = a.etcdctl();
-    let mut server = work_dir.start(&start);
+    let mut server = work_dir.start(&start_command);
     work_dir.run(&format!("{etcdctl} put k good; {etcdctl} snapshot save s.db"));
 
     // A restored `member` directory replaces the data each time that it is put in place.
     for _ in 0..2 {
         work_dir.run(&format!("{etcdctl} put k bad"));
         drop(server);
-        work_dir.run("etcdctl snapshot restore s.db --data-dir new; rm -rf a.etcd/member; mv new/member a.etcd/; rmdir new");
-        server = work_dir.start(&start);
+        work_dir.run("etcdctl snapshot restore s.db --data-dir new");
+        work_dir.run("rm -rf a.etcd/member; mv new/member a.etcd/; rmdir new");
+        server = work_dir.start(&start_command);
         assert_eq!(read_value(&work_dir, &a), "good");
     }
 
-    // A plain restart keeps later writes, and the data that an import replaced is still usable.
+    // Start on three directories. `a.etcd` is not imported again, so it keeps a later write. `kept` has the
+    // data that the last import replaced. `new` has only a fresh restore, which is imported.
     work_dir.run(&format!("{etcdctl} put k later"));
     drop(server);
-    work_dir.run("mkdir kept; mv a.etcd/chainfire.before-restore kept/chainfire; etcdctl snapshot restore s.db --data-dir new");
+    work_dir.run("mkdir kept; mv a.etcd/chainfire.before-restore kept/chainfire");
+    work_dir.run("etcdctl snapshot restore s.db --data-dir new");
     for (directory, expected) in [("a.etcd", "later"), ("kept", "bad"), ("new", "good")] {
-        let _server = work_dir.start(&format!("{start} --data-dir {directory}"));
+        let _server = work_dir.start(&format!("{start_command} --data-dir {directory}"));
         assert_eq!(read_value(&work_dir, &a), expected);
     }
-    // Starting etcd in the directory after the migration makes Chainfire refuse to start.
+
+    // Run etcd in `a.etcd`. Now both `member` and `chainfire` have changed since the import, so Chainfire
+    // refuses to choose between them.
     drop(work_dir.start(&format!("etcd {}", a.flags())));
-    work_dir.assert_fails_with(&format!("timeout 60 {start}"), "from after the migration");
+    work_dir.assert_fails_with(&format!("timeout 60 {start_command}"), "from after the migration");
 
-    check_lost_data_is_refused(&work_dir, &start);
-
-    check_converted_directory_is_kept(&work_dir, &a, &start);
+    check_lost_data_is_refused(&work_dir, &start_command);
+    check_converted_directory_is_kept(&work_dir, &a, &start_command);
 }
 
-/// A member that has lost part or all of its data refuses to start.
-fn check_lost_data_is_refused(work_dir: &WorkDir, start: &str) {
+/// A member that has lost part or all of its data refuses to start. Expects a stopped member's imported data
+/// in the directory `new`.
+fn check_lost_data_is_refused(work_dir: &WorkDir, start_command: &str) {
     for part in ["raft", "state"] {
         work_dir.run(&format!("mv new/chainfire/{part} away"));
         work_dir.assert_fails_with(
-            &format!("timeout 60 {start} --data-dir new"),
+            &format!("timeout 60 {start_command} --data-dir new"),
             "is missing or empty",
         );
         work_dir.run(&format!("mv -T away new/chainfire/{part}"));
     }
     work_dir.assert_fails_with(
-        &format!("rm -r new/chainfire; timeout 60 {start} --data-dir new"),
+        &format!("rm -r new/chainfire; timeout 60 {start_command} --data-dir new"),
         "is missing or empty",
     );
 }
 
 /// A directory that was converted manually with `restore` is not imported again, even from a copy with new
-/// file times.
-fn check_converted_directory_is_kept(work_dir: &WorkDir, member: &Member, start: &str) {
+/// file times. Expects the snapshot `s.db`.
+fn check_converted_directory_is_kept(work_dir: &WorkDir, member: &Member, start_command: &str) {
     let etcdctl = member.etcdctl();
+    // Both tools restore into one directory, which then has `member` and `chainfire`.
     work_dir.run(&format!(
         "etcdctl snapshot restore s.db --data-dir both; {CHAINFIRE_COMMAND} restore s.db --data-dir both"
     ));
-    let server = work_dir.start(&format!("{start} --data-dir both"));
+    let server = work_dir.start(&format!("{start_command} --data-dir both"));
     work_dir.run(&format!("{etcdctl} put k newer"));
     drop(server);
+
+    // Another import would lose the write.
     work_dir.run("mkdir copy; cp -r both/* copy");
-    let _server = work_dir.start(&format!("{start} --data-dir copy"));
+    let _server = work_dir.start(&format!("{start_command} --data-dir copy"));
     assert_eq!(read_value(work_dir, member), "newer");
 }
 
@@ -135,12 +152,15 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
     let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
     let [a, _, c] = &members;
     let etcdctl = a.etcdctl();
+
+    // Take a snapshot of a single member, and restore it for each of the three members.
     let source = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} --data-dir source", a.flags()));
     work_dir.run(&format!("{etcdctl} put k good; {etcdctl} snapshot save s.db"));
     drop(source);
     let cluster_flag = initial_cluster(&members);
     let mut servers = Vec::new();
-    for member @ Member { name, peer, .. } in &members {
+    for member in &members {
+        let Member { name, peer, .. } = member;
         work_dir.run(&format!(
             "etcdctl snapshot restore s.db --name {name} --initial-cluster {cluster_flag} --initial-advertise-peer-urls {peer}"
         ));
@@ -149,12 +169,9 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
     servers.iter_mut().for_each(super::Server::wait_until_ready);
     assert_eq!(read_value(&work_dir, c), "good");
 
-    // Stop `c`, then follow etcd's procedure: remove it, add it again, and delete `member`.
-    servers.pop();
-    let remove = format!(
-        "{etcdctl} member remove $({etcdctl} member list | grep {} | cut -d , -f 1)",
-        c.peer
-    );
+    // Stop `c`, then follow etcd's procedure: remove the member, add it again, and delete etcd's files.
+    drop(servers.pop());
+    let remove = format!("{etcdctl} member remove $({})", member_id_command(&etcdctl, c));
     wait_until("the member is removed", || work_dir.try_run(&remove).is_ok());
     let add = format!("{etcdctl} member add c --peer-urls {}", c.peer);
     wait_until("the member is added", || work_dir.try_run(&add).is_ok());
@@ -164,6 +181,7 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
         c.flags()
     ));
     assert_eq!(read_value(&work_dir, c), "good");
+    // The procedure does not mention `chainfire`, so Chainfire itself has moved its old data aside.
     assert!(work_dir.path("c.etcd/chainfire.before-rejoin/state").exists());
 }
 
@@ -180,12 +198,12 @@ fn initial_member_that_never_started_can_be_removed() {
         ))
     });
     servers.iter_mut().for_each(super::Server::wait_until_ready);
-    let remaining = work_dir.run(&format!(
-        "CTL='{}'; $CTL member remove $($CTL member list | grep {} | cut -d , -f 1) >&2; $CTL member list | wc -l",
-        a.etcdctl(),
-        c.peer
+    let etcdctl = a.etcdctl();
+    work_dir.run(&format!(
+        "{etcdctl} member remove $({})",
+        member_id_command(&etcdctl, c)
     ));
-    assert_eq!(remaining, "2");
+    assert_eq!(work_dir.run(&format!("{etcdctl} member list | wc -l")), "2");
 }
 
 #[test]
@@ -197,20 +215,25 @@ fn a_full_member_raises_the_alarm_at_once_and_defragmentation_shrinks_it() {
         a.flags()
     ));
     let run = |script: &str| work_dir.run(&format!("CTL='{}'; {script}", a.etcdctl()));
-    let size = || {
+    let db_size = || {
         run("$CTL endpoint status -w json | jq '.[0].Status.dbSize'")
             .parse::<u64>()
             .unwrap()
     };
 
-    // Write until the quota is exceeded.
+    // Write values of 1 MB until a put is refused.
     let alarms = run(
         "$CTL put k kept; while head -c 1000000 /dev/urandom | $CTL put large; do :; done; $CTL alarm list",
     );
-    assert!(alarms.contains("NOSPACE") && size() > 6_000_000, "{alarms}");
+    assert!(alarms.contains("NOSPACE") && db_size() > 6_000_000, "{alarms}");
+
+    // Delete the large value, compact at the revision of the delete, and defragment. Both the reported size
+    // and the files on disk must shrink.
     run("$CTL compact $($CTL del large -w json | jq .header.revision); $CTL defrag");
-    assert!(size() < 100_000, "{}", size());
+    assert!(db_size() < 100_000, "{}", db_size());
     assert_eq!(run("find a.etcd/chainfire/state/keyspaces -size +500k"), "");
+
+    // The rewritten database still has the other key after a restart.
     drop(server);
     let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {}", a.flags()));
     assert_eq!(read_value(&work_dir, &a), "kept");

@@ -15,7 +15,8 @@ use super::{CHAINFIRE_COMMAND, Member, WAIT_TIMEOUT, WorkDir, wait_until};
 
 type WebSocket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
-/// Opens a gateway call that requires a leader, and sends its first request.
+/// Opens a call to the JSON gateway over a WebSocket, and sends its first request. The call requires a
+/// leader, so it fails when the member loses its leader.
 pub(super) async fn websocket(member: &Member, path: &str, first_request: &str) -> WebSocket {
     let url = format!("{}/v3/{path}", member.client.replace("http:", "ws:"));
     let mut request = url.into_client_request().unwrap();
@@ -47,11 +48,15 @@ fn limits_timing_and_compaction_are_configurable() {
     ));
     let etcdctl = member.etcdctl();
     let url = &member.client;
+
+    // The limit of 200 operations. The script builds a transaction of `count` puts, to `k1`, `k2` and so on.
     // etcdctl reads the comparisons, then both branches, each ended by a blank line.
     let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
     work_dir.run(&txn(200));
     work_dir.assert_fails_with(&txn(201), "too many operations");
-    // `base64` wraps its output in lines, which etcd accepts.
+
+    // The limit of 3 MB. The script puts `bytes` zero bytes through the gateway. `base64` wraps its output in
+    // lines, which etcd accepts.
     let put = |bytes| {
         format!(
             "head -c {bytes} /dev/zero | base64 -w 7600 | jq -Rs '{{key: \"YQ==\", value: .}}' | curl -sS --fail-with-body -d @- {url}/v3beta/kv/put"
@@ -60,15 +65,19 @@ fn limits_timing_and_compaction_are_configurable() {
     work_dir.run(&put(2_900_000));
     work_dir.assert_fails_with(&put(3_100_000), "request is too large");
 
-    // The minimum TTL is one and a half election timeouts, rounded up.
+    // The minimum TTL is one and a half election timeouts (3.75 s), rounded up.
     assert!(
         work_dir
             .run(&format!("{etcdctl} lease grant 1"))
             .ends_with("TTL(4s)")
     );
+
+    // Revision 2 is the transaction. A later write follows it, so the retention of one second removes it.
     wait_until("history is compacted", || {
         work_dir.try_run(&format!("{etcdctl} get k1 --rev 2")).is_err()
     });
+
+    // The Unix socket from `--listen-client-http-urls` serves clients.
     assert_eq!(
         work_dir
             .run("etcdctl --command-timeout 60s --endpoints unix://etcd.sock:0 get k1 --print-value-only"),
@@ -84,7 +93,8 @@ async fn old_clients_browsers_and_websockets_are_served() {
     let _server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {} {flags}", member.flags()));
     let url = &member.client;
 
-    // The request has an empty gRPC message, and an authority that is not a valid host.
+    // Old etcd clients send an authority that is not a valid host. The five zero bytes are an empty gRPC
+    // message, and `-D -` prints the response's headers and trailers.
     let status = work_dir.run(&format!(
         "printf '\\0\\0\\0\\0\\0' | curl -sS --http2-prior-knowledge -H 'Host: #initially=[127.0.0.1:2379]' -H 'te: trailers' \
          -H 'content-type: application/grpc' --data-binary @- -D - -o /dev/null {url}/etcdserverpb.Maintenance/Status"
@@ -92,6 +102,7 @@ async fn old_clients_browsers_and_websockets_are_served() {
     assert!(status.contains("grpc-status: 0"), "{status}");
 
     check_origin_host_and_method(&work_dir, url);
+
     assert_eq!(
         work_dir.run(&format!(
             "curl -sS {url}/v3/maintenance/status -d '{{}}' | jq -r .storageVersion"
@@ -135,6 +146,7 @@ async fn check_watch_over_websocket(member: &Member) {
     let mut watch = websocket(member, "watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
     assert!(next_line(&mut watch).await.contains("\"created\":true"));
     let mut put = websocket(member, "kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).await;
+    // The first write has revision 2.
     assert!(next_line(&mut put).await.contains("\"revision\":\"2\""));
     assert!(next_line(&mut watch).await.contains("\"value\":\"Yg==\""));
 }
@@ -157,7 +169,9 @@ async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
     };
     let mut streams = Vec::new();
     // One stream has 10,005 watchers, and 4,200 more have one each.
-    for watchers in std::iter::once(10_005).chain(std::iter::repeat_n(1, 4200)) {
+    let mut watchers_per_stream = vec![10_005];
+    watchers_per_stream.extend([1; 4200]);
+    for watchers in watchers_per_stream {
         let mut client = WatchClient::new(channel.clone());
         let opened = client.watch(tokio_stream::iter(vec![create.clone(); watchers]));
         let mut stream = timeout(WAIT_TIMEOUT, opened).await.unwrap().unwrap().into_inner();
@@ -187,12 +201,13 @@ fn snapshot_stream_ends_with_a_separate_checksum_response() {
         "curl -sSf -d '{{}}' -o responses {}/v3/maintenance/snapshot",
         member.client
     ));
-    // The last response holds the SHA-256 of all earlier ones.
-    assert_eq!(
-        work_dir.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64"),
-        work_dir.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'")
-    );
-    // That response has no header, whereas the first one does.
-    work_dir
-        .run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
+    // The last response holds the SHA-256 of all earlier ones. Both scripts print a digest in hexadecimal.
+    let computed_digest =
+        work_dir.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64");
+    let sent_digest =
+        work_dir.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'");
+    assert_eq!(computed_digest, sent_digest);
+    // The last response has no header, so its JSON begins with the blob. The first response has a header.
+    work_dir.run(r#"grep -q '"result":{"blob":' responses"#);
+    work_dir.run("jq -se '.[0].result.header.revision' responses");
 }

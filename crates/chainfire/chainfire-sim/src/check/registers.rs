@@ -1,6 +1,6 @@
 //! Checks the registers (keys that get only single-key operations) for linearizability, independently of the
-//! log. Any order that fits real time and the responses is accepted, and both possibilities of an unknown
-//! outcome are searched. The search uses porcupine-rs.
+//! log. The check searches, with porcupine-rs, for any order that fits real time and the responses. An
+//! operation whose outcome is unknown may or may not have taken effect, and the search tries both.
 //!
 //! A register's key starts with `r/`.
 
@@ -14,6 +14,8 @@ use testkit::sim::registers::history::{self, Op};
 use crate::ops::ClientRequest;
 use crate::records::{Outcome, Record};
 
+const REGISTER_PREFIX: &[u8] = b"r/";
+
 pub(super) fn check(records: &[Record]) -> Result<(), String> {
     // The history checker works on integers, so each distinct key and value gets a number.
     let mut numbers: BTreeMap<Bytes, u64> = BTreeMap::new();
@@ -21,34 +23,39 @@ pub(super) fn check(records: &[Record]) -> Result<(), String> {
         let next = numbers.len() as u64 + 1;
         *numbers.entry(bytes.clone()).or_insert(next)
     };
-    let history: Vec<history::Record> = records
-        .iter()
-        .filter_map(|record| {
-            let (key, op) = to_register_op(record, &mut intern)?;
-            Some(history::Record {
-                client: record.client,
-                key: intern(&key),
-                op,
-                called_at: record.called_at,
-                // An operation with an unknown outcome never returns, so it may take effect at any later
-                // time.
-                returned_at: (!matches!(record.outcome, Outcome::Unknown)).then_some(record.returned_at),
-            })
-        })
-        .collect();
-    history::check(&history)
+    let mut register_records = Vec::new();
+    for record in records {
+        let Some((key, op)) = to_register_op(record, &mut intern) else {
+            continue;
+        };
+        // An operation with an unknown outcome never returns, so it may take effect at any later time.
+        let returned_at = match record.outcome {
+            Outcome::Unknown => None,
+            _ => Some(record.returned_at),
+        };
+        register_records.push(history::Record {
+            client: record.client,
+            key: intern(&key),
+            op,
+            called_at: record.called_at,
+            returned_at,
+        });
+    }
+    history::check(&register_records)
 }
 
-/// Converts a record to a register operation. Returns `None` if it is not one, or if it certainly had no
-/// effect.
+/// Converts a record to a register's key and operation. Returns `None` if the record is not about a register,
+/// or if it neither returned a value nor can have had an effect.
 fn to_register_op(record: &Record, intern: &mut impl FnMut(&Bytes) -> u64) -> Option<(Bytes, Op)> {
-    let unknown = matches!(record.outcome, Outcome::Unknown);
     match &record.request {
-        ClientRequest::Write(Command::Put(put)) if put.key.starts_with(b"r/") => {
-            let may_have_applied = unknown || matches!(record.outcome, Outcome::Wrote(_));
-            may_have_applied.then(|| (put.key.clone(), Op::Put(intern(&put.value))))
+        ClientRequest::Write(Command::Put(put)) if put.key.starts_with(REGISTER_PREFIX) => {
+            let may_have_applied = matches!(record.outcome, Outcome::Wrote(_) | Outcome::Unknown);
+            if !may_have_applied {
+                return None;
+            }
+            Some((put.key.clone(), Op::Put(intern(&put.value))))
         }
-        ClientRequest::Range(range) if range.key.starts_with(b"r/") => {
+        ClientRequest::Range(range) if range.key.starts_with(REGISTER_PREFIX) => {
             let Outcome::Range(reply) = &record.outcome else {
                 return None;
             };
@@ -57,19 +64,20 @@ fn to_register_op(record: &Record, intern: &mut impl FnMut(&Bytes) -> u64) -> Op
         }
         ClientRequest::Write(Command::Txn(txn)) => {
             // A compare-and-swap has one comparison of the value, and one put.
-            let compare = txn.compare.first()?;
-            let (Some(TargetUnion::Value(old)), Some(Request::RequestPut(put))) =
-                (&compare.target_union, &txn.success.first()?.request)
-            else {
+            let Some(TargetUnion::Value(old)) = &txn.compare.first()?.target_union else {
                 return None;
             };
-            if !put.key.starts_with(b"r/") {
+            let Some(Request::RequestPut(put)) = &txn.success.first()?.request else {
+                return None;
+            };
+            if !put.key.starts_with(REGISTER_PREFIX) {
                 return None;
             }
             let swapped = match &record.outcome {
                 Outcome::Wrote(CommandResponse::Txn(reply)) => Some(reply.succeeded),
-                // The search tries both results.
-                _ if unknown => None,
+                // Whether the swap happened is unknown, so the search tries both results.
+                Outcome::Unknown => None,
+                // The transaction was dropped or refused.
                 _ => return None,
             };
             Some((put.key.clone(), Op::Cas(intern(old), intern(&put.value), swapped)))

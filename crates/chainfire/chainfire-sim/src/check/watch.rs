@@ -1,8 +1,11 @@
-//! Checks the nine properties of watches. Event delivery must be ordered, unique, atomic, reliable,
-//! resumable, bookmarkable and filtered. Events must also carry the correct previous pair, and mark key
-//! creations as such.
+//! Checks each watcher's responses against the events of the reference model, on which the log was replayed.
 //!
-//! *Bookmarkable* means that a progress notification never overtakes an event.
+//! A watcher must receive exactly the events that match its keys and filters: in order, once each, and from
+//! its start revision on. A revision may be split over several responses (*fragments*) only on request. A
+//! progress notification must not overtake an event. Each event must carry the correct previous pair, and
+//! must mark the creation of a key as such.
+//!
+//! A parameter `arrived_at` is the time at which the client received the response.
 
 use chainfire_client::wire::mvccpb::{Event as PbEvent, KeyValue as PbKeyValue, event::EventType};
 use chainfire_core::watch::{Response, ResponseKind, WatchEvent};
@@ -15,13 +18,13 @@ use crate::replay::Replay;
 
 pub(super) fn check(watchers: &[Watcher], replay: &Replay, mode: Mode) -> Result<(), String> {
     for (number, watcher) in watchers.iter().enumerate() {
-        // In safety mode all faults have ended, so a watcher that is still open must have received every
-        // event.
-        let complete = watcher.open && mode == Mode::Safety;
-        check_watcher(watcher, replay, complete).map_err(|reason| {
+        // In safety mode, the run ends with all members healthy and caught up. A watcher that is still open
+        // must then have received every event.
+        let must_be_complete = watcher.open && mode == Mode::Safety;
+        check_watcher(watcher, replay, must_be_complete).map_err(|reason| {
             format!(
                 "watcher {number} on session {} at node {} from {} ({:?}): {reason}",
-                watcher.session, watcher.node, watcher.start, watcher.spec
+                watcher.session, watcher.node, watcher.start_revision, watcher.spec
             )
         })?;
     }
@@ -36,31 +39,30 @@ struct ExpectedEvent<'a> {
     ends_revision: bool,
 }
 
-/// Returns the model's events from revision `start` on that match the watch.
-fn expected_events<'a>(spec: &'a WatchSpec, replay: &'a Replay, start: i64) -> Vec<ExpectedEvent<'a>> {
-    let mut selected: Vec<ExpectedEvent<'_>> = Vec::new();
-    for (revision, events) in replay.model.events(start) {
-        let matching = events.iter().filter(|event| {
-            let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
-            let is_filtered_out = match event.r#type() {
-                EventType::Put => spec.no_put,
-                EventType::Delete => spec.no_delete,
-            };
-            !is_filtered_out && in_range(&key, &spec.key, &spec.range_end)
-        });
-        let previous_len = selected.len();
-        selected.extend(matching.map(|event| ExpectedEvent {
-            revision,
-            event,
-            ends_revision: false,
-        }));
-        if selected.len() > previous_len
-            && let Some(last) = selected.last_mut()
-        {
-            last.ends_revision = true;
+fn matches_watch(spec: &WatchSpec, event: &PbEvent) -> bool {
+    let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
+    let is_filtered_out = match event.r#type() {
+        EventType::Put => spec.no_put,
+        EventType::Delete => spec.no_delete,
+    };
+    !is_filtered_out && in_range(&key, &spec.key, &spec.range_end)
+}
+
+/// Returns the model's events from `start_revision` on that match the watch.
+fn expected_events<'a>(spec: &WatchSpec, replay: &'a Replay, start_revision: i64) -> Vec<ExpectedEvent<'a>> {
+    let mut expected = Vec::new();
+    for (revision, events) in replay.model.events(start_revision) {
+        let matching: Vec<&PbEvent> = events.iter().filter(|event| matches_watch(spec, event)).collect();
+        let count = matching.len();
+        for (position, event) in matching.into_iter().enumerate() {
+            expected.push(ExpectedEvent {
+                revision,
+                event,
+                ends_revision: position + 1 == count,
+            });
         }
     }
-    selected
+    expected
 }
 
 /// Checks the responses of one watcher, in order, against the events that it should receive.
@@ -72,58 +74,70 @@ struct WatchChecker<'a> {
     received_count: usize,
     /// Whether the last response ended in the middle of a revision.
     in_fragment: bool,
-    start: i64,
+    start_revision: i64,
     is_canceled: bool,
 }
 
-/// Checks one watcher's responses. If `complete` is set, no event may be outstanding.
-fn check_watcher(watcher: &Watcher, replay: &Replay, complete: bool) -> Result<(), String> {
-    let mut checker: Option<WatchChecker<'_>> = None;
-    for (at, response) in &watcher.responses {
-        match (&mut checker, &response.kind) {
-            (None, ResponseKind::Created) => {
-                // Without a start revision, the watcher begins after its creation.
-                let start = if watcher.start == 0 {
-                    response.revision + 1
-                } else {
-                    watcher.start
-                };
-                checker = Some(WatchChecker {
-                    spec: &watcher.spec,
-                    replay,
-                    expected: expected_events(&watcher.spec, replay, start),
-                    received_count: 0,
-                    in_fragment: false,
-                    start,
-                    is_canceled: false,
-                });
-            }
-            (None, kind) => return Err(format!("{kind:?} came before its creation")),
-            (Some(_), ResponseKind::Created) => return Err("it was created twice".to_owned()),
-            (Some(checker), _) => checker.check_response(*at, response)?,
+/// Checks one watcher's responses. If `must_be_complete` is set, no event may be outstanding.
+fn check_watcher(watcher: &Watcher, replay: &Replay, must_be_complete: bool) -> Result<(), String> {
+    // The first response must confirm the watcher's creation.
+    let Some(((_, creation), later_responses)) = watcher.responses.split_first() else {
+        if must_be_complete {
+            return Err("it was never created".to_owned());
         }
+        return Ok(());
+    };
+    if creation.kind != ResponseKind::Created {
+        return Err(format!("{:?} came before its creation", creation.kind));
     }
-    match checker {
-        Some(checker) if complete && !checker.is_canceled => checker.check_all_received(),
-        None if complete => Err("it was never created".to_owned()),
-        _ => Ok(()),
+
+    // Without a start revision, the watcher begins after its creation.
+    let start_revision = if watcher.start_revision == 0 {
+        creation.revision + 1
+    } else {
+        watcher.start_revision
+    };
+    let mut checker = WatchChecker {
+        spec: &watcher.spec,
+        replay,
+        expected: expected_events(&watcher.spec, replay, start_revision),
+        received_count: 0,
+        in_fragment: false,
+        start_revision,
+        is_canceled: false,
+    };
+    for (arrived_at, response) in later_responses {
+        if response.kind == ResponseKind::Created {
+            return Err("it was created twice".to_owned());
+        }
+        checker.check_response(*arrived_at, response)?;
     }
+
+    if must_be_complete && !checker.is_canceled {
+        checker.check_all_received()?;
+    }
+    Ok(())
 }
 
 impl WatchChecker<'_> {
-    fn check_response(&mut self, at: u64, response: &Response) -> Result<(), String> {
+    fn last_received(&self) -> Option<&ExpectedEvent<'_>> {
+        self.expected.get(self.received_count.checked_sub(1)?)
+    }
+
+    fn check_response(&mut self, arrived_at: u64, response: &Response) -> Result<(), String> {
         if self.is_canceled {
             return Err(format!("{response:?} came after its cancellation"));
         }
         match &response.kind {
             ResponseKind::Events { events, fragment } => {
-                self.check_events(at, response.revision, events, *fragment)
+                self.check_events(arrived_at, response.revision, events, *fragment)
             }
             ResponseKind::Progress => self.check_progress(response.revision),
             ResponseKind::Canceled { compact_revision, .. } => {
                 self.is_canceled = true;
-                self.check_cancellation(at, *compact_revision)
+                self.check_cancellation(arrived_at, *compact_revision)
             }
+            // The caller has already rejected a second `Created`.
             ResponseKind::Created | ResponseKind::Refused { .. } => {
                 Err("it was refused after its creation".to_owned())
             }
@@ -135,8 +149,8 @@ impl WatchChecker<'_> {
     /// as fragments.
     fn check_events(
         &mut self,
-        at: u64,
-        revision: i64,
+        arrived_at: u64,
+        header_revision: i64,
         events: &[WatchEvent],
         fragment: bool,
     ) -> Result<(), String> {
@@ -151,9 +165,9 @@ impl WatchChecker<'_> {
                 .expected
                 .get(self.received_count)
                 .ok_or_else(|| format!("{event:?} never happened"))?;
-            if expected_event.revision > revision {
+            if expected_event.revision > header_revision {
                 return Err(format!(
-                    "the header has revision {revision}, but an event has {}",
+                    "the header has revision {header_revision}, but an event has {}",
                     expected_event.revision
                 ));
             }
@@ -163,15 +177,10 @@ impl WatchChecker<'_> {
                     expected_event.event
                 )
             })?;
-            self.check_prev_kv(at, event, expected_event)?;
+            self.check_prev_kv(arrived_at, event, expected_event)?;
             self.received_count += 1;
         }
-        let revision_is_complete = self
-            .received_count
-            .checked_sub(1)
-            .and_then(|last| self.expected.get(last))
-            .is_none_or(|expected_event| expected_event.ends_revision);
-        let should_be_fragment = !revision_is_complete;
+        let should_be_fragment = self.last_received().is_some_and(|event| !event.ends_revision);
         if fragment != should_be_fragment {
             return Err("the fragment flag does not match the revision boundary".to_owned());
         }
@@ -182,7 +191,7 @@ impl WatchChecker<'_> {
     /// Checks an event's previous pair. It must be present if it was requested and has not been compacted.
     fn check_prev_kv(
         &self,
-        at: u64,
+        arrived_at: u64,
         actual: &WatchEvent,
         expected_event: &ExpectedEvent<'_>,
     ) -> Result<(), String> {
@@ -194,23 +203,25 @@ impl WatchChecker<'_> {
         } else {
             self.replay.model.pair_at(&kv.key, expected_event.revision - 1)
         };
-        match (&actual.prev, expected_prev) {
-            (None, None) => Ok(()),
-            (Some(actual), Some(expected_prev))
-                if self.spec.prev_kv && pairs_equal(actual, expected_prev) =>
-            {
-                Ok(())
+        let is_correct = match (&actual.prev, expected_prev) {
+            (None, None) => true,
+            (Some(_), None) => false,
+            (Some(actual_prev), Some(expected_prev)) => {
+                self.spec.prev_kv && pairs_equal(actual_prev, expected_prev)
             }
-            (None, Some(_))
-                if !self.spec.prev_kv || self.replay.compacted_at(at) >= expected_event.revision =>
-            {
-                Ok(())
+            (None, Some(_)) => {
+                let prev_is_compacted =
+                    self.replay.compact_revision_at(arrived_at) >= expected_event.revision;
+                !self.spec.prev_kv || prev_is_compacted
             }
-            (actual, expected_prev) => Err(format!(
-                "the pair before revision {} was {expected_prev:?}, but the watcher received {actual:?}",
-                expected_event.revision
-            )),
+        };
+        if !is_correct {
+            return Err(format!(
+                "the pair before revision {} was {expected_prev:?}, but the watcher received {:?}",
+                expected_event.revision, actual.prev
+            ));
         }
+        Ok(())
     }
 
     /// Checks that every event up to the revision of a progress notification has been received.
@@ -218,36 +229,33 @@ impl WatchChecker<'_> {
         if self.in_fragment {
             return Err("progress was reported in the middle of a revision".to_owned());
         }
-        match self.expected.get(self.received_count) {
-            Some(expected_event)
-                if expected_event.revision <= revision && expected_event.revision >= self.start =>
-            {
-                Err(format!(
-                    "progress {revision} overtook the event of revision {}",
-                    expected_event.revision
-                ))
-            }
-            _ => Ok(()),
+        if let Some(next_event) = self.expected.get(self.received_count)
+            && (self.start_revision..=revision).contains(&next_event.revision)
+        {
+            return Err(format!(
+                "progress {revision} overtook the event of revision {}",
+                next_event.revision
+            ));
         }
+        Ok(())
     }
 
     /// Checks that compaction cancels a watcher only if the next revision that it needs has been compacted.
-    fn check_cancellation(&self, at: u64, compact_revision: i64) -> Result<(), String> {
-        // The cancellation has another cause.
+    fn check_cancellation(&self, arrived_at: u64, compact_revision: i64) -> Result<(), String> {
+        // Without a compaction revision, the cancellation has another cause, such as the client's request.
         if compact_revision == 0 {
             return Ok(());
         }
-        if compact_revision > self.replay.compacted_at(at) {
+        if compact_revision > self.replay.compact_revision_at(arrived_at) {
             return Err(format!("nothing was ever compacted at {compact_revision}"));
         }
-        let last = self
-            .received_count
-            .checked_sub(1)
-            .and_then(|last| self.expected.get(last));
-        let next = last.map_or(self.start, |last| last.revision + 1);
-        if next >= compact_revision {
+        let next_needed = match self.last_received() {
+            Some(event) => event.revision + 1,
+            None => self.start_revision,
+        };
+        if next_needed >= compact_revision {
             return Err(format!(
-                "it was cancelled, but {next} is readable after {compact_revision}"
+                "it was cancelled, but {next_needed} is readable after {compact_revision}"
             ));
         }
         Ok(())
@@ -279,7 +287,9 @@ fn check_event(actual: &WatchEvent, expected_event: &PbEvent) -> Result<(), &'st
         EventKind::Put => EventType::Put,
         EventKind::Delete => EventType::Delete,
     };
-    if kind == EventType::Put && (kv.version == 1) != (kv.create_revision == kv.mod_revision) {
+    let is_first_version = kv.version == 1;
+    let is_created_now = kv.create_revision == kv.mod_revision;
+    if kind == EventType::Put && is_first_version != is_created_now {
         return Err("the version and the create revision disagree on whether the key is new");
     }
     match &expected_event.kv {
