@@ -22,12 +22,14 @@ use crate::common::{Cluster, Options};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ports_serve_health_and_deny_unauthorized_administration() {
     let mut cluster = Cluster::start(&Options::one_store());
+    // Opening a client waits until the cluster is up.
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     check_plaintext_cannot_administer(&cluster).await;
     check_gateway_cannot_grant_access(&cluster).await;
 
     let tenant = cluster.identity("database/project/shop/1");
     check_administration_is_denied(&cluster, Some(&tenant)).await;
+
     let servers = [
         (&mut cluster.stores[0], &cluster.store_addresses[0]),
         (&mut cluster.pd, &cluster.pd_address),
@@ -136,12 +138,14 @@ async fn check_administration_is_denied(cluster: &Cluster, identity: Option<&Ide
     }
 }
 
-/// The gateway manages databases, but must not be able to grant access to a certificate of its choice.
+/// The gateway (FlareDB's REST API) manages databases, but must not be able to grant access to a certificate
+/// of its choice. Both requests therefore fail, because they list `identities`.
 async fn check_gateway_cannot_grant_access(cluster: &Cluster) {
     let gateway = cluster.identity(flaredb_client::gateway::IDENTITY);
     let connection = channel(&cluster.pd_address, Some(&gateway), &ChannelOptions::default()).unwrap();
     let mut databases = DatabasesClient::new(connection);
-    let create = crate::databases::create_request("shop", 0, 0);
+    let no_quota = 0;
+    let create = crate::databases::create_request("shop", no_quota, no_quota);
     let change = own::ChangeRequest {
         identities: create.identities.clone(),
         ..own::ChangeRequest::default()
@@ -159,6 +163,9 @@ async fn check_gateway_cannot_grant_access(cluster: &Cluster) {
 /// Plaintext connections have the same permissions for every local user, so testing one user covers all.
 async fn check_plaintext_cannot_administer(cluster: &Cluster) {
     check_administration_is_denied(cluster, None).await;
+
+    // A hold keeps a keyspace's old versions from garbage collection. Any client of the keyspace may ask for
+    // a hold. To all other callers, the keyspace appears not to exist.
     let plain = |address: &str| channel(address, None, &ChannelOptions::default()).unwrap();
     let mut databases = DatabasesClient::new(plain(&cluster.pd_address));
     let hold = HoldRequest {

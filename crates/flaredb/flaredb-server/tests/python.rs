@@ -30,12 +30,13 @@ async fn python_client_runs_raw_and_transactional_operations() {
     if !pip.status.success() {
         let errors = String::from_utf8_lossy(&pip.stderr);
 
-        // Check the system Python, so that another Python on PATH cannot cause a skip.
-        let is_newer = Command::new("/usr/bin/python3")
+        // Skip the test only if Python is too new for the package. Check the system Python, so that another
+        // Python on PATH cannot cause a skip. The command exits with 0 on Python 3.12 or newer.
+        let newer_than_3_11_check = Command::new("/usr/bin/python3")
             .args(["-c", "import sys; sys.exit(sys.version_info < (3, 12))"])
             .status();
         assert!(
-            is_newer.unwrap().success() && errors.contains("No matching distribution"),
+            newer_than_3_11_check.unwrap().success() && errors.contains("No matching distribution"),
             "{errors}"
         );
         test_env::unsupported(
@@ -44,11 +45,14 @@ async fn python_client_runs_raw_and_transactional_operations() {
         return;
     }
 
-    // Run the script, which prints one `ok` line for each step.
     let mut cluster = Cluster::start(&Options::one_store());
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
+
+    // The script's scans must not see a key that a V2 client has written and deleted.
     raw.put(b"k0", b"of version 2", 0).await.unwrap();
     raw.delete(b"k0").await.unwrap();
+
+    // Run the script, which prints one `ok` line for each step.
     let tour = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/tikv-client-py/tour.py");
     let out = Command::new("timeout")
         .args(["120", "python3"])
@@ -67,6 +71,6 @@ async fn python_client_runs_raw_and_transactional_operations() {
         "{stdout_text}"
     );
 
-    // The Python client's writes are visible to V2 clients in the keyspace DEFAULT.
+    // The script leaves the key `k6` behind. V2 clients see it in the keyspace DEFAULT.
     assert_eq!(raw.get(b"k6").await.unwrap().as_deref(), Some(&b"v6"[..]));
 }

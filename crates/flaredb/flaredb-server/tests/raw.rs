@@ -36,10 +36,16 @@ async fn check_put_delete_and_scan(db: &Raw) {
     assert_eq!(db.get(&[b'k', 7]).await.unwrap().as_deref(), Some(&[7u8][..]));
     db.delete(&[b'k', 7]).await.unwrap();
     assert_eq!(db.get(&[b'k', 7]).await, Ok(None));
+
+    // An empty end key means that the scan has no upper bound.
     let pairs = db.scan(b"k", b"", 100).await.unwrap();
     assert_eq!(pairs.len(), 19);
     assert!(pairs.windows(2).all(|two| two[0].key < two[1].key));
-    assert_eq!(db.scan(&[b'k', 5], &[b'k', 10], 3).await.unwrap().len(), 3);
+    let limit = 3;
+    assert_eq!(
+        db.scan(&[b'k', 5], &[b'k', 10], limit).await.unwrap().len(),
+        limit
+    );
 }
 
 /// Leaves the key `c` with the value `2`, which [`check_access_control`] reads.
@@ -60,8 +66,10 @@ async fn check_compare_and_swap(db: &Raw) {
 
 /// An expired value is absent, both for reads and for compare-and-swap.
 async fn check_expiry(db: &Raw) {
-    db.put(b"long", b"x", 3_600).await.unwrap();
-    db.put(b"t", b"short", 2).await.unwrap();
+    let long_ttl_s = 3_600;
+    let short_ttl_s = 2;
+    db.put(b"long", b"x", long_ttl_s).await.unwrap();
+    db.put(b"t", b"short", short_ttl_s).await.unwrap();
     wait::until_async("the value expires", WAIT_TIMEOUT, async || {
         db.get(b"t").await.unwrap().is_none()
     })
@@ -154,19 +162,21 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     let stop = Arc::new(AtomicBool::new(false));
     let write_count = Arc::new(AtomicUsize::new(0));
+    let keys_per_writer = 100;
     let writers: Vec<_> = (0..4u8)
         .map(|writer| {
             let db = db.clone();
             let stop = stop.clone();
             let write_count = write_count.clone();
-            async move { write_until(&db, &stop, &write_count, writer, 100).await }
+            async move { write_until(&db, &stop, &write_count, writer, keys_per_writer).await }
         })
         .collect();
-    let written = futures::future::join_all(writers);
+    let writing = futures::future::join_all(writers);
     let killer = async {
         let seed = 7usize;
 
-        // Three rounds kill each store, and the placement driver, once.
+        // Three rounds kill each store once, in the order 1, 0, 2. The third round also restarts the
+        // placement driver.
         for round in 0..test_env::size(3_usize, 6) {
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             let victim = (seed + round * 5) % cluster.stores.len();
@@ -187,12 +197,12 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
         .await;
         stop.store(true, Ordering::Relaxed);
     };
-    let (written, ()) = tokio::join!(written, killer);
+    let (write_logs, ()) = tokio::join!(writing, killer);
     cluster.assert_alive();
-    let acknowledged = check_writers(&db, written).await;
+    let acknowledged = check_writers(&db, write_logs).await;
     assert!(acknowledged > 100, "only {acknowledged} keys were acknowledged");
     wait_for_full_coverage(&cluster).await;
-    // A new cluster has nine regions.
+    // A new cluster has nine regions, so a higher count shows that the writes caused a split.
     wait::until_async("regions split", WAIT_TIMEOUT, async || {
         regions(&cluster).await.len() > 9
     })
@@ -200,8 +210,9 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     println!("{acknowledged} keys, {} regions", regions(&cluster).await.len());
 }
 
-/// The client sends the write on a `BatchCommands` stream, whose responses cannot express an unknown outcome.
-/// The store must end the stream instead.
+/// A leader that has lost its quorum cannot know whether a write will commit. The client sends the write on a
+/// `BatchCommands` stream, whose responses cannot express an unknown outcome. The store must end the stream
+/// instead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_without_quorum_reports_an_unknown_outcome() {
     let mut cluster = Cluster::start(&Options::default());
@@ -216,18 +227,18 @@ async fn write_without_quorum_reports_an_unknown_outcome() {
             .unwrap();
         let key_with_keyspace_prefix = b"r\0\0\0k";
         let leader = pd.region(key_with_keyspace_prefix).await.unwrap().leader;
-        let mut others = pd.status().await.unwrap().stores;
-        others.retain(|store| Some(store.store) != leader);
-        let signal = |signal| {
+        let mut followers = pd.status().await.unwrap().stores;
+        followers.retain(|store| Some(store.store) != leader);
+        let signal_followers = |signal| {
             for (store, address) in cluster.stores.iter().zip(&cluster.store_addresses) {
-                if others.iter().any(|other| other.address == *address) {
+                if followers.iter().any(|follower| follower.address == *address) {
                     store.signal(signal);
                 }
             }
         };
-        signal(nix::sys::signal::SIGSTOP);
+        signal_followers(nix::sys::signal::SIGSTOP);
         let result = db.put(b"k", b"2", NO_TTL).await;
-        signal(nix::sys::signal::SIGCONT);
+        signal_followers(nix::sys::signal::SIGCONT);
         matches!(result, Err(Error::Unknown(message)) if message.contains("ended before the response"))
     })
     .await;

@@ -1,10 +1,15 @@
 //! Tests restoring the placement driver's records from an older backup while the stores keep their data.
+//!
+//! An orphan is a database that the stores hold but the restored records do not mention. An operator can
+//! adopt it under a name, or delete it.
 
 use chainfire_client::{Client, ClientConfig, KeyValue};
 use flaredb_client::wire::own::{AdoptOrphanRequest, ChangeRequest, CreateRequest, Database, DatabaseState};
 use flaredb_client::{Error, Pd, Raw, gateway, summary};
 
 use crate::common::{Cluster, Options, retry_transient, until};
+
+const NO_TTL: u64 = 0;
 
 async fn create(pd: &Pd, name: &str) -> Database {
     let request = CreateRequest {
@@ -16,9 +21,12 @@ async fn create(pd: &Pd, name: &str) -> Database {
     database
 }
 
+/// Opens `database` with a certificate for its `generation`. A revocation changes the generation, so a
+/// `Database` from before the revocation cannot be opened.
 async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
+    let project = None;
     let identity = cluster.identity(&gateway::client_identity(
-        None,
+        project,
         &database.name,
         database.generation,
     ));
@@ -28,7 +36,7 @@ async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
 
 async fn write_salary(cluster: &Cluster, database: &Database) {
     let raw = open(cluster, database).await.unwrap();
-    retry_transient(|| raw.put(b"salary", b"secret", 0))
+    retry_transient(|| raw.put(b"salary", b"secret", NO_TTL))
         .await
         .unwrap();
 }
@@ -38,7 +46,8 @@ async fn read_salary(cluster: &Cluster, database: &Database) -> Option<bytes::By
     retry_transient(|| raw.get(b"salary")).await.unwrap()
 }
 
-/// Returns the records as they would be in a backup made by a release without restore detection.
+/// Returns the records as they would be in a backup made by a release without restore detection. Such a
+/// backup has no restore record and no leader election keys, and its database records have fewer fields.
 async fn back_up_records(chainfire: &Client) -> Vec<KeyValue> {
     let mut records = chainfire.list("/flaredb/").await.unwrap().kvs;
     records.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
@@ -88,7 +97,7 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
         revoke_credentials: true,
         ..ChangeRequest::default()
     };
-    let renewed = retry_transient(|| pd.change_database(&revoke)).await.unwrap();
+    let old_after_revocation = retry_transient(|| pd.change_database(&revoke)).await.unwrap();
     let payroll = create(&pd, "payroll").await;
     let junk = create(&pd, "junk").await;
     write_salary(&cluster, &payroll).await;
@@ -107,17 +116,23 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     replace_records(&chainfire, &backup).await;
     cluster.pd.start();
 
-    // Creating a database works immediately after the restore, even with a store down.
+    // Creating a database works immediately after the restore, even with a store down. The new database
+    // reuses the name of a forgotten one, but gets a new keyspace and none of the data.
     let new_payroll = create(&pd, "payroll").await;
     assert!(new_payroll.keyspace > junk.keyspace);
     assert_eq!(read_salary(&cluster, &new_payroll).await, None);
+
+    // IDs and timestamps are not issued twice.
     assert!(retry_transient(|| pd.alloc_ids(1)).await.unwrap() > last_id);
     assert!(retry_transient(|| pd.timestamp()).await.unwrap() > last_timestamp);
+
+    // The revocation, which the backup lacks, still holds: only the newer certificate opens `old`.
     assert!(
         open(&cluster, &old).await.is_err(),
         "a revoked certificate must stay revoked"
     );
-    assert_eq!(read_salary(&cluster, &renewed).await, None);
+    assert_eq!(read_salary(&cluster, &old_after_revocation).await, None);
+
     assert!(
         open(&cluster, &junk).await.is_err(),
         "an orphan must not be served"
@@ -128,6 +143,8 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     check_orphans(&cluster, &pd, &payroll, &junk).await;
 }
 
+/// `payroll` and `junk` are the databases created after the backup. A new database has taken the name
+/// `payroll`.
 async fn check_orphans(cluster: &Cluster, pd: &Pd, payroll: &Database, junk: &Database) {
     // The databases that the backup lacks are orphans, which a tenant may not list.
     let orphans = retry_transient(|| pd.orphans()).await.unwrap().orphans;
@@ -184,6 +201,7 @@ async fn wait_for_all_reports(pd: &Pd) {
         "all stores have sent heartbeats and all regions are known",
         async || {
             let status = retry_transient(|| pd.status()).await.unwrap();
+            // `silent_s` is `None` until a store has sent its first heartbeat to this placement driver.
             let reporting = status.stores.iter().filter(|store| store.silent_s.is_some());
             let (_, covers_all_keys) = summary::regions(&status);
             reporting.count() == 4 && covers_all_keys

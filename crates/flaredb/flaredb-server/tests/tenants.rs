@@ -27,6 +27,7 @@ const SECRET: &str = "the neighbor's value";
 struct Keyspace {
     start: Bytes,
     end: Bytes,
+    /// The key `k` with the keyspace's prefix.
     key: Bytes,
     route: Route,
 }
@@ -34,7 +35,8 @@ struct Keyspace {
 impl Keyspace {
     async fn fill(cluster: &Cluster, database: &Raw, id: KeyspaceId, mode: Mode, value: &str) -> Self {
         let keys = database.kv(mode);
-        retry_transient(|| keys.set(b"k", Some(value.as_bytes()), 0))
+        let no_ttl = 0;
+        retry_transient(|| keys.set(b"k", Some(value.as_bytes()), no_ttl))
             .await
             .unwrap();
         let (start, end) = bounds(mode, id);
@@ -77,6 +79,7 @@ macro_rules! send {
     }};
 }
 
+/// Pairs of an RPC's name and its response as text.
 type Responses = Vec<(&'static str, String)>;
 
 /// Sends each kind of raw request for `key` to the region of `own`.
@@ -282,6 +285,8 @@ async fn tenant_cannot_reach_other_data_through_its_own_region() {
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
+
+    // Create the databases `own` and `other`, each with a raw and a transactional key.
     let pd = cluster.pd();
     let no_quota = 0;
     let own_id = KeyspaceId(
@@ -310,57 +315,64 @@ async fn tenant_cannot_reach_other_data_through_its_own_region() {
         )
         .unwrap()
     };
-    let tenant = connect("tenant/own", &cluster.store_addresses[0]);
+    let store_as_tenant = connect("tenant/own", &cluster.store_addresses[0]);
     let ts = retry_transient(|| pd.timestamp()).await.unwrap();
 
-    check_scans_stop_at_region_end(&tenant, &keyspaces, ts).await;
-    check_keys_outside_region_are_rejected(&tenant, &keyspaces, ts).await;
-    check_locks_cannot_reference_other_keyspace(&tenant, &keyspaces, ts).await;
+    check_scans_stop_at_region_end(&store_as_tenant, &keyspaces, ts).await;
+    check_keys_outside_region_are_rejected(&store_as_tenant, &keyspaces, ts).await;
+    check_locks_cannot_reference_other_keyspace(&store_as_tenant, &keyspaces, ts).await;
     metadata::lock_scan_stops_at_region_boundary(&cluster, &keyspaces, ts).await;
-    check_deletions_stop_at_keyspace_end(&tenant, &keyspaces).await;
+    check_deletions_stop_at_keyspace_end(&store_as_tenant, &keyspaces).await;
+
+    // None of these requests has changed the other tenant's data.
     for mode in [Mode::Raw, Mode::Txn] {
         let keys = other_database.kv(mode);
         assert_eq!(retry_transient(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
     }
 
-    let driver = connect("tenant/own", &cluster.pd_address);
+    let pd_as_tenant = connect("tenant/own", &cluster.pd_address);
     check_placement_driver_hides_other_tenant(
-        driver,
+        pd_as_tenant,
         (own_id, &keyspaces.own_raw),
         (other_id, &keyspaces.other_raw),
     )
     .await;
 
+    // The remaining checks need the IDs of the cluster and of its only store.
     let mut operator = PdClient::new(connect("operator/root", &cluster.pd_address));
     let stores = operator
         .get_all_stores(pdpb::GetAllStoresRequest::default())
         .await
         .unwrap()
         .into_inner();
-    let store = own::Sender {
+    let store_ids = own::Sender {
         cluster: stores.header.unwrap().cluster_id,
         store: stores.stores[0].id,
     };
-    metadata::safe_points_and_sizes_are_hidden_from_other_tenants(&cluster, store.store, ts).await;
-    check_store_cannot_impersonate(connect("service/flaredb", &cluster.store_addresses[0]), store).await;
+    metadata::safe_points_and_sizes_are_hidden_from_other_tenants(&cluster, store_ids.store, ts).await;
+    let store_as_peer = connect("service/flaredb", &cluster.store_addresses[0]);
+    check_store_cannot_impersonate(store_as_peer, store_ids).await;
 }
 
 /// A store's certificate is not enough to send messages on behalf of another cluster or another store.
+/// `receiver` holds the IDs of the store that `channel` leads to.
 async fn check_store_cannot_impersonate(channel: Channel, receiver: own::Sender) {
     let mut peer = PeerClient::new(channel);
     let anonymous = tokio_stream::iter([own::Frame::default()]);
     let error = peer.deliver(anonymous).await.unwrap_err();
     assert_eq!(error.message(), "the sender did not identify itself");
 
-    let other = receiver.store + 1;
+    let other_store = receiver.store + 1;
     // `cluster` and `store` are what the stream's sender claims to be. `from` is the author of its message.
     for (cluster, store, from, refusal) in [
-        (receiver.cluster, other, other, None),
+        // An honest sender is accepted.
+        (receiver.cluster, other_store, other_store, None),
+        // 0 is no valid store ID, and gets the same refusal as the receiver's own ID.
         (receiver.cluster, 0, 0, Some("the sender claims to be this store")),
         (
             receiver.cluster ^ 1,
-            other,
-            other,
+            other_store,
+            other_store,
             Some("the sender belongs to another cluster"),
         ),
         (
@@ -371,8 +383,8 @@ async fn check_store_cannot_impersonate(channel: Channel, receiver: own::Sender)
         ),
         (
             receiver.cluster,
-            other,
-            other + 1,
+            other_store,
+            other_store + 1,
             Some("a message of another store"),
         ),
     ] {
@@ -389,6 +401,7 @@ async fn check_store_cannot_impersonate(channel: Channel, receiver: own::Sender)
     }
 }
 
+/// Each scan covers both tenants' keyspaces, but must return only the sender's own value.
 async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
     let Keyspaces {
         own_raw,
@@ -461,6 +474,7 @@ async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces,
     check_content_read_stops_at_region_end(tenant, own_raw, other_raw).await;
 }
 
+/// Checks FlareDB's own `Content` service, which reads the content of a region from a given key on.
 async fn check_content_read_stops_at_region_end(tenant: &Channel, own_raw: &Keyspace, other_raw: &Keyspace) {
     for (start, expects_own_value) in [(&own_raw.start, true), (&other_raw.start, false)] {
         let region = &own_raw.route.region;
@@ -502,6 +516,7 @@ async fn check_keys_outside_region_are_rejected(tenant: &Channel, keyspaces: &Ke
     assert_key_refused(vec![split]);
 }
 
+/// A lock on the tenant's own key may not name another tenant's key as its primary or secondary.
 async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
     let Keyspaces {
         own_txn, other_txn, ..
@@ -561,6 +576,8 @@ async fn check_deletions_stop_at_keyspace_end(tenant: &Channel, keyspaces: &Keys
         other_txn,
     } = keyspaces;
     let mut store = TikvClient::new(tenant.clone());
+
+    // Destroying a range is refused unless the whole range is in the tenant's own keyspace.
     for (start, end, code) in [
         (&other_txn.start, &other_txn.end, Some(Code::PermissionDenied)),
         (&own_txn.start, &other_txn.end, Some(Code::InvalidArgument)),
@@ -571,15 +588,12 @@ async fn check_deletions_stop_at_keyspace_end(tenant: &Channel, keyspaces: &Keys
             start_key: start.clone(),
             end_key: end.clone(),
         };
-        assert_eq!(
-            store
-                .unsafe_destroy_range(request)
-                .await
-                .err()
-                .map(|status| status.code()),
-            code
-        );
+        let refusal = store.unsafe_destroy_range(request).await.err();
+        assert_eq!(refusal.map(|status| status.code()), code);
     }
+
+    // Deleting a range that reaches into the other keyspace is not refused. The caller checks afterwards that
+    // the other tenant's keys still exist.
     for (name, response) in [
         send!(
             store,
@@ -632,6 +646,7 @@ async fn check_placement_driver_hides_other_tenant(
         .map(|entry| entry.region.unwrap().id)
         .collect();
 
+    // Each request about a region or keyspace succeeds only for the tenant's own.
     for ((id, keyspace), is_own) in [(other, false), (own, true)] {
         let region_id = keyspace.route.region.id;
         assert_eq!(listed.contains(&region_id), is_own);

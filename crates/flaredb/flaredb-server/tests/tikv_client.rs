@@ -15,7 +15,7 @@ async fn upstream_integration_tests_pass() {
     }
     let program = build();
 
-    // Ten keys per region, as in the TiKV configuration that the client's own tests use.
+    // Run all tests but two with ten keys per region, as in the TiKV configuration of the client's own tests.
     let region_max_keys = 10;
     let split_first = true;
     let expected_passes = 25;
@@ -29,6 +29,7 @@ async fn upstream_integration_tests_pass() {
     )
     .await;
 
+    // Those two tests need larger regions.
     for test in [LARGE_BATCH_TEST, REVERSE_SCAN_TEST] {
         let region_max_keys = 10_000;
         let split_first = false;
@@ -58,14 +59,13 @@ async fn run_tests(
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let output = Command::new(program)
-        .args(filter_args)
-        .arg("--test-threads=1")
-        .env("PD_ADDRS", &cluster.pd_address)
-        .envs(split_first.then_some(("MULTI_REGION", "1")))
-        .stderr(Stdio::inherit())
-        .output()
-        .unwrap();
+    let mut command = Command::new(program);
+    command.args(filter_args).arg("--test-threads=1");
+    command.env("PD_ADDRS", &cluster.pd_address);
+    if split_first {
+        command.env("MULTI_REGION", "1");
+    }
+    let output = command.stderr(Stdio::inherit()).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     println!("{report}");
     cluster.assert_alive();
@@ -114,7 +114,8 @@ fn build() -> PathBuf {
         std::fs::write(source.join("Cargo.toml"), format!("{manifest}\n[workspace]\n")).unwrap();
     }
 
-    // Build the tests, and find their binary in cargo's JSON messages.
+    // Use Debian's OpenSSL if libssl-dev is installed, instead of building it from source.
+    let has_system_openssl = Path::new("/usr/include/openssl/ssl.h").exists();
     let build_messages = run_checked(
         cargo()
             .args([
@@ -129,12 +130,10 @@ fn build() -> PathBuf {
             .env("CARGO_TARGET_DIR", target.join("target"))
             .env("CARGO_PROFILE_DEV_DEBUG", "0")
             .env("CARGO_PROFILE_TEST_DEBUG", "0")
-            // Use Debian's OpenSSL if libssl-dev is installed, instead of building it from source.
-            .env(
-                "OPENSSL_NO_VENDOR",
-                u8::from(Path::new("/usr/include/openssl/ssl.h").exists()).to_string(),
-            ),
+            .env("OPENSSL_NO_VENDOR", if has_system_openssl { "1" } else { "0" }),
     );
+
+    // Find the test binary in cargo's JSON messages.
     let mut programs = build_messages.lines().filter_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
         if message["target"]["name"] != "integration_tests" {

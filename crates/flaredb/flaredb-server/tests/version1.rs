@@ -1,5 +1,8 @@
-//! Wire-level tests of API V1: any byte string is a valid key, region boundaries are translated to the
+//! Wire-level tests of TiKV's API V1: any byte string is a valid key, region boundaries are translated to the
 //! client's keys, and the certificate selects the database.
+//!
+//! An API V2 key starts with `r` (raw) or `x` (transactional) and a three-byte keyspace ID. V1 keys have no
+//! such prefix, so the placement driver has one V1 port for each of the two modes.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -39,6 +42,11 @@ const HIGH_SPLIT_KEY: &[u8] = b"x\0\0\0*id\0\xfe";
 /// A raw key that is also a valid memory-comparable encoding.
 const ENCODED_LOOKALIKE: &[u8] = b"u\0\0\0\0\0\0\0\xfe";
 
+/// What `V1Client::put` returns on success: an empty error message.
+const NO_ERROR: &str = "";
+const NO_QUOTA: u64 = 0;
+const NO_TTL: u64 = 0;
+
 fn address(cluster: &Cluster, mode: Mode) -> &str {
     match mode {
         Mode::Raw => &cluster.v1_raw_address,
@@ -52,11 +60,12 @@ async fn v1_clients_use_arbitrary_keys_in_their_own_database() {
     let raw = cluster.raw("operator/root", "DEFAULT").await;
     let request = CreateRequest {
         gc_life_time_s: 3_600,
-        ..create_request("shop", 0, 0)
+        ..create_request("shop", NO_QUOTA, NO_QUOTA)
     };
     let shop = create(&cluster.pd(), request).await;
     let tenant = client_identity_of(&shop);
     for mode in [Mode::Raw, Mode::Txn] {
+        // A client without a certificate gets DEFAULT, and the tenant's certificate selects `shop`.
         for (identity, keyspace) in [
             (None, DEFAULT),
             (Some(tenant.as_str()), KeyspaceId(shop.keyspace)),
@@ -66,16 +75,12 @@ async fn v1_clients_use_arbitrary_keys_in_their_own_database() {
             check_region_boundaries(&client, mode).await;
         }
 
-        // Programs of release 0.1.0 use the main port.
+        // Programs of release 0.1.0 use V1 on the main port. They see the same keys and the same three
+        // regions.
         let old = V1Client::connect(&cluster, &cluster.pd_address, mode, None).await;
-        assert_eq!(old.put(b"old", b"1").await, "");
-        assert_eq!(
-            retry_transient(|| async { raw.kv(mode).get(b"old").await })
-                .await
-                .unwrap()
-                .unwrap(),
-            "1"
-        );
+        assert_eq!(old.put(b"old", b"1").await, NO_ERROR);
+        let stored = retry_transient(|| async { raw.kv(mode).get(b"old").await }).await;
+        assert_eq!(stored.unwrap().unwrap(), "1");
         assert_eq!(old.regions().await.len(), 3);
     }
     check_wrong_port_is_reported(&cluster).await;
@@ -87,15 +92,17 @@ async fn v1_clients_use_arbitrary_keys_in_their_own_database() {
     cluster.assert_alive();
 }
 
-async fn check_arbitrary_keys(client: &V1Client, stored: &Raw, mode: Mode) {
-    let value = |key: &[u8]| Bytes::from(format!("{mode:?} {:?} {key:?}", stored.kv(mode).keyspace()));
+/// Writes [`KEYS`] through V1, and reads them back through V1 and through a V2 client of the same keyspace.
+async fn check_arbitrary_keys(client: &V1Client, v2_client: &Raw, mode: Mode) {
+    // Each value names its mode, keyspace and key, so that a mix-up shows.
+    let value = |key: &[u8]| Bytes::from(format!("{mode:?} {:?} {key:?}", v2_client.kv(mode).keyspace()));
     let expected: BTreeMap<Bytes, Bytes> = KEYS.iter().map(|key| (Bytes::from(*key), value(key))).collect();
     for (key, value) in &expected {
-        assert_eq!(client.put(key, value).await, "", "{key:?}");
+        assert_eq!(client.put(key, value).await, NO_ERROR, "{key:?}");
     }
     let expected = Vec::from_iter(expected);
     assert_eq!(client.all().await, expected);
-    assert_eq!(pairs(&stored.kv(mode), b"", b"").await, expected);
+    assert_eq!(pairs(&v2_client.kv(mode), b"", b"").await, expected);
 }
 
 /// Splits a region through the store and through the placement driver, then checks the boundaries from each
@@ -105,6 +112,8 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     let low = client.encode(LOW_SPLIT_KEY);
     let high = client.encode(HIGH_SPLIT_KEY);
     let unbounded = Bytes::new();
+
+    // Split through the store. The request's context is stale afterwards, because a split changes the epoch.
     let (store, stale_context) = retry_until_ok(|| async {
         let (mut store, context) = client.locate(LOW_SPLIT_KEY).await?;
         let request = kv::SplitRegionRequest {
@@ -145,6 +154,8 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
 /// Expects three regions, with the encoded boundaries `low` and `high` between them.
 async fn check_other_lookups_translate_boundaries(client: &V1Client, low: Bytes, high: Bytes) {
     let mut pd = client.pd.clone();
+
+    // The region before the last one is the middle region.
     let middle = pd
         .get_prev_region(client.lookup(HIGH_SPLIT_KEY))
         .await
@@ -154,28 +165,18 @@ async fn check_other_lookups_translate_boundaries(client: &V1Client, low: Bytes,
         .unwrap();
     assert_eq!(&middle.start_key, &low);
     assert_eq!(&middle.end_key, &high);
-    assert_eq!(
-        pd.get_prev_region(client.lookup(b"*id"))
-            .await
-            .unwrap()
-            .into_inner()
-            .region,
-        None
-    );
+
+    // `*id` is in the first region, which has no predecessor in the client's view.
+    let before_first = pd.get_prev_region(client.lookup(b"*id")).await.unwrap();
+    assert_eq!(before_first.into_inner().region, None);
+
     let request = pdpb::GetRegionByIdRequest {
         region_id: middle.id,
         ..Default::default()
     };
-    assert_eq!(
-        pd.get_region_by_id(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .region
-            .unwrap()
-            .start_key,
-        low
-    );
+    let by_id = pd.get_region_by_id(request).await.unwrap().into_inner();
+    assert_eq!(by_id.region.unwrap().start_key, low);
+
     let request = pdpb::BatchScanRegionsRequest {
         ranges: vec![pdpb::KeyRange {
             start_key: low.clone(),
@@ -208,12 +209,8 @@ async fn check_stale_request_gets_new_boundaries(
             ..Default::default()
         }),
     };
-    let error = match batch(store, vec![Some(request)])
-        .await
-        .unwrap()
-        .remove(0)
-        .unwrap()
-    {
+    let mut responses = batch(store, vec![Some(request)]).await.unwrap();
+    let error = match responses.remove(0).unwrap() {
         Response::RawGet(reply) => reply.region_error,
         Response::Get(reply) => reply.region_error,
         other => panic!("{other:?}"),
@@ -227,14 +224,10 @@ async fn check_stale_request_gets_new_boundaries(
 /// result.
 async fn check_wrong_port_is_reported(cluster: &Cluster) {
     let raw = V1Client::connect(cluster, &cluster.v1_txn_address, Mode::Raw, None).await;
-    assert!(
-        raw.locate(b"k")
-            .await
-            .unwrap_err()
-            .message()
-            .contains("v1_raw_port")
-    );
-    // The placement driver can decode this key, so it is the store that notices the wrong port.
+    let status = raw.locate(b"k").await.unwrap_err();
+    assert!(status.message().contains("v1_raw_port"));
+    // This raw key passes for an encoded transactional key at the placement driver, so it is the store that
+    // notices the wrong port.
     let (error, _) = raw.scan(ENCODED_LOOKALIKE).await.unwrap();
     assert!(error.unwrap().message.contains("v1_raw_port"));
     let txn = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Txn, None).await;
@@ -243,7 +236,7 @@ async fn check_wrong_port_is_reported(cluster: &Cluster) {
 
 async fn check_checksum(cluster: &Cluster) {
     let client = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
-    assert_eq!(client.put(b"1234", b"56789").await, "");
+    assert_eq!(client.put(b"1234", b"56789").await, NO_ERROR);
     let total = retry_until_ok(|| async {
         let (mut store, context) = client.locate(b"1").await?;
         let request = kv::RawChecksumRequest {
@@ -259,7 +252,8 @@ async fn check_checksum(cluster: &Cluster) {
     })
     .await;
 
-    // The published check value of CRC-64/XZ, which is that of "123456789".
+    // The checksum covers the key and then the value, here "123456789". This is the published check value of
+    // CRC-64/XZ for that text.
     assert_eq!(total.checksum, 0x995d_c9bb_df19_39fa);
     assert_eq!(total.total_kvs, 1);
     assert_eq!(total.total_bytes, 9);
@@ -280,7 +274,9 @@ async fn check_member_list_and_http_api(cluster: &Cluster) {
     check_http_api(&url);
 }
 
+/// Expects the three regions that [`check_region_boundaries`] leaves in the transactional keys of DEFAULT.
 fn check_http_api(url: &str) {
+    // Returns the JSON body, or else curl's error message, which contains the HTTP status.
     let get = |path: &str| {
         let mut curl = Command::new("curl");
         let output = curl
@@ -289,27 +285,31 @@ fn check_http_api(url: &str) {
             .unwrap();
         serde_json::from_slice::<Value>(&output.stdout).map_err(|_| String::from_utf8(output.stderr).unwrap())
     };
-    let hex = |key: &[u8]| {
+    let encoded_hex = |key: &[u8]| {
         flaredb_core::keys::encode(key)
             .iter()
             .map(|byte| format!("{byte:02X}"))
             .collect::<String>()
     };
-    let middle = get(&format!("region/key/{}?format=hex", hex(LOW_SPLIT_KEY))).unwrap();
+    let middle = get(&format!("region/key/{}?format=hex", encoded_hex(LOW_SPLIT_KEY))).unwrap();
     for (path, pointer, expected) in [
         ("health", "/0/health", Value::from(true)),
         ("members", "/leader/client_urls/0", url.into()),
         ("leader", "/name", "pd-1".into()),
         ("version", "/version", "v8.5.0".into()),
         ("stores", "/count", 3.into()),
-        // Only the operator sees sizes and counts.
+        // Only the operator sees a store's sizes and counts. This client has no certificate.
         ("stores", "/stores/0/status", serde_json::json!({})),
         ("cluster", "/max_peer_count", 3.into()),
         ("cluster/status", "/is_initialized", true.into()),
         ("config", "/replication/max-replicas", 3.into()),
         ("config/replicate", "/max-replicas", 3.into()),
         ("gc/safepoint", "/service_gc_safe_points", serde_json::json!([])),
-        ("regions", "/regions/1/start_key", hex(LOW_SPLIT_KEY).into()),
+        (
+            "regions",
+            "/regions/1/start_key",
+            encoded_hex(LOW_SPLIT_KEY).into(),
+        ),
         // The encoded key `s` lies between the two split keys.
         (
             "regions/key?key=s%00%00%00%00%00%00%00%F8&limit=1",
@@ -319,7 +319,7 @@ fn check_http_api(url: &str) {
         (
             &format!("region/id/{}", middle["id"]),
             "/end_key",
-            hex(HIGH_SPLIT_KEY).into(),
+            encoded_hex(HIGH_SPLIT_KEY).into(),
         ),
         (
             &format!("store/{}", middle["leader"]["store_id"]),
@@ -342,7 +342,8 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
     let config = chainfire_client::ClientConfig::new(vec![cluster.chainfire_address.clone()]);
     let chainfire = chainfire_client::Client::connect(&config, Some(identity)).unwrap();
 
-    // The storage format is version 2 only while a database has its own GC life time.
+    // An older release would ignore a database's own GC life time. The placement driver therefore marks its
+    // records as format 2 while a database has such a setting. Format 1 has no marker.
     let storage_format = async || {
         chainfire
             .get("/flaredb/v1/format")
@@ -353,6 +354,7 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
     assert_eq!(shop.gc_life_time_s, 3_600);
     assert_eq!(storage_format().await, Some("2".into()));
 
+    // Give the database a quota that it already exceeds, and the cluster's GC life time (0).
     let pd = cluster.pd();
     let tenant = client_identity_of(shop);
     let mut change = ChangeRequest {
@@ -363,6 +365,8 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
     };
     retry_transient(|| pd.change_database(&change)).await.unwrap();
     assert_eq!(storage_format().await, None);
+
+    // The quota stops V1 clients of both modes, and V2 clients.
     for mode in [Mode::Raw, Mode::Txn] {
         let client = V1Client::connect(cluster, address(cluster, mode), mode, Some(&tenant)).await;
         until("the database is full", async || {
@@ -375,13 +379,10 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
         Some(cluster.identity(&tenant)),
         KeyspaceId(shop.keyspace),
     );
-    assert!(
-        retry_transient(|| raw.put(b"more", b"1", 0))
-            .await
-            .unwrap_err()
-            .quota_exceeded()
-            .is_some()
-    );
+    let error = retry_transient(|| raw.put(b"more", b"1", NO_TTL))
+        .await
+        .unwrap_err();
+    assert!(error.quota_exceeded().is_some());
 
     // A client with revoked credentials fails when it connects.
     change.revoke_credentials = true;

@@ -23,6 +23,10 @@ use test_env::wait;
 
 const KEYS: usize = 12;
 const VERSIONS: usize = 12;
+/// A lock TTL that outlasts the test.
+const LONG_LOCK_TTL_MS: u64 = 600_000;
+/// A lock TTL that expires before garbage collection reaches the lock.
+const SHORT_LOCK_TTL_MS: u64 = 100;
 
 /// Committed values by key and commit timestamp. `None` is a deletion.
 type History = BTreeMap<String, BTreeMap<u64, Option<Bytes>>>;
@@ -40,41 +44,53 @@ async fn old_versions_are_collected_without_affecting_readers() {
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let db = Txn::new(&cluster);
 
-    // A long-running transaction that outlives all the others. It must still be able to read its snapshot.
+    // Start a transaction on the key `r` that stays open while all the others run. It must still be able to
+    // read its snapshot afterwards.
     let long_txn_ts = db.now().await;
-    assert_eq!(db.prewrite(&put("r", "1"), "r", long_txn_ts, 600_000).await, []);
+    assert_eq!(
+        db.prewrite(&put("r", "1"), "r", long_txn_ts, LONG_LOCK_TTL_MS)
+            .await,
+        []
+    );
 
+    // Write many versions, and wait until the regions have reported most of them.
     let history = write_history(&db).await;
     wait_for_version_count(&cluster, |versions| versions > (KEYS * VERSIONS / 2) as u64).await;
 
     // Simulate a client that crashed after committing only the primary key of its transaction.
     let start = db.now().await;
     for key in ["half-a", "half-b"] {
-        assert_eq!(db.prewrite(&put(key, "x"), "half-a", start, 100).await, []);
+        assert_eq!(
+            db.prewrite(&put(key, "x"), "half-a", start, SHORT_LOCK_TTL_MS)
+                .await,
+            []
+        );
     }
-    let half_commit_ts = db.now().await;
-    assert_eq!(db.commit("half-a", start, half_commit_ts).await, None);
+    let last_commit_ts = db.now().await;
+    assert_eq!(db.commit("half-a", start, last_commit_ts).await, None);
 
     // The safe point advances, but collection stops short of the long-running transaction.
-    let last_commit_ts = half_commit_ts;
     let keyspace = wait_for_keyspace(&cluster, |status| {
         status.safe_point > last_commit_ts && status.settled > 0
     })
     .await;
     assert!(keyspace.settled < long_txn_ts, "{keyspace:?}");
     assert!(read_safe_point_like_client_go(&cluster).await > last_commit_ts);
+    // The transaction's snapshot precedes the history, so it has none of the keys.
     for key in history.keys() {
         assert_eq!(db.get(key, long_txn_ts).await, Ok(None));
     }
-    let end = db.now().await;
-    assert_eq!(db.commit("r", long_txn_ts, end).await, None);
 
-    wait_for_keyspace(&cluster, |status| status.settled > end).await;
+    // Once the transaction has committed, collection passes it.
+    let long_txn_commit_ts = db.now().await;
+    assert_eq!(db.commit("r", long_txn_ts, long_txn_commit_ts).await, None);
+    wait_for_keyspace(&cluster, |status| status.settled > long_txn_commit_ts).await;
 
     // At most one version of each key remains, plus those of `r`, `half-a` and `half-b`.
     wait_for_version_count(&cluster, |versions| versions <= KEYS as u64 + 3).await;
     let now = db.now().await;
     check_only_newest_versions_remain(&db, &history, long_txn_ts, now).await;
+    // The crashed client's transaction is complete: its second key has the committed value.
     assert_eq!(db.get("half-b", now).await.unwrap().as_deref(), Some(&b"x"[..]));
     cluster.assert_alive();
     check_service_safe_point(&cluster, &db).await;
@@ -94,10 +110,8 @@ async fn write_history(db: &Txn) -> History {
                 put(&key, &value)
             };
             let commit_ts = db.write(mutation).await;
-            history
-                .entry(key)
-                .or_default()
-                .insert(commit_ts, (!is_delete).then(|| value.into()));
+            let stored_value: Option<Bytes> = if is_delete { None } else { Some(value.into()) };
+            history.entry(key).or_default().insert(commit_ts, stored_value);
         }
     }
     history
@@ -110,20 +124,19 @@ async fn check_only_newest_versions_remain(db: &Txn, history: &History, old_ts: 
 
         // A read at an old timestamp returns the correct result until the region has been collected, and an
         // error after that.
-        let rejection = wait::until_async(&format!("`{key}` is collected"), WAIT_TIMEOUT, async || match db
-            .get(key, old_ts)
-            .await
-        {
-            Ok(stored) => {
-                assert_eq!(stored, None, "{key}");
-                None
+        let rejection = wait::until_async(&format!("`{key}` is collected"), WAIT_TIMEOUT, async || {
+            let result = db.get(key, old_ts).await;
+            if let Ok(stored) = &result {
+                assert_eq!(*stored, None, "{key}");
             }
-            Err(rejection) => Some(rejection),
+            result.err()
         })
         .await;
         assert!(rejection.abort.contains("too old"), "{rejection:?}");
-        let rejection = db.prewrite(&put(key, "late"), key, old_ts, 1_000).await;
-        assert!(rejection[0].abort.contains("too old"), "{rejection:?}");
+
+        // A write at the old timestamp is rejected too.
+        let errors = db.prewrite(&put(key, "late"), key, old_ts, 1_000).await;
+        assert!(errors[0].abort.contains("too old"), "{errors:?}");
         assert_eq!(&db.get(key, now).await.unwrap(), newest, "{key}");
     }
 }
@@ -151,6 +164,7 @@ async fn read_safe_point_like_client_go(cluster: &Cluster) -> u64 {
 /// Checks that a service safe point keeps old versions readable until the service releases it.
 async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
     let old_commit_ts = db.write(put("k00", "old")).await;
+    // Sets the safe point of the service `backup` for `ttl` seconds. Returns the lowest safe point in effect.
     let update_safe_point = |ttl, safe_point| {
         let identity = cluster.identity("tenant/a");
         let connection = channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap();
@@ -172,10 +186,12 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
             retry_transient(send).await.unwrap().into_inner().min_safe_point
         }
     };
+
+    // Hold the old version, and overwrite it.
     assert_eq!(update_safe_point(600, old_commit_ts).await, old_commit_ts);
     db.write(put("k00", "new")).await;
 
-    // Wait for twice the GC life time.
+    // After twice the GC life time, the old version is still there.
     wait::until_async("six seconds pass", WAIT_TIMEOUT, async || {
         physical_ms(db.now().await) >= physical_ms(old_commit_ts) + 6_000
     })
@@ -192,7 +208,8 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
     );
 
     // A service cannot move the safe point back to versions that are already collected.
-    assert!(update_safe_point(600, 1).await > 1);
+    let collected_ts = 1;
+    assert!(update_safe_point(600, collected_ts).await > collected_ts);
     // A TTL of 0 releases the service safe point.
     update_safe_point(0, 0).await;
     wait_for_keyspace(cluster, |status| status.settled > old_commit_ts).await;
@@ -218,12 +235,13 @@ async fn wait_for_version_count(cluster: &Cluster, reached: impl Fn(u64) -> bool
     let pd = cluster.pd();
     wait::until_async("the number of versions", WAIT_TIMEOUT, async || {
         let status = retry_transient(|| pd.status()).await.unwrap();
-        let version_count = |region: &RegionStatus| {
+        let is_transactional = |region: &&RegionStatus| {
             let decoded = Region::decode(region.region.clone()).unwrap();
-            let (mode, _) = decoded.keyspace()?;
-            (mode == Mode::Txn).then_some(region.keys)
+            matches!(decoded.keyspace(), Some((Mode::Txn, _)))
         };
-        let versions = status.regions.iter().filter_map(version_count).sum();
+        // A transactional region counts each version as a key.
+        let txn_regions = status.regions.iter().filter(is_transactional);
+        let versions = txn_regions.map(|region| region.keys).sum();
         wait::require(reached(versions), || format!("{versions} versions"))
     })
     .await;

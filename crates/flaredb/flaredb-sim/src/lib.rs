@@ -55,6 +55,8 @@ impl Bug {
             Bug::Machine(PlantedBug::AppliedFirst) => "applied-first",
             Bug::Machine(PlantedBug::HalfSnapshot) => "half-snapshot",
             Bug::Machine(PlantedBug::UnsyncedRestore) => "unsynced-restore",
+            // The remaining bugs of the state machine need merges or transactions, so `ALL` leaves them to
+            // the simulation in `stores`.
             Bug::Machine(PlantedBug::ForgottenMerge) => "forgotten-merge",
             Bug::Machine(PlantedBug::ReadPastLocks) => stores::Bug::ReadPastLocks.name(),
             Bug::Machine(PlantedBug::CommitInThePast) => stores::Bug::CommitInThePast.name(),
@@ -168,6 +170,7 @@ impl StateMachine for JournaledMachine {
         self.inner.applied_index()
     }
 
+    /// Responds to each entry with one byte: 1 if it holds a command that took effect, and otherwise 0.
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let mut commands = Vec::new();
         for entry in entries {
@@ -183,6 +186,7 @@ impl StateMachine for JournaledMachine {
         let mut journal = shared_journal.lock();
         let mut responses = Vec::new();
         for ((entry, command), store_response) in entries.iter().zip(commands).zip(store_responses) {
+            // Entries without a command get an arbitrary fixed hash for each kind.
             let content_hash = match entry.payload {
                 Payload::Command(bytes) => crc32fast::hash(bytes),
                 Payload::Noop => 1,
@@ -192,7 +196,8 @@ impl StateMachine for JournaledMachine {
             let mut succeeded = false;
             if let Some(command) = command {
                 journal.record_op(self.node, command.op(), entry.index);
-                succeeded = simulation::took_effect(&store_response, matches!(command, Command::Cas { .. }))?;
+                let is_swap = matches!(command, Command::Cas { .. });
+                succeeded = simulation::took_effect(&store_response, is_swap)?;
             }
             journal.record_state(self.node, entry.index, mix(entry.index, u64::from(succeeded)));
             responses.push(Bytes::copy_from_slice(&[u8::from(succeeded)]));

@@ -258,41 +258,36 @@ impl ImportKeys {
 impl DnsClient {
     /// Starts an algorithm rollover, unless the zone already uses this algorithm or is changing to it.
     pub async fn set_algorithm(&self, zone: &str, algorithm: Algorithm) -> Result<DnssecStatus, RestError> {
-        let request = self
-            .rest
-            .request(Method::PUT, &format!("{}/dnssec/algorithm", zone_path(zone)));
+        let path = format!("{}/dnssec/algorithm", zone_path(zone));
+        let request = self.rest.request(Method::PUT, &path);
         self.rest.json(request.json(&SetAlgorithm { algorithm })).await
     }
 
     /// Exports a zone's keys, including the private keys.
     pub async fn export_keys(&self, zone: &str) -> Result<ExportedKeys, RestError> {
-        let request = self
-            .rest
-            .request(Method::POST, &format!("{}/dnssec/export", zone_path(zone)));
+        let path = format!("{}/dnssec/export", zone_path(zone));
+        let request = self.rest.request(Method::POST, &path);
         self.rest.json(request).await
     }
 
     /// Adds keys to a zone, and starts signing the zone if it is unsigned.
     pub async fn import_keys(&self, zone: &str, keys: &ImportKeys) -> Result<DnssecStatus, RestError> {
-        let request = self
-            .rest
-            .request(Method::POST, &format!("{}/dnssec/keys", zone_path(zone)));
+        let path = format!("{}/dnssec/keys", zone_path(zone));
+        let request = self.rest.request(Method::POST, &path);
         self.rest.json(request.json(keys)).await
     }
 
     /// Returns the DNSSEC state of a signed zone.
     pub async fn dnssec_status(&self, zone: &str) -> Result<DnssecStatus, RestError> {
-        let request = self
-            .rest
-            .request(Method::GET, &format!("{}/dnssec", zone_path(zone)));
+        let path = format!("{}/dnssec", zone_path(zone));
+        let request = self.rest.request(Method::GET, &path);
         self.rest.json(request).await
     }
 
     /// Sets how a signed zone proves that a name does not exist.
     pub async fn set_denial(&self, zone: &str, denial: &Denial) -> Result<DnssecStatus, RestError> {
-        let request = self
-            .rest
-            .request(Method::PUT, &format!("{}/dnssec/denial", zone_path(zone)));
+        let path = format!("{}/dnssec/denial", zone_path(zone));
+        let request = self.rest.request(Method::PUT, &path);
         self.rest.json(request.json(denial)).await
     }
 }

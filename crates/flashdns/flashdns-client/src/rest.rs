@@ -55,18 +55,15 @@ impl DnsClient {
 
     /// Creates a secondary zone, which is transferred from external primaries.
     pub async fn create_zone(&self, zone: &NewZone) -> Result<Zone, RestError> {
-        self.rest
-            .json(self.rest.request(Method::POST, "/v1/zones").json(zone))
-            .await
+        let request = self.rest.request(Method::POST, "/v1/zones");
+        self.rest.json(request.json(zone)).await
     }
 
     /// Deletes a primary or a secondary zone.
     pub async fn delete_zone(&self, zone: &str) -> Result<(), RestError> {
         let path = format!("/v1/zones/{}", crate::zone_segment(zone));
-        self.rest
-            .body(self.rest.request(Method::DELETE, &path))
-            .await
-            .map(|_| ())
+        self.rest.body(self.rest.request(Method::DELETE, &path)).await?;
+        Ok(())
     }
 
     /// Exports a zone's stored records as a zone file.
@@ -82,18 +79,15 @@ impl DnsClient {
 
     /// Creates a TSIG key. The response contains its secret.
     pub async fn create_key(&self, key: &NewKey) -> Result<CreatedTsigKey, RestError> {
-        self.rest
-            .json(self.rest.request(Method::POST, "/v1/keys").json(key))
-            .await
+        let request = self.rest.request(Method::POST, "/v1/keys");
+        self.rest.json(request.json(key)).await
     }
 
     /// Deletes a TSIG key.
     pub async fn delete_key(&self, name: &str) -> Result<(), RestError> {
         let path = format!("/v1/keys/{}", segment(name));
-        self.rest
-            .body(self.rest.request(Method::DELETE, &path))
-            .await
-            .map(|_| ())
+        self.rest.body(self.rest.request(Method::DELETE, &path)).await?;
+        Ok(())
     }
 
     /// Returns up to `limit` changes to a zone's records, newest first. If `before` is set, only changes
@@ -139,30 +133,22 @@ impl DnsClient {
     /// Starts unsigning a zone. With `force`, the zone is unsigned immediately.
     pub async fn unsign_zone(&self, zone: &str, force: bool) -> Result<(), RestError> {
         let request = self.rest.request(Method::DELETE, &dnssec_path(zone));
-        self.rest
-            .body(request.query(&[("force", force)]))
-            .await
-            .map(|_| ())
+        self.rest.body(request.query(&[("force", force)])).await?;
+        Ok(())
     }
 
     /// Starts a key rollover by creating a successor to the active key.
     pub async fn roll_key(&self, zone: &str, role: KeyRole) -> Result<SignedZone, RestError> {
         let path = format!("{}/rolls", dnssec_path(zone));
-        self.rest
-            .json(
-                self.rest
-                    .request(Method::POST, &path)
-                    .json(&KeyRolloverRequest { role }),
-            )
-            .await
+        let request = self.rest.request(Method::POST, &path);
+        self.rest.json(request.json(&KeyRolloverRequest { role })).await
     }
 
     /// Reports the key tag of the DS record in the parent zone. `None` means that the DS has been removed.
     pub async fn ds_seen(&self, zone: &str, tag: Option<u16>) -> Result<SignedZone, RestError> {
         let path = format!("{}/ds", dnssec_path(zone));
-        self.rest
-            .json(self.rest.request(Method::PUT, &path).json(&DsSeen { tag }))
-            .await
+        let request = self.rest.request(Method::PUT, &path);
+        self.rest.json(request.json(&DsSeen { tag })).await
     }
 
     /// Replaces a zone's stored records with those of a zone file. With `dry_run`, only reports what would

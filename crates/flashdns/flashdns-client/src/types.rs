@@ -1,5 +1,7 @@
-//! Request and response types of the REST API. The field `copy` describes a secondary zone, `passed_over`
-//! means skipped, and `leaving` means that a zone is being unsigned.
+//! Request and response types of the REST API.
+//!
+//! Three field names are fixed by the wire format and need a translation: `copy` describes a secondary zone,
+//! `passed_over` means skipped, and `leaving` means that a zone is being unsigned.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};

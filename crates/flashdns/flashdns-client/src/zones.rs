@@ -1,4 +1,7 @@
 //! Wire types and client methods for primary and secondary zones.
+//!
+//! A guest is a project's VM. The permission `dns.zone.approve` "at the root" is held for the whole cluster,
+//! not for one project. A TSIG key that is `listed_only` grants nothing until a zone lists it.
 
 use hearth_service::rest::RestError;
 use hearth_types::Name;
@@ -59,6 +62,8 @@ pub struct ZoneDetails {
     /// Whether the zone is signed with DNSSEC.
     #[serde(default)]
     pub signed: bool,
+    // A secondary zone has two fields: `copy` for the transfers from its primaries, and `secondary` for the
+    // transfers and notifications that this server sends.
     /// Configuration and status of a secondary zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<SecondaryZoneStatus>,

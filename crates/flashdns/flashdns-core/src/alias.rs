@@ -5,7 +5,8 @@
 //! resolves it and repeats the query with the addresses.
 //!
 //! A guest is a tenant's VM, which sees only some names of the main tree (the cluster's built-in zones). Each
-//! primary zone has a tree of its own.
+//! primary zone has a tree of its own. Any tenant can create a primary zone of any name, but clients that use
+//! this server as their resolver see the zone only once an operator has approved it.
 
 use std::{cell::OnceCell, net::IpAddr};
 
@@ -47,12 +48,18 @@ impl Addresses {
     /// Returns the addresses in sorted order, or `None` if the lookup failed.
     #[must_use]
     pub fn to_vec(&self) -> Option<Vec<IpAddr>> {
-        let address = |data: &[u8]| {
-            let v4 = <[u8; 4]>::try_from(data).map(IpAddr::from);
-            v4.or_else(|_| <[u8; 16]>::try_from(data).map(IpAddr::from)).ok()
-        };
-        let rdatas = Node::from_row(&self.row).sets().flat_map(Set::rdatas);
-        self.is_resolved.then(|| rdatas.filter_map(address).collect())
+        if !self.is_resolved {
+            return None;
+        }
+        let mut addresses = Vec::new();
+        for rdata in Node::from_row(&self.row).sets().flat_map(Set::rdatas) {
+            if let Ok(v4) = <[u8; 4]>::try_from(rdata) {
+                addresses.push(IpAddr::from(v4));
+            } else if let Ok(v6) = <[u8; 16]>::try_from(rdata) {
+                addresses.push(IpAddr::from(v6));
+            }
+        }
+        Some(addresses)
     }
 
     pub(crate) fn failed() -> Self {
@@ -94,15 +101,16 @@ impl<'a> Responder<'_, 'a> {
         if !matches!(self.question.rtype, Rtype::A | Rtype::AAAA) {
             return None;
         }
-        // The name's own records of the queried type take precedence.
         let alias = node.set(Rtype::ALIAS)?;
+        // The name's own records of the queried type take precedence.
         if node.set(self.question.rtype).is_some() {
             return None;
         }
         let signing = self.signature_source(step);
 
-        // The target of an ALIAS at a name that all tenants share was chosen by the owner of the shared zone,
-        // so it is resolved without the guest's visibility restrictions.
+        // An ALIAS at a name that all tenants see was set up by the owner of the shared zone, so its target
+        // is resolved without restrictions. Any other target is resolved as the guest sees it. That needs
+        // `viewer.guest`, which is always the sender; `self.guest` is `None` within a primary zone.
         let is_shared_name = self.guest.is_some_and(|guest| {
             guest.is_common(step.lower()) || self.snapshot.shared_names.contains_key(step.lower())
         });
@@ -125,16 +133,21 @@ impl<'a> Responder<'_, 'a> {
 
     /// Switches to the tree that has the target of an ALIAS. `alias_tree` is the tree of the ALIAS itself.
     ///
-    /// A target in another tree is looked up as for a recursive client, which sees only approved zones.
-    /// Otherwise any tenant could capture the target by creating a zone of that name.
+    /// A target in the ALIAS's own zone stays there. Any other target is looked up as for a recursive client,
+    /// which sees only approved zones. Otherwise any tenant could capture the target by creating a zone of
+    /// that name.
     fn switch_to_target_tree(&mut self, target: &[u8], alias_tree: &'a Snapshot, guest: Option<&'a Guest>) {
-        let mut viewer = self.viewer;
         let is_ds_query = false;
-        let visible_zone = self.main.primary_for(target, is_ds_query, viewer);
-        viewer.audience = viewer.audience.max(Audience::Recursive);
-        let primary = visible_zone
-            .filter(|zone| std::ptr::eq(&zone.tree, alias_tree))
-            .or_else(|| self.main.primary_for(target, is_ds_query, viewer));
+        let visible_zone = self.main.primary_for(target, is_ds_query, self.viewer);
+        let is_in_own_zone = visible_zone.is_some_and(|zone| std::ptr::eq(&zone.tree, alias_tree));
+        let primary = if is_in_own_zone {
+            visible_zone
+        } else {
+            // A client of a wider audience sees fewer zones.
+            let mut recursive_viewer = self.viewer;
+            recursive_viewer.audience = recursive_viewer.audience.max(Audience::Recursive);
+            self.main.primary_for(target, is_ds_query, recursive_viewer)
+        };
         self.snapshot = primary.map_or(self.main, |zone| &zone.tree);
         // Only the main tree hides single names from a guest.
         self.guest = if primary.is_some() { None } else { guest };
@@ -156,12 +169,11 @@ impl<'a> Responder<'_, 'a> {
                 break;
             };
             self.switch_to_target_tree(name, alias_tree, guest);
-            // A delegated name is external, like a name outside every zone. DNAMEs are not followed.
-            let step = self.lookup(name).filter(|step| step.walk.cut.is_none());
+            let step = self.lookup(name);
             let node = match &step {
-                Some(step) if step.walk.dname.is_some() => None,
-                Some(step) => step.walk.exact.or_else(|| self.wildcard(step)),
-                None => self.external_node(name)?,
+                // The name is in a zone of this server, and not delegated.
+                Some(step) if step.walk.cut.is_none() => self.local_node(step),
+                _ => Some(self.external_node(name)?),
             };
             let Some(node) = node else { break };
             if let Some(mut set) = node.set(qtype) {
@@ -177,12 +189,21 @@ impl<'a> Responder<'_, 'a> {
         Ok(None)
     }
 
+    /// Returns the records of a target in one of this server's zones, or `None` if the name does not exist.
+    /// DNAMEs are not followed, so a name below one counts as not existing.
+    fn local_node(&self, step: &ChainStep<'a>) -> Option<Node<'a>> {
+        if step.walk.dname.is_some() {
+            return None;
+        }
+        step.walk.exact.or_else(|| self.wildcard(step))
+    }
+
     /// Returns the records of an external target. If it is not resolved yet, records its name for the caller
     /// and fails.
-    fn external_node(&self, name: &[u8]) -> Result<Option<Node<'a>>, AnswerError> {
+    fn external_node(&self, name: &[u8]) -> Result<Node<'a>, AnswerError> {
         match self.external_target {
             ExternalTarget::Resolved(addresses) if addresses.is_resolved => {
-                Ok(Some(Node::from_row(&addresses.row)))
+                Ok(Node::from_row(&addresses.row))
             }
             ExternalTarget::Pending(cell) => {
                 if let Ok(name) = DnsName::from_wire(name) {

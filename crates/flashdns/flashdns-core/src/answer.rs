@@ -4,7 +4,8 @@
 //! zones, RFC 4035, section 3.1, and RFC 9824 apply as well (see `proof`).
 //!
 //! A guest is a tenant's VM, which sees only some of the names (see `guest`). The main tree holds the
-//! cluster's built-in zones, and every other zone has a tree of its own (see `primary`).
+//! cluster's built-in zones, and every other zone has a tree of its own (see `primary`). Each tree is a
+//! `Snapshot`. Names are in wire form, so a suffix of a name is given by the byte offset at which it starts.
 
 use std::cell::OnceCell;
 
@@ -62,7 +63,8 @@ pub struct QueryContext<'c> {
     pub now_s: u64,
     /// The guest that sent the query. Other clients (`None`) see everything except names in private networks.
     pub guest: Option<&'c Guest>,
-    /// The client may use this server as its resolver. Its queries with RD set see only approved primary zones.
+    /// The client may use this server as its resolver. Its queries with RD set then see only those primary
+    /// zones that an operator has approved, so that a tenant's zone cannot shadow a name on the Internet.
     pub may_recurse: bool,
     /// The resolution state of an external ALIAS target.
     pub external_target: ExternalTarget<'c>,
@@ -82,7 +84,8 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
         may_recurse: false,
         external_target: ExternalTarget::Unavailable,
     };
-    answer_with_context(snapshot, query, &context, out).0
+    let (outcome, _has_valid_cookie) = answer_with_context(snapshot, query, &context, out);
+    outcome
 }
 
 /// Like [`answer()`], with a full context. Also returns whether the client sent a valid server cookie, which
@@ -93,44 +96,61 @@ pub fn answer_with_context(
     context: &QueryContext<'_>,
     out: &mut Vec<u8>,
 ) -> (Outcome, bool) {
+    const NO_VALID_COOKIE: bool = false;
     out.clear();
     let Some((id, flags)) = message::header(query) else {
-        return (Outcome::NoReply, false);
+        return (Outcome::NoReply, NO_VALID_COOKIE);
     };
     if flags.is_response() {
-        return (Outcome::NoReply, false);
+        return (Outcome::NoReply, NO_VALID_COOKIE);
     }
 
+    // Reject other opcodes and malformed queries. These responses have no records, so they fit the smallest
+    // size limit.
     let reply = |rcode, rtype| Outcome::Reply { rcode, rtype };
-    // A response without records fits every transport.
-    let plain_limit = PLAIN_UDP_REPLY;
+    let no_edns = None;
     let is_standard_query = flags.opcode() == 0;
     if !is_standard_query {
-        Writer::new(out, plain_limit, id, flags, None, None).finish(rcode::NOTIMP);
-        return (reply(rcode::NOTIMP, None), false);
+        let no_question = None;
+        Writer::new(out, PLAIN_UDP_REPLY, id, flags, no_question, no_edns).finish(rcode::NOTIMP);
+        return (reply(rcode::NOTIMP, None), NO_VALID_COOKIE);
     }
     let (question, edns) = match message::body(query) {
         Ok(parts) => parts,
+        // The response repeats the question if that much could be parsed.
         Err(question) => {
-            Writer::new(out, plain_limit, id, flags, question, None).finish(rcode::FORMERR);
-            return (reply(rcode::FORMERR, question.map(|q| q.rtype)), false);
+            Writer::new(out, PLAIN_UDP_REPLY, id, flags, question, no_edns).finish(rcode::FORMERR);
+            let rtype = question.map(|question| question.rtype);
+            return (reply(rcode::FORMERR, rtype), NO_VALID_COOKIE);
         }
     };
 
+    // Cookies apply only if the client sent one and this server has them enabled.
+    let cookie_option = edns.and_then(|edns| edns.cookie);
+    let mut has_valid_cookie = false;
+    let mut response_cookie = None;
+    if let Some(option) = cookie_option
+        && let Some(cookies) = context.cookies
+    {
+        has_valid_cookie = cookies.is_valid(option);
+        response_cookie = Some(cookies.response_cookie(option));
+    }
+
     // Start the response within the size limit of the client.
-    let cookie = edns.and_then(|edns| edns.cookie).zip(context.cookies);
-    let has_valid_cookie = cookie.is_some_and(|(option, cookies)| cookies.is_valid(option));
     let limit = response_size_limit(context.transport, edns)
         .saturating_sub(context.reserved_bytes)
         .max(MIN_RESPONSE_LIMIT);
-    let writer = Writer::new(out, limit, id, flags, Some(question), edns)
-        .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
+    let writer = Writer::new(out, limit, id, flags, Some(question), edns).with_cookie(response_cookie);
 
     // Choose the tree that answers this client.
     let synthesized_names = SynthesizedNames::default();
-    let viewer = Viewer::new(context.guest, context.may_recurse && flags.has(Flags::RD));
-    let primary = snapshot.primary_for(question.name, question.rtype == Rtype::DS, viewer);
+    let is_recursive = context.may_recurse && flags.has(Flags::RD);
+    let viewer = Viewer::new(context.guest, is_recursive);
+    let is_ds_query = question.rtype == Rtype::DS;
+    let primary = snapshot.primary_for(question.name, is_ds_query, viewer);
     let tree = primary.map_or(snapshot, |zone| &zone.tree);
+
+    // Only a DNSSEC query needs the tree's precomputed signatures.
     let dnssec_ok = edns.is_some_and(|edns| edns.dnssec_ok);
     let rendered = match &tree.rendered {
         Some(cache) if dnssec_ok => Some(cache.load()),
@@ -192,6 +212,7 @@ pub(crate) enum AnswerError {
 pub(crate) struct Responder<'o, 'a> {
     /// The main tree, which also holds the index of primary zones.
     pub(crate) main: &'a Snapshot,
+    /// The client, as far as it decides which primary zones are visible.
     pub(crate) viewer: Viewer<'a>,
     /// The tree that answers the query: the main tree or a primary zone's.
     pub(crate) snapshot: &'a Snapshot,
@@ -207,6 +228,8 @@ pub(crate) struct Responder<'o, 'a> {
     /// Whether the query has the DO bit.
     pub(crate) dnssec_ok: bool,
     pub(crate) now_s: u64,
+    /// The guest for which single names of `snapshot` are hidden. `None` in a primary zone's tree, even if
+    /// the client is a guest.
     pub(crate) guest: Option<&'a Guest>,
     pub(crate) external_target: ExternalTarget<'a>,
 }
@@ -257,8 +280,11 @@ impl<'a> Responder<'_, 'a> {
         if self.question.class != CLASS_IN {
             return rcode::REFUSED;
         }
+
+        // Write the records. After a failure, keep what fits or take everything back.
         let start = self.writer.mark();
-        let (rcode, result) = self.follow_chain(edns.is_some_and(|edns| edns.compact_ok));
+        let compact_ok = edns.is_some_and(|edns| edns.compact_ok);
+        let (rcode, result) = self.follow_chain(compact_ok);
         match result.and_then(|()| self.prove_expansions()) {
             Ok(()) => rcode,
             Err(AnswerError::Truncated) => {
@@ -276,26 +302,30 @@ impl<'a> Responder<'_, 'a> {
     /// Follows CNAMEs and DNAMEs from the query name to the end of the chain. It stays within one zone; the
     /// client must query a target in another zone itself.
     ///
-    /// `compact_ok` is the query's CO bit: the client accepts NXDOMAIN with a compact denial.
+    /// `compact_ok` is the query's CO bit: the client accepts NXDOMAIN with a compact denial. Returns the
+    /// response code, and whether the records could be written.
     fn follow_chain(&mut self, compact_ok: bool) -> (u16, Result<(), AnswerError>) {
         let mut name = self.question.name;
-        let mut zone: Option<Node<'a>> = None;
+        let mut chain_zone: Option<Node<'a>> = None;
         let mut seen: [&[u8]; MAX_CNAME_CHAIN] = [&[]; MAX_CNAME_CHAIN];
         for depth in 0..MAX_CNAME_CHAIN {
+            let is_query_name = depth == 0;
             let Some(step) = self.lookup(name) else {
-                if zone.is_none() {
+                if is_query_name {
                     return (rcode::REFUSED, Ok(()));
                 }
                 // A CNAME has led out of this server's zones.
                 break;
             };
-            if zone.is_some_and(|zone| !zone.ptr_eq(step.zone)) {
+            let has_left_zone = chain_zone.is_some_and(|zone| !zone.ptr_eq(step.zone));
+            if has_left_zone {
                 break;
             }
-            if zone.is_none() && self.is_signing_unavailable(&step) {
+            if is_query_name && self.is_signing_unavailable(&step) {
                 return (rcode::SERVFAIL, Err(AnswerError::Unsignable));
             }
-            zone = Some(step.zone);
+            chain_zone = Some(step.zone);
+
             match self.answer_step(&step) {
                 // RFC 9824, 3.1: a compact denial has the form of a NODATA proof, so the response code must
                 // be NOERROR.
@@ -334,6 +364,7 @@ impl<'a> Responder<'_, 'a> {
         let filled = lower.get_mut(..name.len())?;
         filled.copy_from_slice(name);
         filled.make_ascii_lowercase();
+
         let mut walk = self.snapshot.walk_as(self.guest, filled);
         let private_node = self
             .guest
@@ -349,12 +380,15 @@ impl<'a> Responder<'_, 'a> {
         }
 
         let (zone, apex) = walk.zone?;
-        // An NSEC3 owner name is answered as if it did not exist (RFC 5155, 7.2.8).
-        if !self.snapshot.presigned.is_empty() && walk.exact.is_some_and(presigned::is_hashed_owner) {
+        // In a zone that was signed elsewhere (presigned), the NSEC3 records are stored under hashed names.
+        // Such a name is answered as if it did not exist (RFC 5155, 7.2.8).
+        let has_presigned_zones = !self.snapshot.presigned.is_empty();
+        if has_presigned_zones && walk.exact.is_some_and(presigned::is_hashed_owner) {
             walk.exact = None;
             walk.encloser = apex;
         }
 
+        // The DS of an apex belongs to the parent zone, which answers if it is served here too.
         let is_ds_query_at_apex = self.question.rtype == Rtype::DS && apex == 0;
         let parent_zone = if is_ds_query_at_apex { walk.parent } else { None };
         let parent_side = parent_zone.is_some();
@@ -395,6 +429,8 @@ impl<'a> Responder<'_, 'a> {
             None if is_network => Node::empty(),
             None => return StepOutcome::End(rcode::NXDOMAIN, self.put_negative_answer(step, None)),
         };
+
+        // CNAMEs, generated DNSSEC records and ALIASes take precedence over a plain lookup.
         let qtype = self.question.rtype;
         if let Some(cname) = node.set(Rtype::CNAME)
             && self.should_follow_cname(step, node)
@@ -412,10 +448,10 @@ impl<'a> Responder<'_, 'a> {
             // RFC 8482, 4.1: return only the smallest record set, so that ANY cannot be used for
             // amplification attacks.
             Rtype::ANY => {
+                // In a signed zone, the choice is among the sets that the signer did not generate.
                 let is_signed = self.signed_zone(step).is_some() || node.set(Rtype::RRSIG).is_some();
-                let sets = node
-                    .sets()
-                    .filter(|set| !is_signed || !denial::is_signer_generated(set.rtype));
+                let is_signer_record = |rtype| is_signed && denial::is_signer_generated(rtype);
+                let sets = node.sets().filter(|set| !is_signer_record(set.rtype));
                 sets.min_by_key(|set| set.approx_wire_size())
             }
             qtype => node.set(qtype),
@@ -452,7 +488,9 @@ impl<'a> Responder<'_, 'a> {
     fn has_dnssec_records_at_cname(&self, step: &ChainStep<'a>, node: Node<'a>) -> bool {
         let qtype = self.question.rtype;
         match self.signed_zone(step) {
+            // The signer generates an RRSIG for every name, and an NSEC unless the zone uses NSEC3.
             Some(zone) => qtype == Rtype::RRSIG || !matches!(zone.denial(), Denial::Nsec3(_)),
+            // The zone is not signed here, so only stored records count.
             None => node.set(qtype).is_some(),
         }
     }
@@ -461,6 +499,7 @@ impl<'a> Responder<'_, 'a> {
     /// `start` is the byte offset of the DNAME's owner within the name.
     fn answer_dname(&mut self, step: &ChainStep<'a>, owner: Node<'a>, start: usize) -> StepOutcome<'a> {
         let truncated = StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated));
+        // The walk has found a DNAME at `start`, so the next two checks cannot fail.
         let Some(set) = owner.set(Rtype::DNAME) else {
             return truncated;
         };
@@ -476,17 +515,17 @@ impl<'a> Responder<'_, 'a> {
         }
 
         // The writer borrows names for compression, so the new name needs storage that outlives this call.
-        let free_cell = self.synthesized_names.iter().find(|cell| cell.get().is_none());
-        let Some(name) = free_cell.map(|cell| cell.get_or_init(|| [prefix, target].concat().into())) else {
+        let Some(free_cell) = self.synthesized_names.iter().find(|cell| cell.get().is_none()) else {
             return StepOutcome::End(rcode::NOERROR, Ok(()));
         };
-        if self
+        let name = free_cell.get_or_init(|| [prefix, target].concat().into());
+        let written = self
             .writer
-            .put(Section::Answer, step.name, Rtype::CNAME, set.ttl_s, name)
-            .is_err()
-        {
+            .put(Section::Answer, step.name, Rtype::CNAME, set.ttl_s, name);
+        if written.is_err() {
             return truncated;
         }
+
         // Stop if the query was for the CNAME itself, or if the DNAME points into its own subtree, where
         // following it would only make the name longer.
         let is_cname_query = self.question.rtype == Rtype::CNAME;
@@ -500,16 +539,18 @@ impl<'a> Responder<'_, 'a> {
     /// Returns the wildcard that matches the name. Only the one directly below the closest encloser applies
     /// (RFC 4592, 3.3.1).
     pub(crate) fn wildcard(&self, step: &ChainStep<'a>) -> Option<Node<'a>> {
+        // Build the name `*.ENCLOSER` on the stack. The label `*` takes two bytes: its length and the star.
         let mut wire = [0; MAX_NAME + 2];
         let encloser = step.lower().get(step.walk.encloser..)?;
         let wire = wire.get_mut(..encloser.len() + 2)?;
         let (star, rest) = wire.split_at_mut(2);
         star.copy_from_slice(b"\x01*");
         rest.copy_from_slice(encloser);
-        match self.guest {
-            None => self.snapshot.node(wire),
-            guest => self.snapshot.walk_as(guest, wire).exact,
+        if self.guest.is_some() {
+            // Only a walk applies the guest's visibility rules.
+            return self.snapshot.walk_as(self.guest, wire).exact;
         }
+        self.snapshot.node(wire)
     }
 
     fn put_positive_answer(&mut self, step: &ChainStep<'a>, set: Set<'a>) -> Result<(), AnswerError> {
@@ -518,7 +559,8 @@ impl<'a> Responder<'_, 'a> {
         }
         let signing = self.signature_source(step);
         self.put_set(Section::Answer, step.name, set, signing)?;
-        self.put_additional_addresses(step, set, None)
+        let referral_cut = None;
+        self.put_additional_addresses(step, set, referral_cut)
     }
 
     /// Writes a NODATA response, or an NXDOMAIN response if `node` is `None`. The SOA gives the negative
@@ -544,24 +586,27 @@ impl<'a> Responder<'_, 'a> {
         let Some(servers) = cut.set(Rtype::NS) else {
             return Ok(());
         };
-        self.put_set(Section::Authority, step.suffix(start), servers, None)?;
+        // The NS records of a delegation are never signed.
+        let no_signing = None;
+        self.put_set(Section::Authority, step.suffix(start), servers, no_signing)?;
         self.put_ds_or_denial(step, cut, start)?;
         self.put_additional_addresses(step, servers, Some(start))
     }
 
     /// Adds the addresses of a set's targets to the additional section, if this zone has them.
     ///
-    /// For a referral, `cut` is the offset of the zone cut in the name. Glue that is required to follow the
-    /// referral and does not fit truncates the response (RFC 9471, 3.1). Other addresses that do not fit are
-    /// omitted.
+    /// For a referral, `referral_cut` is the offset of the zone cut in the name. Glue that is required to
+    /// follow the referral and does not fit truncates the response (RFC 9471, 3.1). Other addresses that do
+    /// not fit are omitted.
     fn put_additional_addresses(
         &mut self,
         step: &ChainStep<'a>,
         set: Set<'a>,
-        cut: Option<usize>,
+        referral_cut: Option<usize>,
     ) -> Result<(), AnswerError> {
         // Proofs go into the authority section, which must be complete before the additional section starts.
         self.prove_expansions()?;
+        let delegated_zone = referral_cut.and_then(|start| step.lower().get(start..));
         let mut signed_sets = 0;
         let targets = set
             .rdatas()
@@ -570,19 +615,17 @@ impl<'a> Responder<'_, 'a> {
             let Some(target_step) = self.lookup(name) else {
                 continue;
             };
-            // Names below a DNAME are occluded (RFC 6672, 2.4).
+            // Skip targets in other zones, and those that a DNAME occludes (RFC 6672, 2.4).
             if !target_step.zone.ptr_eq(step.zone) || target_step.walk.dname.is_some() {
                 continue;
             }
 
-            let is_required_glue = cut.is_some_and(|start| {
-                step.lower()
-                    .get(start..)
-                    .is_some_and(|cut| target_step.lower().ends_with(cut))
-            });
+            // The client cannot look up a name server that is inside the delegated zone itself.
+            let is_required_glue = delegated_zone.is_some_and(|zone| target_step.lower().ends_with(zone));
             let below_cut = target_step.walk.cut.is_some();
-            // The walk does not filter names below a cut, so filter here: of another tenant's names, a guest
-            // gets only the required glue.
+
+            // A lookup hides other tenants' names from a guest, but not below a zone cut. Of such names, the
+            // guest may get only the required glue.
             if below_cut
                 && !is_required_glue
                 && self
@@ -592,10 +635,11 @@ impl<'a> Responder<'_, 'a> {
                 continue;
             }
 
-            let node = match target_step.walk.exact {
-                None if !below_cut => self.wildcard(&target_step),
-                exact => exact,
-            };
+            // This zone is not authoritative below a cut, so wildcards and signatures do not apply there.
+            let mut node = target_step.walk.exact;
+            if node.is_none() && !below_cut {
+                node = self.wildcard(&target_step);
+            }
             let Some(node) = node else { continue };
             let signing = if below_cut {
                 None

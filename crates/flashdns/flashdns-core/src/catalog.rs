@@ -1,12 +1,13 @@
-//! Builds the name tree from stored records and running VMs.
+//! Builds the name tree from stored records and running VMs. The `Catalog` here is the server's set of zones
+//! and names. It has nothing to do with the catalog zones of RFC 9432.
 //!
 //! A name's records have three main sources: stored records, a host (a running VM), and the PTR records
 //! generated from host addresses. Each edit recomputes only the name that it touches. In a conflict the
 //! running VM wins: its A and AAAA records replace stored ones and hide a stored CNAME, and its PTR replaces
 //! a stored PTR. The stored records are served again when the VM is removed.
 //!
-//! A host in a private network is visible only to the guests of that network. All other clients see the
-//! name's remaining records.
+//! A guest is a tenant's VM as a DNS client. A host in a private network is visible only to the guests of
+//! that network. All other clients see the name's remaining records.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -99,10 +100,12 @@ type PtrTargets = BTreeMap<(u16, DnsName), u32>;
 /// The sources from which one name's records are computed.
 #[derive(Clone, Default)]
 struct RecordSources {
+    /// The SOA of a zone from [`Catalog::add_zone_records`]. Stored records cannot override it.
     soa: Option<RrSet>,
-    /// Apex records that are part of the zone definition (its NS set).
+    /// The other apex records of such a zone (its NS set). Stored records cannot override them either.
     fixed: Vec<RrSet>,
-    /// Records from the configuration. Stored records override them.
+    /// Records from the configuration, such as the SOA and NS of a zone from [`Catalog::add_zone`]. Stored
+    /// records override them.
     defaults: Vec<RrSet>,
     /// DNSSEC key records of the zone.
     keys: Vec<RrSet>,
@@ -123,7 +126,7 @@ pub struct Catalog {
     tree: Snapshot,
     /// The previously served records of each changed name. `None` while change tracking is off.
     previous_records: Option<BTreeMap<DnsName, Vec<RrSet>>>,
-    /// The signing time and ALIAS addresses from before the tracked changes, if they were replaced.
+    /// The tree's [`RenderInputs`] from before the tracked changes. `None` if they were not replaced.
     previous_inputs: Option<Arc<RenderInputs>>,
 }
 
@@ -153,13 +156,20 @@ impl Catalog {
         }
     }
 
-    /// Adds a zone with its SOA and NS records as [defaults](Self::set_defaults). If an SOA is stored at the
-    /// apex, its serial field is an offset that is added to the snapshot's serial.
+    /// Adds a zone with its SOA and NS records as [defaults](Self::set_defaults).
+    ///
+    /// All zones of a snapshot share one serial. A zone can be ahead of it: if an SOA is stored at the apex,
+    /// its serial field is an offset that is added to the shared serial.
     ///
     /// # Errors
     /// Fails if the TTL is out of range or there is no name server.
     pub fn add_zone(&mut self, settings: &ZoneSettings) -> Result<(), RrSetError> {
-        self.set_defaults(&settings.apex, vec![settings.soa(0)?, settings.ns()?]);
+        // The serial of a response comes from the snapshot.
+        let placeholder_serial = 0;
+        self.set_defaults(
+            &settings.apex,
+            vec![settings.soa(placeholder_serial)?, settings.ns()?],
+        );
         Ok(())
     }
 
@@ -168,28 +178,33 @@ impl Catalog {
         self.edit(name, |sources| sources.defaults = sets);
     }
 
-    /// Makes a name visible to all guests although it is below a label that could be a tenant's, or hides it
-    /// again. `tenant_parent` is the parent of all tenant zones.
+    /// Makes a name visible to all guests (`is_common`), or hides it again.
+    ///
+    /// Each child of `tenant_parent` may be a tenant's zone, so the names below that child are normally
+    /// hidden from the guests of other tenants. This function makes an exception for `name`.
     ///
     /// Visibility is reference-counted, so each call with `false` must match an earlier call with `true`.
     pub fn set_common(&mut self, name: &DnsName, tenant_parent: &DnsName, is_common: bool) {
         // A lookup walks down from the root, so the name's ancestors must be visible too.
-        let common = Arc::make_mut(&mut self.tree.shared_names);
-        let ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
-        for ancestor in ancestors.take_while(|ancestor| ancestor.len() > tenant_parent.wire().len()) {
-            let count = common.entry(ancestor.into()).or_default();
+        let shared_names = Arc::make_mut(&mut self.tree.shared_names);
+        let name_and_ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
+        let below_tenant_parent =
+            name_and_ancestors.take_while(|name| name.len() > tenant_parent.wire().len());
+        for ancestor in below_tenant_parent {
+            let count = shared_names.entry(ancestor.into()).or_default();
             *count = if is_common {
                 *count + 1
             } else {
                 count.saturating_sub(1)
             };
             if *count == 0 {
-                common.remove(ancestor);
+                shared_names.remove(ancestor);
             }
         }
     }
 
-    /// Adds a zone from its SOA set and further apex records.
+    /// Adds a zone from its SOA set and further apex records. Unlike with [`Self::add_zone`], stored records
+    /// cannot override these.
     ///
     /// # Errors
     /// [`RrSetError::Data`] if `soa` is not an SOA set.
@@ -228,23 +243,25 @@ impl Catalog {
         self.edit(apex, |sources| sources.keys = records);
     }
 
-    /// Sets the data that zone transfers depend on besides the records.
+    /// Sets the signing time and the resolved ALIAS addresses, which zone transfers depend on besides the
+    /// records.
     pub fn set_inputs(&mut self, inputs: RenderInputs) {
         if self.tree.inputs.as_deref() != Some(&inputs) {
             let old = self.tree.inputs.replace(Arc::new(inputs));
             // After several replacements, the journal needs the value from before the first.
-            self.previous_inputs = self.previous_inputs.take().or(old);
+            if self.previous_inputs.is_none() {
+                self.previous_inputs = old;
+            }
         }
     }
 
     /// Replaces the stored records of a name. An empty list removes them.
     pub fn set_records(&mut self, name: &DnsName, sets: Vec<RrSet>) {
-        // `merge_records` drops an SOA and the records beside a CNAME, so the tree alone would lose them.
-        let may_be_filtered = sets.iter().any(|set| match set.rtype() {
-            Rtype::SOA => true,
-            Rtype::CNAME => sets.len() > 1,
-            _ => false,
-        });
+        // Normally the tree is the only copy of a name's stored records. But a stored SOA and the records
+        // beside a CNAME may not be served as they are, so such a name needs an entry in `sources`.
+        let has_soa = sets.iter().any(|set| set.rtype() == Rtype::SOA);
+        let has_cname = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
+        let may_be_filtered = has_soa || (has_cname && sets.len() > 1);
         if may_be_filtered || self.sources.contains_key(name) {
             self.edit(name, |sources| sources.stored = sets);
         } else {
@@ -255,12 +272,10 @@ impl Catalog {
     /// Writes a name's served records to the tree. If changes are tracked, saves the old records on the
     /// name's first change.
     fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
-        let is_first_change = |previous: &BTreeMap<DnsName, _>| !previous.contains_key(name);
-        if self.previous_records.as_ref().is_some_and(is_first_change) {
-            let served = self.served(name);
-            if let Some(previous) = &mut self.previous_records {
-                previous.insert(name.clone(), served);
-            }
+        if let Some(previous_records) = &mut self.previous_records
+            && !previous_records.contains_key(name)
+        {
+            previous_records.insert(name.clone(), self.tree.sets(name));
         }
         self.tree.put(name, sets);
     }
@@ -278,11 +293,10 @@ impl Catalog {
             inputs: self.previous_inputs.take(),
             ..JournalStep::default()
         };
-        let changed_names = self
-            .previous_records
-            .as_mut()
-            .map(std::mem::take)
-            .unwrap_or_default();
+        let changed_names = match &mut self.previous_records {
+            Some(previous_records) => std::mem::take(previous_records),
+            None => BTreeMap::new(),
+        };
         for (name, before) in changed_names {
             step.add_diff(&name, &before, &self.served(&name));
         }
@@ -304,6 +318,8 @@ impl Catalog {
         if old == hosts {
             return;
         }
+
+        // Replace the PTR records of the old addresses with those of the new ones.
         for host in &old {
             for address in &host.addresses {
                 self.edit_pointer(*address, |pointers| {
@@ -330,6 +346,7 @@ impl Catalog {
     /// Applies `change` to a name's sources, then recomputes its records for each affected private network
     /// and for the main tree.
     fn edit(&mut self, name: &DnsName, change: impl FnOnce(&mut RecordSources)) {
+        // A name without an entry has only stored records, which are in the tree.
         let mut sources = self.sources.remove(name).unwrap_or_else(|| RecordSources {
             stored: self.served(name),
             ..RecordSources::default()
@@ -337,13 +354,14 @@ impl Catalog {
         let old_networks = sources.private_networks();
         change(&mut sources);
 
-        for network in &old_networks | &sources.private_networks() {
+        // A network that the name has left is included, so that its records there are removed.
+        let affected_networks = &old_networks | &sources.private_networks();
+        for network in affected_networks {
             self.tree
                 .put_private(network, name, &sources.private_records(network));
         }
 
         let sets = sources.records();
-
         self.update_serial_offset(name, &sources);
 
         // Keep the entry only if it cannot be rebuilt from the tree.
@@ -353,8 +371,8 @@ impl Catalog {
         self.put(name, &sets);
     }
 
-    /// At the apex of a zone from [`Self::add_zone`], takes the serial of a stored SOA as the zone's offset to
-    /// the snapshot's serial.
+    /// If `name` is the apex of a zone from [`Self::add_zone`], records the zone's offset to the shared
+    /// serial. The offset is the serial field of the stored SOA.
     fn update_serial_offset(&mut self, name: &DnsName, sources: &RecordSources) {
         if sources.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
             let offsets = Arc::make_mut(&mut self.tree.serial_offsets);
@@ -384,18 +402,20 @@ impl Catalog {
             .iter()
             .filter(|(_, sources)| !sources.stored.is_empty())
             .map(|(name, sources)| NameRows::from_iter([(name.clone(), sources.stored.clone())]));
-        let mut stored_only = self
-            .tree
-            .nodes()
-            .filter(|node| node.sets().next().is_some() && !self.sources.contains_key(node.name()));
-        with_sources.chain(std::iter::from_fn(move || {
-            let rows: Vec<&[u8]> = stored_only
-                .by_ref()
-                .take(NAMES_PER_BATCH)
-                .map(Node::row)
-                .collect();
-            (!rows.is_empty()).then(|| NameRows::from_bytes(rows.concat()))
-        }))
+
+        let mut stored_only = self.tree.nodes().filter(|node| {
+            let has_records = node.sets().next().is_some();
+            has_records && !self.sources.contains_key(node.name())
+        });
+        let next_batch = move || {
+            let nodes = stored_only.by_ref().take(NAMES_PER_BATCH);
+            let rows: Vec<&[u8]> = nodes.map(Node::row).collect();
+            if rows.is_empty() {
+                return None;
+            }
+            Some(NameRows::from_bytes(rows.concat()))
+        };
+        with_sources.chain(std::iter::from_fn(next_batch))
     }
 
     /// Reserves memory for `bytes` more bytes of [`NameRows`], to avoid repeated reallocation during a bulk
@@ -407,10 +427,12 @@ impl Catalog {
     /// Equivalent to calling [`Catalog::set_records`] for each name, but several times faster.
     pub fn store_all(&mut self, names: &NameRows) {
         for row in node::rows(names.bytes()) {
-            // Deletions, and names with an SOA or a CNAME, need the special cases of `set_records`.
-            let can_copy_row =
-                row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
-            if can_copy_row && self.previous_records.is_none() && !self.sources.contains_key(row.name()) {
+            // Most rows are copied straight into the tree. Deletions, names with an SOA or a CNAME, names
+            // with other sources, and change tracking all need `set_records`.
+            let is_deletion = row.sets().next().is_none();
+            let is_plain = !is_deletion && !row.is_apex() && row.set(Rtype::CNAME).is_none();
+            let tracks_changes = self.previous_records.is_some();
+            if is_plain && !tracks_changes && !self.sources.contains_key(row.name()) {
                 self.tree.put_row(row);
             } else if let Ok(name) = DnsName::from_wire(row.name()) {
                 self.set_records(&name, row.to_sets());
@@ -464,13 +486,12 @@ impl RecordSources {
     fn private_records(&self, network: u16) -> Vec<RrSet> {
         let generated = self.generated_records(network, &self.stored);
         if generated.is_empty() {
-            return generated;
+            return Vec::new();
         }
         merge_records(generated, &self.stored)
     }
 
-    /// Returns the private networks in which a host has this name, or the address that it is the reverse name
-    /// of.
+    /// Returns the private networks in which this name has a host or a generated PTR record.
     fn private_networks(&self) -> BTreeSet<u16> {
         let hosts = self.hosts.iter().map(|host| host.network);
         let all = hosts.chain(self.pointers.keys().map(|(network, _)| *network));
@@ -480,8 +501,8 @@ impl RecordSources {
     /// Returns the records generated from the zone's settings and from the hosts and PTR targets of
     /// `network`.
     fn generated_records(&self, network: u16, stored: &[RrSet]) -> Vec<RrSet> {
-        let zone = self.soa.iter().chain(&self.fixed).chain(&self.keys);
-        let mut sets: Vec<RrSet> = zone.cloned().collect();
+        let zone_sets = self.soa.iter().chain(&self.fixed).chain(&self.keys);
+        let mut sets: Vec<RrSet> = zone_sets.cloned().collect();
         for default in &self.defaults {
             let is_overridden = stored
                 .iter()
@@ -494,15 +515,20 @@ impl RecordSources {
             }
         }
 
-        let host = self.hosts.iter().filter(|host| host.network == network);
-        sets.extend(host.flat_map(Host::records));
+        let hosts = self.hosts.iter().filter(|host| host.network == network);
+        sets.extend(hosts.flat_map(Host::records));
+
+        // All hosts with this address share one PTR set, which gets the lowest of their TTLs.
         let pointers = self
             .pointers
             .iter()
             .filter(|((target_network, _), _)| *target_network == network);
-        if let Some(ttl_s) = pointers.clone().map(|(_, ttl_s)| *ttl_s).min() {
+        let lowest_ttl_s = pointers.clone().map(|(_, ttl_s)| *ttl_s).min();
+        if let Some(ttl_s) = lowest_ttl_s {
             let targets = pointers.map(|((_, name), _)| name.wire().into()).collect();
-            sets.extend(RrSet::new(Rtype::PTR, ttl_s, targets));
+            if let Ok(ptr_set) = RrSet::new(Rtype::PTR, ttl_s, targets) {
+                sets.push(ptr_set);
+            }
         }
         sets
     }
@@ -549,7 +575,7 @@ mod tests {
         Some(Host {
             addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
             ttl_s: 30,
-            network: 0,
+            network: SHARED_NETWORK,
         })
     }
 
@@ -595,10 +621,10 @@ mod tests {
         let mut catalog = Catalog::new();
         catalog.set_host(&name("a.d"), host(&["10.0.0.1"]));
         catalog.set_host(&name("b.d"), host(&["10.0.0.1"]));
-        let pointers = || name("1.0.0.10.in-addr.arpa");
-        assert_eq!(catalog.served(&pointers())[0].rdatas().len(), 2);
+        let reverse_name = || name("1.0.0.10.in-addr.arpa");
+        assert_eq!(catalog.served(&reverse_name())[0].rdatas().len(), 2);
         catalog.set_host(&name("a.d"), None);
-        assert_eq!(catalog.served(&pointers())[0].rdatas().len(), 1);
+        assert_eq!(catalog.served(&reverse_name())[0].rdatas().len(), 1);
     }
 
     #[test]

@@ -49,22 +49,40 @@ impl<'q> CookieOption<'q> {
     /// Parses the option's data. Returns `None` if it is malformed (RFC 7873, 5.2.2).
     pub(crate) fn read(data: &'q [u8]) -> Option<Self> {
         let (client, server) = data.split_first_chunk()?;
-        matches!(server.len(), 0 | 8..=32).then_some(Self { client, server })
+        let is_valid_length = matches!(server.len(), 0 | 8..=32);
+        if !is_valid_length {
+            return None;
+        }
+        Some(Self { client, server })
     }
+}
+
+/// Returns the creation time of a server cookie, or `None` if it is too short or has another version.
+fn creation_time_s(server_cookie: &[u8]) -> Option<u32> {
+    let head = server_cookie.first_chunk::<8>()?;
+    // The reserved bytes may have any value; the hash covers them (RFC 9018, 4.2).
+    let [VERSION, _, _, _, time @ ..] = *head else {
+        return None;
+    };
+    Some(u32::from_be_bytes(time))
 }
 
 impl Cookies<'_> {
     /// Whether the option has a server cookie that is not expired and was created for this client with an
     /// accepted secret.
     pub(crate) fn is_valid(&self, option: CookieOption<'_>) -> bool {
+        // The head is the version, the reserved bytes and the time. The hash follows it.
         let Some((head, hash)) = option.server.split_first_chunk::<8>() else {
             return false;
         };
-        // The reserved bytes may have any value; the hash covers them (RFC 9018, 4.2).
-        let [VERSION, _, _, _, time @ ..] = *head else {
+        let Ok(hash) = <[u8; 8]>::try_from(hash) else {
             return false;
         };
-        let created_s = u32::from_be_bytes(time);
+        let Some(created_s) = creation_time_s(option.server) else {
+            return false;
+        };
+
+        // The 32-bit times wrap around, so they are compared like serial numbers (RFC 1982).
         let age = self.now_s.wrapping_sub(created_s);
         let is_past = serial::compare(created_s, self.now_s).is_some_and(std::cmp::Ordering::is_le);
         let is_fresh = if is_past {
@@ -78,51 +96,46 @@ impl Cookies<'_> {
         for secret in secrets {
             let expected = self.hash(secret, option.client, *head);
             // Compare whole words, so that timing does not reveal how many bytes of the hash matched.
-            hash_matches |= hash.len() == 8
-                && u64::from_ne_bytes(expected) == u64::from_ne_bytes(hash.try_into().unwrap_or([0; 8]));
+            hash_matches |= u64::from_ne_bytes(expected) == u64::from_ne_bytes(hash);
         }
         is_fresh && hash_matches
     }
 
     /// Returns the server cookie for the response: the one that the client sent if it is valid and recent,
     /// otherwise a new one.
-    pub(crate) fn response_cookie(&self, option: CookieOption<'_>) -> [u8; 16] {
-        if let Ok(existing) = <[u8; 16]>::try_from(option.server)
-            && let [VERSION, _, _, _, a, b, c, d, ..] = existing
-            && self.now_s.wrapping_sub(u32::from_be_bytes([a, b, c, d])) < RENEW_AFTER_S
+    pub(crate) fn response_cookie(&self, option: CookieOption<'_>) -> [u8; SERVER_COOKIE_LEN] {
+        if let Ok(existing) = <[u8; SERVER_COOKIE_LEN]>::try_from(option.server)
+            && let Some(created_s) = creation_time_s(&existing)
+            && self.now_s.wrapping_sub(created_s) < RENEW_AFTER_S
             && self.is_valid(option)
         {
             return existing;
         }
+
+        let mut head = [VERSION, 0, 0, 0, 0, 0, 0, 0];
+        head[4..].copy_from_slice(&self.now_s.to_be_bytes());
         let mut cookie = [0; SERVER_COOKIE_LEN];
-        let (head, hash) = cookie.split_at_mut(8);
-        let [a, b, c, d] = self.now_s.to_be_bytes();
-        let fields = [VERSION, 0, 0, 0, a, b, c, d];
-        head.copy_from_slice(&fields);
-        hash.copy_from_slice(&self.hash(self.current, option.client, fields));
+        cookie[..8].copy_from_slice(&head);
+        cookie[8..].copy_from_slice(&self.hash(self.current, option.client, head));
         cookie
     }
 
-    fn hash(&self, secret: &Secret, client: &[u8; 8], head: [u8; 8]) -> [u8; 8] {
-        let mut data = [0; 32];
-        let (cookies, address) = data.split_at_mut(16);
-        let (client_field, head_field) = cookies.split_at_mut(CLIENT_COOKIE_LEN);
-        client_field.copy_from_slice(client);
-        head_field.copy_from_slice(&head);
-        let address_len = match self.client {
+    /// Hashes the client cookie, the head of the server cookie, and the client's address of 4 or 16 bytes.
+    fn hash(&self, secret: &Secret, client_cookie: &[u8; 8], head: [u8; 8]) -> [u8; 8] {
+        let mut buffer = [0; 32];
+        buffer[..8].copy_from_slice(client_cookie);
+        buffer[8..16].copy_from_slice(&head);
+        let data = match self.client {
             IpAddr::V4(v4) => {
-                if let Some(slot) = address.get_mut(..4) {
-                    slot.copy_from_slice(&v4.octets());
-                }
-                v4.octets().len()
+                buffer[16..20].copy_from_slice(&v4.octets());
+                &buffer[..20]
             }
             IpAddr::V6(v6) => {
-                address.copy_from_slice(&v6.octets());
-                v6.octets().len()
+                buffer[16..].copy_from_slice(&v6.octets());
+                &buffer[..]
             }
         };
-        let length = cookies.len() + address_len;
-        siphash_2_4(secret, data.get(..length).unwrap_or(&data)).to_le_bytes()
+        siphash_2_4(secret, data).to_le_bytes()
     }
 }
 
@@ -141,6 +154,7 @@ fn siphash_2_4(key: &Secret, data: &[u8]) -> u64 {
         *b = b.rotate_left(17) ^ *c;
         *c = c.rotate_left(32);
     }
+    // Reads up to eight bytes as a little-endian number.
     let word = |bytes: &[u8]| {
         let mut word = [0; 8];
         for (slot, byte) in word.iter_mut().zip(bytes) {
@@ -168,8 +182,11 @@ fn siphash_2_4(key: &Secret, data: &[u8]) -> u64 {
     for chunk in chunks {
         compress(word(chunk));
     }
-    let [length, ..] = data.len().to_le_bytes();
-    compress(word(rest) | u64::from(length) << 56);
+    // The last word holds the remaining bytes, with the low byte of the data's length on top.
+    let [length_low_byte, ..] = data.len().to_le_bytes();
+    compress(word(rest) | (u64::from(length_low_byte) << 56));
+
+    // Finalization.
     v[2] ^= 0xff;
     for _ in 0..4 {
         round(&mut v);
@@ -229,6 +246,8 @@ mod tests {
         assert!(later(1900).is_valid(option_with(&cookie)));
         assert!(later(1900).response_cookie(option_with(&cookie)) != cookie);
         assert!(!later(3601).is_valid(option_with(&cookie)));
+
+        // A cookie may not be more than five minutes ahead of the server's clock.
         let early = Cookies {
             now_s: 1_559_731_985 - 301,
             ..cookies
@@ -250,6 +269,7 @@ mod tests {
             now_s: 1_559_734_385,
             ..other
         };
+        // 105 minutes later that cookie has expired, and is replaced.
         assert!(!too_late.is_valid(with_reserved_bytes));
         assert_ne!(
             too_late.response_cookie(with_reserved_bytes)[..],
@@ -269,6 +289,8 @@ mod tests {
             ..cookies
         };
         assert!(!other_address.is_valid(option_with(&cookie)));
+
+        // A cookie with a damaged hash is invalid.
         let mut changed = cookie;
         changed[15] ^= 1;
         assert!(!cookies.is_valid(option_with(&changed)));

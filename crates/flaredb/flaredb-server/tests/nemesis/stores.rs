@@ -32,22 +32,24 @@ async fn add_fourth_store(cluster: &mut Cluster, pd: &Pd) {
         store_status(pd, "store-4").await.is_some()
     })
     .await;
-    let pair = [
+    let zone_a_stores = [
         store_status(pd, "store-1").await,
         store_status(pd, "store-4").await,
     ]
     .map(|store| store.unwrap().store);
+
+    // Each region must end up with one replica in the zone, and each of the two stores with half of those.
     let mut replica_counts = [0; 2];
     until("the replicas are balanced", async || {
         let regions = writers::regions(cluster).await;
-        replica_counts = pair.map(|store| {
+        replica_counts = zone_a_stores.map(|store| {
             regions
                 .iter()
                 .filter(|region| region.replica(store).is_some())
                 .count()
         });
         let is_placed_correctly = regions.iter().all(|region| {
-            let [is_on_first, is_on_fourth] = pair.map(|store| region.replica(store).is_some());
+            let [is_on_first, is_on_fourth] = zone_a_stores.map(|store| region.replica(store).is_some());
             region.replicas.len() == 3 && is_on_first != is_on_fourth
         });
         replica_counts[0].abs_diff(replica_counts[1]) < 2 && is_placed_correctly
@@ -71,7 +73,8 @@ async fn restart(cluster: &mut Cluster, pd: &Pd, index: usize) {
     until("the store leads a region again", leads).await;
 }
 
-/// The only store cannot transfer leadership, so it stops in the middle of the writes.
+/// A leader that stops gracefully first transfers its leadership. The only store of a cluster cannot do that,
+/// so it stops in the middle of the writes. Each write must still have a definite outcome.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
     let mut cluster = Cluster::start(&Options {
@@ -85,6 +88,8 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
     retry_transient(|| clients[0].put(b"first", b"x", NO_TTL))
         .await
         .unwrap();
+
+    // Every attempt writes a new key, while the store is restarted once.
     let attempt_count = Cell::new(0_usize);
     let write_count = Cell::new(0_usize);
     let stop = Cell::new(false);
@@ -107,7 +112,8 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
         stop.set(true);
     };
     tokio::join!(writing, restarting);
-    // The keys are small big-endian numbers, so they all start with a zero byte.
+    // Exactly the acknowledged writes are stored. The keys are small big-endian numbers, so the range from
+    // `[0]` to `[1]` holds them all.
     let stored = retry_transient(|| clients[0].scan(&[0], &[1], attempt_count.get())).await;
     assert_eq!(stored.unwrap().len(), write_count.get());
 }
@@ -126,6 +132,8 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
     let pd = cluster.pd();
     check_impossible_changes_are_rejected(&pd).await;
 
+    // One client writes without retries, while three stores are restarted, the fourth is added and the first
+    // is drained.
     let stop = Cell::new(false);
     let writing = async {
         let mut write_count = 0_usize;
@@ -160,17 +168,14 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
     pd.change_store("store-1", StoreChange::Remove).await.unwrap();
     super::restart_pd(&mut cluster).await;
     assert_eq!(store_status(&pd, "store-1").await, None);
-    // Without the first two stores, every quorum needs the new store's replicas.
+
+    // Without the first two stores, every quorum needs the new store's replicas. All writes must be there.
     cluster.stores[..2]
         .iter_mut()
         .for_each(crate::common::Server::kill);
-    assert_eq!(
-        retry_transient(|| db.scan(&[0], &[1], write_count + 1))
-            .await
-            .unwrap()
-            .len(),
-        write_count
-    );
+    // The keys are small big-endian numbers, so the range from `[0]` to `[1]` holds them all.
+    let stored = retry_transient(|| db.scan(&[0], &[1], write_count + 1)).await;
+    assert_eq!(stored.unwrap().len(), write_count);
 }
 
 /// Expects a cluster of three stores, none of which can be spared.

@@ -19,6 +19,7 @@ fn connect(cluster: &Cluster, identity: &str, address: &str) -> Channel {
     .unwrap()
 }
 
+/// Each tenant locks one key, and then scans both keyspaces for locks. It must find only its own lock.
 pub(super) async fn lock_scan_stops_at_region_boundary(cluster: &Cluster, keyspaces: &Keyspaces, ts: u64) {
     let store_as = |identity| TikvClient::new(connect(cluster, identity, &cluster.store_addresses[0]));
     let tenants = [
@@ -41,6 +42,7 @@ pub(super) async fn lock_scan_stops_at_region_boundary(cluster: &Cluster, keyspa
         };
         store_as(identity).kv_prewrite(prewrite).await.unwrap();
     }
+
     for (identity, keyspace) in tenants {
         let scan = kv::ScanLockRequest {
             context: keyspace.context(),
@@ -80,6 +82,8 @@ pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(
     ts: u64,
 ) {
     let pd_as = |identity| PdClient::new(connect(cluster, identity, &cluster.pd_address));
+
+    // The other tenant sets a service safe point.
     let hold = pdpb::UpdateServiceGcSafePointRequest {
         service_id: "payroll".into(),
         ttl: 600,
@@ -91,13 +95,15 @@ pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(
         .await
         .unwrap();
 
-    // Service IDs are scoped per tenant, so this does not release the other tenant's safe point.
+    // A TTL of 0 releases a safe point. Service IDs are scoped per tenant, so this request does not release
+    // the other tenant's.
     let release = pdpb::UpdateServiceGcSafePointRequest { ttl: 0, ..hold };
     pd_as("tenant/own")
         .update_service_gc_safe_point(release)
         .await
         .unwrap();
 
+    // Only the tenant that set the safe point sees it, both over gRPC and over HTTP.
     for (identity, is_visible) in [("tenant/own", false), ("tenant/other", true)] {
         let state = pd_as(identity)
             .get_gc_state(pdpb::GetGcStateRequest::default())
@@ -107,6 +113,8 @@ pub(super) async fn safe_points_and_sizes_are_hidden_from_other_tenants(
         let body = http_get(cluster, identity, "gc/safepoint");
         assert_eq!(body.contains("payroll"), is_visible, "{identity}: {body}");
     }
+
+    // Only the operator sees how full a store is.
     for path in ["stores".to_owned(), format!("store/{store}")] {
         assert!(
             http_get(cluster, "operator/root", &path).contains("used_size"),

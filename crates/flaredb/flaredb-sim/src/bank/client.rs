@@ -25,6 +25,8 @@ const RETRY_DELAY_MS: u64 = 100;
 const NO_READ_TS: u64 = 0;
 /// The commit timestamp of a transaction that is running or was rolled back.
 const NOT_COMMITTED: u64 = 0;
+/// The `min_commit_ts` with which a store answers a prewrite that does not use async commit.
+const NOT_ASYNC_COMMIT: u64 = 0;
 /// Maximum lock TTL. It is short, so that many locks expire while their clients are still running.
 const MAX_TTL_MS: u64 = 800;
 
@@ -86,9 +88,10 @@ impl<'a, D: Database> Client<'a, D> {
             return;
         }
         let from = self.rng.below(ACCOUNTS_PER_BRANCH);
+        // The offset is at least 1, so the two accounts differ.
         let to = (from + self.rng.between(1, ACCOUNTS_PER_BRANCH - 1)) % ACCOUNTS_PER_BRANCH;
         let accounts = [from, to].map(|account| branch * ACCOUNTS_PER_BRANCH + account);
-        let txn_id = self.history.borrow_mut().begin(Some(accounts));
+        let txn_id = self.history.borrow_mut().begin_transfer(accounts);
         if let Some(outcome) = self.transfer(txn_id, accounts).await {
             self.history.borrow_mut().end(txn_id, outcome);
         }
@@ -107,7 +110,7 @@ impl<'a, D: Database> Client<'a, D> {
 
     /// Reads all accounts of a branch at one timestamp.
     async fn audit(&mut self, branch: u64) -> Option<()> {
-        let txn_id = self.history.borrow_mut().begin(None);
+        let txn_id = self.history.borrow_mut().begin_audit();
         let ts = self.timestamp().await;
         for account in branch * ACCOUNTS_PER_BRANCH..(branch + 1) * ACCOUNTS_PER_BRANCH {
             self.read(txn_id, account, ts).await?;
@@ -142,6 +145,7 @@ impl<'a, D: Database> Client<'a, D> {
         None
     }
 
+    /// Reads an account at `ts`, resolving the locks that are in the way, and records the read.
     async fn read(&mut self, txn_id: i64, account: u64, ts: u64) -> Option<Bytes> {
         let mut bypassed_locks = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
@@ -154,6 +158,7 @@ impl<'a, D: Database> Client<'a, D> {
                     .record_read(txn_id, account, ts, decode_elements(&response.value));
                 return Some(response.value);
             };
+            // A lock is the only error that a retry can get past.
             let lock = error.locked?;
             match self.resolve(&lock, ts).await? {
                 LockAction::Bypass => bypassed_locks.push(lock.lock_version),
@@ -165,27 +170,28 @@ impl<'a, D: Database> Client<'a, D> {
 
     /// Resolves a lock if its transaction has ended, and otherwise waits briefly. Returns `None` if a request
     /// fails.
-    async fn resolve(&mut self, lock: &LockInfo, ts: u64) -> Option<LockAction> {
+    async fn resolve(&mut self, lock: &LockInfo, read_ts: u64) -> Option<LockAction> {
         let start_ts = lock.lock_version;
         let now_ts = self.timestamp().await;
         let is_expired = physical_ms(start_ts) + lock.lock_ttl < physical_ms(now_ts);
         let check = CheckStatus {
             primary: lock.primary_lock.clone(),
             start_ts,
-            caller_start_ts: ts,
+            caller_start_ts: read_ts,
             now_ts,
             roll_back_absent: is_expired,
             for_pessimistic: false,
             verify_primary: true,
         };
         let status = self.call(&lock.primary_lock, TxnCall::Check(check)).await?;
+        if status.is_pushed {
+            self.count_event("LockPushed");
+            return Some(LockAction::Bypass);
+        }
         let commit_ts = match status.lock {
-            _ if status.is_pushed => {
-                self.count_event("LockPushed");
-                return Some(LockAction::Bypass);
-            }
-            // The transaction has ended. A commit timestamp of 0 means that it was rolled back.
+            // The primary is unlocked, so the transaction has committed or was rolled back.
             None if status.error.is_none() => status.commit_ts,
+            // An expired async-commit transaction may have committed even though its primary is still locked.
             Some(primary) if primary.use_async_commit && is_expired => self.async_commit_ts(&primary).await?,
             // The transaction is still running, or its status could not be determined.
             _ => {
@@ -203,8 +209,8 @@ impl<'a, D: Database> Client<'a, D> {
         Some(LockAction::Retry)
     }
 
-    /// Determines the commit timestamp of an async-commit transaction from its secondaries. Returns 0 if it
-    /// was rolled back.
+    /// Determines the commit timestamp of an async-commit transaction from its secondaries. Returns
+    /// [`NOT_COMMITTED`] if it was rolled back.
     ///
     /// If every key is still locked, the transaction is committed at the highest `min_commit_ts`. Otherwise
     /// the first unlocked key has the outcome.
@@ -239,6 +245,7 @@ impl<'a, D: Database> Client<'a, D> {
             } else {
                 self.read(txn_id, account, start_ts).await
             };
+            // Nothing has been prewritten yet, so a failure here is certainly an abort.
             let Some(value) = value else {
                 return Some(TxnOutcome::Aborted);
             };
@@ -256,7 +263,8 @@ impl<'a, D: Database> Client<'a, D> {
         Some(outcome)
     }
 
-    /// Takes a pessimistic lock on `key` and returns its latest value.
+    /// Takes a pessimistic lock on `key` and returns its latest value. Sets the timestamps in `prewrite` to
+    /// match the lock.
     async fn lock_for_update(&mut self, prewrite: &mut Prewrite, key: Bytes) -> Option<Bytes> {
         prewrite.for_update_ts = self.timestamp().await;
         prewrite.min_commit_ts = prewrite.for_update_ts + 1;
@@ -273,11 +281,14 @@ impl<'a, D: Database> Client<'a, D> {
         let Some(error) = response.error else {
             return Some(response.value);
         };
-        self.resolve(&error.locked?, NO_READ_TS).await;
+        // Give up, but first resolve the conflicting lock for the sake of later transactions.
+        let conflicting_lock = error.locked?;
+        self.resolve(&conflicting_lock, NO_READ_TS).await;
         None
     }
 
-    /// Picks a protocol at random. Async commit replaces a one-phase commit whose keys are in two regions.
+    /// Picks one-phase commit, async commit or two-phase commit, with odds of 1 : 2 : 2. One-phase commit
+    /// needs both keys in one region, and is otherwise replaced by async commit.
     async fn choose_protocol(&mut self, primary: &Bytes, secondary: &Bytes) -> CommitProtocol {
         match self.rng.below(5) {
             0 if self.database.in_same_region(primary, secondary).await => CommitProtocol::OnePhase,
@@ -294,16 +305,16 @@ impl<'a, D: Database> Client<'a, D> {
             ..
         } = &transfer.prewrite;
         let protocol = self.choose_protocol(primary, &secondaries[0]).await;
+        let is_one_phase = protocol == CommitProtocol::OnePhase;
 
-        // The limit is often so close that the commit misses it.
+        // Async and one-phase commit apply only up to `max_commit_ts`. The random shift often makes this
+        // limit so tight that the store falls back to two phases.
         let now_ts = self.timestamp().await;
         let allowed_ms = MAX_TTL_MS >> self.rng.below(6);
         let max_commit_ts = now_ts + compose(allowed_ms, 0);
-        let keys_per_request = if protocol == CommitProtocol::OnePhase {
-            2
-        } else {
-            1
-        };
+
+        // Phase one: prewrite both keys.
+        let keys_per_request = if is_one_phase { 2 } else { 1 };
         let mut batches: Vec<_> = transfer.mutations.chunks(keys_per_request).collect();
         // Real clients send the prewrites concurrently, so the secondary sometimes arrives first.
         if self.rng.chance(SECONDARY_FIRST_PER_MILLE) {
@@ -316,7 +327,7 @@ impl<'a, D: Database> Client<'a, D> {
                 async_commit: protocol == CommitProtocol::Asynchronous,
                 ..transfer.prewrite.clone()
             };
-            let call = TxnCall::Prewrite(prewrite, protocol == CommitProtocol::OnePhase, max_commit_ts);
+            let call = TxnCall::Prewrite(prewrite, is_one_phase, max_commit_ts);
             let response = self.call(&batch[0].key, call).await?;
             if let Some(error) = response.error {
                 return self.abort(transfer, &batch[0].key, error.locked).await;
@@ -331,14 +342,17 @@ impl<'a, D: Database> Client<'a, D> {
                 return None;
             }
         }
-        // A `min_commit_ts` of 0 means that the prewrite did not use async commit, so the primary needs a
-        // second phase.
-        let outcome = if min_commit_timestamps.contains(&0) {
+
+        // An async commit is complete once all keys are prewritten. Otherwise, committing the primary
+        // decides.
+        let outcome = if min_commit_timestamps.contains(&NOT_ASYNC_COMMIT) {
             self.commit_primary(primary, *start_ts).await?
         } else {
             self.count_event("Asynchronous");
             TxnOutcome::Committed(min_commit_timestamps.into_iter().max()?)
         };
+
+        // Replace the remaining locks with commit records.
         for mutation in &transfer.mutations {
             // Skip some commits, so that other clients find the locks and resolve them.
             let sends_commit = self.rng.chance(SEND_COMMIT_PER_MILLE);
@@ -359,7 +373,8 @@ impl<'a, D: Database> Client<'a, D> {
         conflicting_lock: Option<LockInfo>,
     ) -> Option<TxnOutcome> {
         let start_ts = transfer.prewrite.start_ts;
-        // This check rolls the key back unless it is validly locked or committed.
+        // This call rolls the key back unless the transaction has locked or committed it. In those two cases
+        // an earlier attempt succeeded, and the outcome stays unknown.
         let status = self.call(refused_key, TxnCall::Secondary(start_ts)).await?;
         if status.lock.is_some() || status.commit_ts != NOT_COMMITTED {
             return None;
@@ -368,7 +383,9 @@ impl<'a, D: Database> Client<'a, D> {
             self.call(&other.key, TxnCall::Rollback(start_ts)).await;
         }
         // Readers ignore pessimistic locks, so writers have to resolve them.
-        if let Some(lock) = conflicting_lock.filter(|lock| lock.lock_type() == Op::PessimisticLock) {
+        if let Some(lock) = conflicting_lock
+            && lock.lock_type() == Op::PessimisticLock
+        {
             self.resolve(&lock, NO_READ_TS).await;
         }
         Some(TxnOutcome::Aborted)

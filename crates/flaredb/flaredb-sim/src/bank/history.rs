@@ -6,8 +6,9 @@
 //! - The dependency graph has no cycle that snapshot isolation forbids (Adya's thesis, 4.3). The `adya` crate
 //!   checks this without using timestamps.
 //!
-//! An audit is a read-only transaction that reads all accounts of a branch. An account is a list of numbers,
-//! and transfer `n` appends `n` to one account and `-n` to another.
+//! An account is a list of numbers, and transfer `n` appends `n` to one account and `-n` to another of the
+//! same branch (a group of accounts). An audit is a read-only transaction that reads all accounts of a
+//! branch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +21,7 @@ const CYCLE_SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The outcome of a transaction, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TxnOutcome {
+    /// Committed at this timestamp.
     Committed(u64),
     Aborted,
 }
@@ -46,7 +48,7 @@ pub struct History {
     transactions: BTreeMap<i64, Transaction>,
     /// Transaction IDs in real-time order. Each appears once when its transaction begins, and again when it
     /// ends.
-    events: Vec<i64>,
+    begins_and_ends: Vec<i64>,
     timestamps: BTreeSet<u64>,
     /// The first timestamp that was issued twice or out of order.
     bad_timestamp: Option<u64>,
@@ -65,7 +67,7 @@ impl History {
         self.ended_count
     }
 
-    /// Returns how often each kind of event occurred, such as a one-phase commit or the rollback of another
+    /// Returns how often each notable case occurred, such as a one-phase commit or the rollback of another
     /// client's lock.
     pub fn event_counts(&self) -> &BTreeMap<&'static str, u64> {
         &self.event_counts
@@ -87,13 +89,23 @@ impl History {
         }
     }
 
-    /// Records the start of a transfer between `accounts`, or of an audit if there are none. Returns the
-    /// transaction's ID.
-    pub(super) fn begin(&mut self, accounts: Option<[u64; 2]>) -> i64 {
+    /// Records the start of a transfer between `accounts`. Returns the transaction's ID.
+    pub(super) fn begin_transfer(&mut self, accounts: [u64; 2]) -> i64 {
+        let [from, to] = accounts;
+        let txn_id = self.begin();
+        self.transactions.entry(txn_id).or_default().appends = vec![(from, txn_id), (to, -txn_id)];
+        txn_id
+    }
+
+    /// Records the start of an audit. Returns the transaction's ID.
+    pub(super) fn begin_audit(&mut self) -> i64 {
+        self.begin()
+    }
+
+    fn begin(&mut self) -> i64 {
         let txn_id = self.transaction_count().cast_signed() + 1;
-        let appends = accounts.into_iter().flatten().zip([txn_id, -txn_id]);
-        self.transactions.entry(txn_id).or_default().appends = appends.collect();
-        self.events.push(txn_id);
+        self.transactions.insert(txn_id, Transaction::default());
+        self.begins_and_ends.push(txn_id);
         txn_id
     }
 
@@ -107,7 +119,7 @@ impl History {
 
     pub(super) fn end(&mut self, txn_id: i64, outcome: TxnOutcome) {
         self.transactions.entry(txn_id).or_default().outcome = Some(outcome);
-        self.events.push(txn_id);
+        self.begins_and_ends.push(txn_id);
         self.ended_count += 1;
     }
 
@@ -124,11 +136,11 @@ impl History {
     }
 
     fn check_sums(&self) -> Result<(), String> {
-        let audits = self
+        let finished_audits = self
             .transactions
             .values()
             .filter(|txn| txn.appends.is_empty() && txn.outcome.is_some());
-        for audit in audits {
+        for audit in finished_audits {
             let sum: i64 = audit.reads.iter().flat_map(|read| &read.list).sum();
             if sum != 0 {
                 return Err(format!(
@@ -141,6 +153,7 @@ impl History {
     }
 
     fn check_snapshots(&self) -> Result<(), String> {
+        // A read may or may not see a transfer whose outcome is unknown, so such transfers are left out.
         let mut appends_by_account: BTreeMap<u64, Vec<(i64, TxnOutcome)>> = BTreeMap::new();
         for txn in self.transactions.values() {
             let Some(outcome) = txn.outcome else { continue };
@@ -165,28 +178,37 @@ impl History {
     /// Converts the history to Jepsen's format. Each transaction is a separate process; real-time order is
     /// still checked.
     fn operations(&self) -> Vec<Value> {
+        // A transaction with an unknown outcome never ends, so it gets an end after all the others.
         let unfinished = self.transactions.iter().filter(|(_, txn)| txn.outcome.is_none());
+        let unfinished_ids = unfinished.map(|(txn_id, _)| txn_id);
+
         let mut begun = BTreeSet::new();
-        // A transaction with an unknown outcome has no end event, so it gets one after all the others.
-        let events = self.events.iter().chain(unfinished.map(|(txn_id, _)| txn_id));
-        let operation = |txn_id: &i64| {
+        let mut operations = Vec::new();
+        for txn_id in self.begins_and_ends.iter().chain(unfinished_ids) {
             let txn = &self.transactions[txn_id];
-            let is_first_event = begun.insert(*txn_id);
-            let kind = match txn.outcome {
-                _ if is_first_event => "invoke",
-                Some(TxnOutcome::Committed(_)) => "ok",
-                Some(TxnOutcome::Aborted) => "fail",
-                None => "info",
+            let is_begin = begun.insert(*txn_id);
+            let kind = if is_begin {
+                "invoke"
+            } else {
+                match txn.outcome {
+                    Some(TxnOutcome::Committed(_)) => "ok",
+                    Some(TxnOutcome::Aborted) => "fail",
+                    None => "info",
+                }
             };
-            let read = |read: &Read| json!(["r", read.account, (kind == "ok").then_some(&read.list)]);
-            let appends = txn
-                .appends
-                .iter()
-                .map(|(account, element)| json!(["append", account, element]));
-            let steps: Vec<Value> = txn.reads.iter().map(read).chain(appends).collect();
-            json!({"type": kind, "process": txn_id, "value": steps})
-        };
-        events.map(operation).collect()
+
+            let mut steps = Vec::new();
+            for read in &txn.reads {
+                // Only the end of a committed transaction reports what was read.
+                let list = if kind == "ok" { Some(&read.list) } else { None };
+                steps.push(json!(["r", read.account, list]));
+            }
+            for (account, element) in &txn.appends {
+                steps.push(json!(["append", account, element]));
+            }
+            operations.push(json!({"type": kind, "process": txn_id, "value": steps}));
+        }
+        operations
     }
 
     fn check_cycles(&self) -> Result<(), String> {
@@ -215,14 +237,14 @@ mod tests {
     use super::*;
 
     /// Builds a history of one transfer between two accounts, followed by an audit at timestamp 10 that reads
-    /// `lists`.
+    /// `lists`. The transfer has the ID 1, so it appends 1 and -1.
     fn audited_history(outcome: Option<TxnOutcome>, lists: [&[i64]; 2]) -> History {
         let mut history = History::default();
-        let transfer = history.begin(Some([0, 1]));
+        let transfer = history.begin_transfer([0, 1]);
         if let Some(outcome) = outcome {
             history.end(transfer, outcome);
         }
-        let audit = history.begin(None);
+        let audit = history.begin_audit();
         for (account, list) in (0..).zip(lists) {
             history.record_read(audit, account, 10, list.to_vec());
         }

@@ -23,6 +23,8 @@ const REQUEST_TIMEOUT_US: u64 = 1_500 * MS;
 const MAX_SKEW_MS: u64 = 2_000;
 /// The probability that a timestamp request meets a new placement driver.
 const FAILOVER_PER_MILLE: u64 = 3;
+/// Where an oracle starts if no timestamp window has been persisted.
+const FIRST_WINDOW_MS: u64 = 1;
 
 /// What a client asks the simulator to do.
 enum SimRequest {
@@ -35,14 +37,18 @@ enum SimRequest {
 }
 
 /// Shared between a client and the simulator. The client puts its request here, and the simulator puts the
-/// result here.
+/// result into the field for that kind of request. A request that fails leaves its field `None`.
 #[derive(Default)]
 struct Mailbox {
     request: Cell<Option<SimRequest>>,
     timestamp: Cell<u64>,
+    /// The result of `Route`: the store to contact, and the key's region.
     route: Cell<Option<(NodeId, Region)>>,
+    /// The result of `Propose`.
     response: Cell<Option<Bytes>>,
+    /// The result of `ReadBarrier`: the store, which the client may now read.
     store: Cell<Option<SimulatedStore>>,
+    /// Tells the client to stop its transactions and run its final audit.
     is_closing: Cell<bool>,
     planted: Option<PlantedBug>,
 }
@@ -51,9 +57,16 @@ impl Mailbox {
     /// Posts a request and yields once. The result is in the mailbox when the client is polled again.
     async fn submit(&self, request: SimRequest) -> &Mailbox {
         self.request.set(Some(request));
-        // The first poll returns `Pending`, and the second `Ready`.
-        let mut next = Poll::Pending;
-        std::future::poll_fn(|_| std::mem::replace(&mut next, Poll::Ready(self))).await
+        let mut has_yielded = false;
+        let yield_once = std::future::poll_fn(|_| {
+            if has_yielded {
+                return Poll::Ready(());
+            }
+            has_yielded = true;
+            Poll::Pending
+        });
+        yield_once.await;
+        self
     }
 }
 
@@ -124,7 +137,8 @@ pub(super) struct BankClients {
     pub(super) history: Rc<RefCell<History>>,
     rng: SimRng,
     oracle: Oracle,
-    /// The persisted end of the timestamp window, where a new oracle starts.
+    /// An oracle issues timestamps only up to a limit that it has persisted, the end of its window. A new
+    /// oracle starts at that limit, so that it repeats no timestamp.
     persisted_until_ms: u64,
     skew_ms: u64,
 }
@@ -166,8 +180,8 @@ impl BankClients {
             clients: (0..count).map(bank_client).collect(),
             history,
             rng,
-            oracle: Oracle::new(1),
-            persisted_until_ms: 1,
+            oracle: Oracle::new(FIRST_WINDOW_MS),
+            persisted_until_ms: FIRST_WINDOW_MS,
             skew_ms: 0,
         }
     }
@@ -185,17 +199,18 @@ impl BankClients {
     }
 }
 
-/// Issues a timestamp. Occasionally it first simulates a failover to a new placement driver with a different
-/// clock.
+/// Issues a timestamp, or returns `None` if the oracle has none. Until the simulator stops injecting faults
+/// (`healed`), it occasionally first fails over to a new placement driver with a different clock.
 fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
     let bank = &mut world.service.bank_clients;
     if !world.healed && bank.rng.chance(FAILOVER_PER_MILLE) {
         let ignores_window = world.service.bug == Some(Bug::ForgottenWindow);
-        bank.oracle = Oracle::new(if ignores_window {
-            1
+        let start_ms = if ignores_window {
+            FIRST_WINDOW_MS
         } else {
             bank.persisted_until_ms
-        });
+        };
+        bank.oracle = Oracle::new(start_ms);
         bank.skew_ms = bank.rng.below(MAX_SKEW_MS);
         world.faults.add_service_event("OracleReplaced", 1);
     }
@@ -211,12 +226,14 @@ fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
 /// Polls a client and starts its next request. Does nothing if the client is no longer waiting for request
 /// `request_id`.
 pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64) {
-    let bank_client = world.service.bank_clients.clients.get_mut(client as usize);
-    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id)
-    else {
+    let Some(bank_client) = world.service.bank_clients.clients.get_mut(client as usize) else {
         return;
     };
-    bank_client.pending_request_id += 1;
+    if bank_client.pending_request_id != request_id {
+        return;
+    }
+    let next_request_id = request_id + 1;
+    bank_client.pending_request_id = next_request_id;
     let mut context = Context::from_waker(Waker::noop());
     if let Some(future) = &mut bank_client.future
         && future.as_mut().poll(&mut context).is_ready()
@@ -226,7 +243,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
 
     // Start the request that the client has posted, and schedule its completion or timeout.
     let mailbox = bank_client.mailbox.clone();
-    let requester = Requester::BankClient(client, request_id + 1);
+    let requester = Requester::BankClient(client, next_request_id);
     let round_trip_us = world.service.bank_clients.rng.between(50, 3_000);
     let wait_us = match mailbox.request.take() {
         // The client has finished.
@@ -258,7 +275,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
             REQUEST_TIMEOUT_US
         }
     };
-    world.schedule(world.now + wait_us, Event::BankClient(client, request_id + 1));
+    world.schedule(world.now + wait_us, Event::BankClient(client, next_request_id));
 }
 
 /// Puts a store's reply into the client's mailbox, and resumes the client at the simulated time `at`.
@@ -270,11 +287,12 @@ pub(super) fn handle_reply(
     reply: Reply,
     at: u64,
 ) {
-    let bank_client = world.service.bank_clients.clients.get(client as usize);
-    let Some(bank_client) = bank_client.filter(|bank_client| bank_client.pending_request_id == request_id)
-    else {
+    let Some(bank_client) = world.service.bank_clients.clients.get(client as usize) else {
         return;
     };
+    if bank_client.pending_request_id != request_id {
+        return;
+    }
     match reply {
         Reply::Proposed(_, Ok(applied)) => bank_client.mailbox.response.set(Some(applied.response)),
         Reply::Read(_, Ok(_)) => {

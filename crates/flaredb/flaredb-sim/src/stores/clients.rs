@@ -1,5 +1,8 @@
 //! Raw clients. Each runs one single-key operation at a time, and sends it to the store that it believes
-//! leads the key's region.
+//! leads the key's region. The results are recorded for the linearizability check, which sees each key as a
+//! numbered register that holds an integer.
+//!
+//! `world.view(node)` is a store's state, or `None` while it is down. The driver is the placement driver.
 
 use bytes::Bytes;
 use flaredb_core::keys::{DEFAULT, Mode, prefix};
@@ -31,8 +34,7 @@ enum RawRequest {
 
 #[derive(Clone, Copy, Debug)]
 struct PendingOp {
-    /// The operation's ID.
-    op: u64,
+    id: u64,
     key: u64,
     request: RawRequest,
     called_at: u64,
@@ -46,7 +48,7 @@ pub(crate) struct Clients {
     rng: SimRng,
     /// The operation in flight for each client.
     pending: Vec<Option<PendingOp>>,
-    next_op: u64,
+    next_op_id: u64,
     /// The last value that any client tried to write to each active key. Compare-and-swap uses it as the
     /// expected value, so that some swaps succeed.
     last_written: Vec<u64>,
@@ -59,7 +61,7 @@ impl Clients {
         Clients {
             rng,
             pending: vec![None; options.clients as usize],
-            next_op: 1,
+            next_op_id: 1,
             last_written: vec![0; ACTIVE_KEYS as usize],
             records: Vec::new(),
             successes: 0,
@@ -70,8 +72,11 @@ impl Clients {
         self.pending.iter().any(Option::is_some)
     }
 
-    fn take_pending(&mut self, client: u32, op: u64) -> Option<PendingOp> {
-        self.pending.get_mut(client as usize)?.take_if(|r| r.op == op)
+    /// Removes the client's operation in flight. Returns `None` if the operation `op_id` has already ended.
+    fn take_pending(&mut self, client: u32, op_id: u64) -> Option<PendingOp> {
+        let in_flight = self.pending.get_mut(client as usize)?;
+        let is_current = in_flight.is_some_and(|pending| pending.id == op_id);
+        if is_current { in_flight.take() } else { None }
     }
 
     /// Records an operation whose outcome is unknown. Returns `false` for a read, which has no effect and is
@@ -79,6 +84,7 @@ impl Clients {
     fn record_unknown(&mut self, client: u32, pending: PendingOp) -> bool {
         let op = match pending.request {
             RawRequest::Put(value) => Op::Put(value),
+            // `None`: it is unknown whether the swap succeeded.
             RawRequest::Cas { old, new } => Op::Cas(old, new, None),
             RawRequest::Get => return false,
         };
@@ -131,51 +137,60 @@ fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)>
     Some((store, region))
 }
 
-/// Like [`route`], but returns `None` if the store would reject the request (see `Store::admit`).
+/// Like [`route`], but returns `None` if a real store would reject the request: the store must lead the
+/// region and have the same version of it, and the region must not be frozen for a merge.
 pub(super) fn route_admitted(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
-    route(world, key).filter(|(store, region)| {
-        let local_region = world.view(*store).and_then(|view| view.store.region(region.id));
-        let is_current = local_region.is_some_and(|local_region| {
-            local_region.epoch.version == region.epoch.version && local_region.merging.is_none()
-        });
-        is_current && leadership(world, *store, region.id).is_some()
-    })
+    let (store, region) = route(world, key)?;
+    let local_region = world.view(store)?.store.region(region.id)?;
+    let is_current = local_region.epoch.version == region.epoch.version && local_region.merging.is_none();
+    if !is_current || leadership(world, store, region.id).is_none() {
+        return None;
+    }
+    Some((store, region))
 }
 
-/// Starts a random operation for `client`, unless it already has one in flight.
+/// Starts a random operation for `client`, unless it already has one in flight or the run is ending.
 pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
-    let is_idle = matches!(world.service.clients.pending.get(client as usize), Some(None));
+    let is_idle = world
+        .service
+        .clients
+        .pending
+        .get(client as usize)
+        .is_some_and(Option::is_none);
     if world.service.is_quiescing || !is_idle {
         return;
     }
+
+    // Choose one of the keys that are active at this time, and find its region.
     let clients = &mut world.service.clients;
     let slot = clients.rng.below(ACTIVE_KEYS);
     let first_active_key = world.now / KEY_EPOCH_US * ACTIVE_KEYS;
     let key = first_active_key + slot;
-    let bytes = raw_key(key);
-    let Some((store, region)) = route_admitted(world, &bytes) else {
+    let stored_key = raw_key(key);
+    let Some((store, region)) = route_admitted(world, &stored_key) else {
         return schedule_next_operation(world, client, world.now + RETRY_DELAY_US);
     };
 
     // Choose the operation. A write uses the operation's ID as its value, so every value is unique.
     let clients = &mut world.service.clients;
-    let op = clients.next_op;
-    clients.next_op += 1;
-    let last_written = clients.last_written.get_mut(slot as usize);
+    let op_id = clients.next_op_id;
+    clients.next_op_id += 1;
+    let last_written = clients.last_written.get(slot as usize).copied().unwrap_or(0);
     let request = match clients.rng.below(10) {
-        0..=3 => RawRequest::Put(op),
+        0..=3 => RawRequest::Put(op_id),
         4..=7 => RawRequest::Get,
         _ => RawRequest::Cas {
-            old: last_written.as_deref().copied().unwrap_or(0),
-            new: op,
+            old: last_written,
+            new: op_id,
         },
     };
-    if let (Some(last_written), RawRequest::Put(_) | RawRequest::Cas { .. }) = (last_written, request) {
-        *last_written = op;
+    let is_write = !matches!(request, RawRequest::Get);
+    if is_write && let Some(value) = clients.last_written.get_mut(slot as usize) {
+        *value = op_id;
     }
     if let Some(pending) = clients.pending.get_mut(client as usize) {
         *pending = Some(PendingOp {
-            op,
+            id: op_id,
             key,
             request,
             called_at: world.now,
@@ -183,26 +198,35 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
             region_version: region.epoch.version,
         });
     }
-    world.schedule(world.now + OPERATION_TIMEOUT_US, Event::ClientTimeout(client, op));
+    world.schedule(
+        world.now + OPERATION_TIMEOUT_US,
+        Event::ClientTimeout(client, op_id),
+    );
 
     // A write goes through the log. A read waits for a read index.
-    let command = match request {
+    let write_command = match request {
         RawRequest::Get => None,
-        RawRequest::Put(value) => Some(RegionCommand::Put(bytes, encode_value(value))),
-        RawRequest::Cas { old, new } => {
-            Some(RegionCommand::Swap(bytes, encode_value(old), encode_value(new)))
-        }
+        RawRequest::Put(value) => Some(RegionCommand::Put(stored_key, encode_value(value))),
+        RawRequest::Cas { old, new } => Some(RegionCommand::Swap(
+            stored_key,
+            encode_value(old),
+            encode_value(new),
+        )),
     };
     let group = region.id;
     let version = region.epoch.version;
-    world.send_request(store, Requester::Client(client, op), |id| match command {
-        None => Input::ReadIndex { group, id },
-        Some(command) => Input::Propose {
-            group,
-            id,
-            data: command.encode(version).into(),
+    world.send_request(
+        store,
+        Requester::Client(client, op_id),
+        |id| match write_command {
+            None => Input::ReadIndex { group, id },
+            Some(write_command) => Input::Propose {
+                group,
+                id,
+                data: write_command.encode(version).into(),
+            },
         },
-    });
+    );
 }
 
 /// Schedules the client's next operation for a random time shortly after `at`.
@@ -212,7 +236,7 @@ fn schedule_next_operation(world: &mut World<'_, Stores>, client: u32, at: u64) 
 }
 
 fn record_success(world: &mut World<'_, Stores>, client: u32, pending: PendingOp, op: Op, at: u64) {
-    world.record_trace(&[u64::from(client), pending.op, at]);
+    world.record_trace(&[u64::from(client), pending.id, at]);
     let clients = &mut world.service.clients;
     clients.successes += 1;
     clients.records.push(Record {
@@ -224,6 +248,18 @@ fn record_success(world: &mut World<'_, Stores>, client: u32, pending: PendingOp
     });
 }
 
+/// Returns the write as the history records it, or `None` if the region refused the command.
+fn completed_write(request: RawRequest, result: ApplyResult) -> Option<Op> {
+    let ApplyResult::Done(swapped) = result else {
+        return None;
+    };
+    match request {
+        RawRequest::Put(value) => Some(Op::Put(value)),
+        RawRequest::Cas { old, new } => Some(Op::Cas(old, new, Some(swapped))),
+        RawRequest::Get => None,
+    }
+}
+
 /// Reads the key from the store after the read index is confirmed. Returns the completed read, or `None` if
 /// the store is down or the region has changed.
 fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<Option<Op>, String> {
@@ -233,6 +269,7 @@ fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<
     let region = pending.region_id;
     let mut version = pending.region_version;
     if world.service.bug == Some(Bug::StaleBorders) {
+        // The planted bug reads at the region's current version, and so misses a split or merge.
         version = view
             .store
             .region(region)
@@ -246,36 +283,35 @@ fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<
     Ok(Some(Op::Get(value)))
 }
 
+/// Ends the operation `op_id` with the reply of the store `node`, which reaches the client at the time `at`.
 pub(super) fn handle_reply(
     world: &mut World<'_, Stores>,
     client: u32,
-    op: u64,
+    op_id: u64,
     node: NodeId,
     reply: Reply,
     at: u64,
 ) {
-    if matches!(
+    let is_outcome_unknown = matches!(
         reply,
         Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped))
-    ) {
-        return abandon_operation(world, client, op);
+    );
+    if is_outcome_unknown {
+        return abandon_operation(world, client, op_id);
     }
-    let Some(pending) = world.service.clients.take_pending(client, op) else {
+    let Some(pending) = world.service.clients.take_pending(client, op_id) else {
         return;
     };
-    let completed = match (reply, pending.request) {
-        (Reply::Read(_, Ok(_)), _) => match read(world, node, &pending) {
+
+    // `None` means that the operation had no effect, because the region changed after it was sent.
+    let completed = match reply {
+        Reply::Read(_, Ok(_)) => match read(world, node, &pending) {
             Ok(completed) => completed,
             Err(error) => return world.fail(format!("store {node} cannot be read: {error}")),
         },
-        (Reply::Proposed(_, Ok(applied)), request) => match (decode_result(&applied.response), request) {
-            (Ok(ApplyResult::Done(_)), RawRequest::Put(value)) => Some(Op::Put(value)),
-            (Ok(ApplyResult::Done(swapped)), RawRequest::Cas { old, new }) => {
-                Some(Op::Cas(old, new, Some(swapped)))
-            }
-            // The region changed before the command was applied, so the command had no effect.
-            (Ok(_), _) => None,
-            (Err(error), _) => return world.fail(format!("an answer cannot be read: {error}")),
+        Reply::Proposed(_, Ok(applied)) => match decode_result(&applied.response) {
+            Ok(result) => completed_write(pending.request, result),
+            Err(error) => return world.fail(format!("an answer cannot be read: {error}")),
         },
         // The operation definitely failed. It is not recorded, so the history check fails if its value is
         // ever read.
@@ -290,8 +326,8 @@ pub(super) fn handle_reply(
 
 /// Ends an operation whose outcome is unknown, because it timed out, the store went down, or the store could
 /// not tell.
-pub(super) fn abandon_operation(world: &mut World<'_, Stores>, client: u32, op: u64) {
-    let Some(pending) = world.service.clients.take_pending(client, op) else {
+pub(super) fn abandon_operation(world: &mut World<'_, Stores>, client: u32, op_id: u64) {
+    let Some(pending) = world.service.clients.take_pending(client, op_id) else {
         return;
     };
     let was_recorded = world.service.clients.record_unknown(client, pending);

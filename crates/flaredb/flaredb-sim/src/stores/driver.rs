@@ -3,8 +3,9 @@
 //! A merge *freezes* its source region until the target *absorbs* it. To abort the merge, the target is
 //! *fenced* by advancing its epoch, and the source is *thawed*.
 //!
-//! `world.view(node)` is a store's state, or `None` while it is down. `world.healed` is set once the simulator
-//! has stopped injecting faults.
+//! A node is a store, and each region is one Raft group with the region's ID. `world.view(node)` is a store's
+//! state, or `None` while it is down. `world.healed` is set once the simulator has stopped injecting faults.
+//! An `event_kind` names a counter in the run's statistics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +35,8 @@ const MERGE_TIMEOUT_US: u64 = 1_000 * MS;
 const MAX_LAG_ENTRIES: u64 = 10;
 /// No more splits are started at this number of regions.
 const MAX_REGIONS: usize = 12;
+/// The leader in the driver's map of a region that no store has reported yet.
+const NO_LEADER: NodeId = 0;
 const LOST_HEARTBEAT_PER_MILLE: u64 = 100;
 const LATE_MERGE_STEP_PER_MILLE: u64 = 100;
 
@@ -49,8 +52,9 @@ pub(crate) struct Driver {
 #[derive(Debug)]
 pub struct DelayedMergeStep {
     node: NodeId,
-    /// The store's incarnation when it chose the step. The step is dropped if the store has restarted since.
-    incarnation: u64,
+    /// The generation of the store's process when it chose the step. A restart changes the generation, and
+    /// the step is then dropped.
+    process_generation: u64,
     region: Region,
     command: RegionCommand,
     event_kind: &'static str,
@@ -80,7 +84,10 @@ impl Driver {
             }
             covered_until = entry.region.end.clone();
         }
-        (covered_until != initial_region.end).then(|| format!("the regions end at {covered_until:?}"))
+        if covered_until != initial_region.end {
+            return Some(format!("the regions end at {covered_until:?}"));
+        }
+        None
     }
 
     fn stores(&self, now: u64, count: u64) -> Vec<StoreView> {
@@ -113,6 +120,8 @@ pub(super) fn send_heartbeat(world: &mut World<'_, Stores>, node: NodeId) {
     }
     let Some(view) = world.view(node) else { return };
     let store = view.store.clone();
+
+    // No store may hold a key in two regions.
     let mut regions = store.regions();
     regions.sort_by(|a, b| a.start.cmp(&b.start));
     let mut neighbors = regions.iter().zip(regions.iter().skip(1));
@@ -120,6 +129,8 @@ pub(super) fn send_heartbeat(world: &mut World<'_, Stores>, node: NodeId) {
     if let Some(pair) = overlapping {
         return world.fail(format!("store {node} holds keys twice: {pair:?}"));
     }
+
+    // Report the regions that this store leads.
     let now = world.now;
     for region in regions {
         let Some(info) = leadership(world, node, region.id) else {
@@ -149,7 +160,11 @@ fn run_scheduler(world: &mut World<'_, Stores>, node: NodeId, now: u64) {
     };
     let settings = ScheduleOptions {
         replicas: REPLICAS,
-        merge: (!world.service.is_quiescing).then_some(merge_threshold),
+        merge: if world.service.is_quiescing {
+            None
+        } else {
+            Some(merge_threshold)
+        },
         now_ms: now / MS,
         max_operators: 8,
         ..ScheduleOptions::default()
@@ -157,7 +172,7 @@ fn run_scheduler(world: &mut World<'_, Stores>, node: NodeId, now: u64) {
     let driver = &world.service.driver;
     let entries: Vec<&Entry> = driver.map.iter().collect();
     let operators = schedule(&driver.stores(now, world.options().members), &entries, &settings);
-    for operator in operators.into_iter().filter(|step| step.leader == node) {
+    for operator in operators.into_iter().filter(|operator| operator.leader == node) {
         run_operator(world, node, &operator);
     }
 }
@@ -167,28 +182,30 @@ fn run_scheduler(world: &mut World<'_, Stores>, node: NodeId, now: u64) {
 fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
     let Some(view) = world.view(node) else { return };
     let store = view.store.clone();
-    let candidates = view.running_groups.iter().copied();
-    let candidates = candidates.filter(|id| {
+    let is_asleep_or_leaderless = |id: &GroupId| {
         let status = world.status(node, *id);
         status.is_some_and(|status| status.leader.leader.is_none() || status.asleep)
-    });
-    let candidates: Vec<GroupId> = candidates.collect();
+    };
+    let running = view.running_groups.iter().copied();
+    let candidates: Vec<GroupId> = running.filter(is_asleep_or_leaderless).collect();
     for id in candidates {
         let map = &world.service.driver.map;
         let mapped_region = map.get(id).map(|entry| &entry.region);
         let is_stale = match store.region(id) {
-            // The replica never received its first snapshot.
+            // The replica never received its first snapshot. It is stale unless the driver lists it.
             None => mapped_region.is_none_or(|mapped_region| mapped_region.replica(node).is_none()),
             Some(local_region) => {
-                let target = local_region
+                // A frozen replica must stay until its merge target on this store has absorbed it. But if the
+                // driver knows a newer version of the region, the region was thawed and no merge follows.
+                let local_target = local_region
                     .merging
                     .and_then(|merging| store.region(merging.target));
-                let region_at_start = map.find(&local_region.start).map(|entry| &entry.region);
                 let has_newer_version = mapped_region
                     .is_some_and(|mapped_region| mapped_region.epoch.version > local_region.epoch.version);
-                // A frozen replica waits for its local merge target, unless the region was thawed since.
-                (has_newer_version || target.is_none())
-                    && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
+                let awaits_merge = local_target.is_some() && !has_newer_version;
+
+                let region_at_start = map.find(&local_region.start).map(|entry| &entry.region);
+                !awaits_merge && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
             }
         };
         if !is_stale {
@@ -205,10 +222,11 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
 /// Handles a Raft message for a region that `node` does not have: starts an empty replica if the store may
 /// join the region.
 pub(super) fn join_region(world: &mut World<'_, Stores>, node: NodeId, group: GroupId) {
-    let map_entry = world.service.driver.map.get(group);
-    let (Some(region), Some(view)) = (map_entry.map(|entry| entry.region.clone()), world.view(node)) else {
+    let Some(map_entry) = world.service.driver.map.get(group) else {
         return;
     };
+    let region = map_entry.region.clone();
+    let Some(view) = world.view(node) else { return };
     if view.running_groups.contains(&group) {
         return;
     }
@@ -221,6 +239,7 @@ pub(super) fn join_region(world: &mut World<'_, Stores>, node: NodeId, group: Gr
         Ok(machine) => {
             let joining = GroupConfig {
                 id: group,
+                // A replica that joins a running group learns the members from the leader.
                 initial: Vec::new(),
                 machine,
             };
@@ -259,31 +278,30 @@ fn run_operator(world: &mut World<'_, Stores>, node: NodeId, operator: &Operator
         .get(group)
         .map(|entry| entry.region.epoch);
     let Some(view) = world.view(node) else { return };
-    let region = view.store.region(group);
-    let Some(region) = region.filter(|r| Some(r.epoch) == mapped_epoch && r.merging.is_none()) else {
+    let Some(region) = view.store.region(group) else {
         return;
     };
+    let is_as_mapped = mapped_epoch == Some(region.epoch);
+    if !is_as_mapped || region.merging.is_some() {
+        return;
+    }
+
+    // Transfers and merges have requests of their own. All other steps change the membership.
     let (change, event_kind) = match operator.step {
         Step::TransferLeader(to) => return transfer_leader(world, node, group, to),
-        Step::MergeInto(target) => {
-            let target = view.store.region(target);
-            let mut replicas = region.replicas.iter();
-            let ready = replicas.all(|r| r.store == node || is_caught_up(world, node, group, r.store));
-            if let Some(target) = target.filter(|target| ready && target.check_can_absorb(&region).is_ok()) {
-                let merging = PendingMerge {
-                    target: target.id,
-                    epoch: target.epoch,
-                };
-                propose(world, node, &region, RegionCommand::Freeze(merging), "Frozen");
+        Step::MergeInto(target_id) => return freeze_if_ready(world, node, &region, target_id),
+        Step::AddLearner(store) => {
+            if may_have_old_replica(world, store, group) {
+                return;
             }
-            return;
+            (ConfChange::AddLearner(peer(store)), "ReplicaBegun")
         }
-        Step::AddLearner(store) if may_have_old_replica(world, store, group) => return,
-        Step::AddLearner(store) => (ConfChange::AddLearner(peer(store)), "ReplicaBegun"),
-        Step::Promote(store) if is_caught_up(world, node, group, store) => {
+        Step::Promote(store) => {
+            if !is_caught_up(world, node, group, store) {
+                return;
+            }
             (ConfChange::Promote(store), "ReplicaVotes")
         }
-        Step::Promote(_) => return,
         Step::Remove(from) => (ConfChange::Remove(from), "ReplicaRemoved"),
     };
     world.send_request(node, Requester::Driver(event_kind), |id| Input::ConfChange {
@@ -291,6 +309,24 @@ fn run_operator(world: &mut World<'_, Stores>, node: NodeId, operator: &Operator
         id,
         change,
     });
+}
+
+/// Starts a merge by freezing `source`, if all its replicas are caught up and the target can absorb it.
+fn freeze_if_ready(world: &mut World<'_, Stores>, node: NodeId, source: &Region, target_id: GroupId) {
+    let Some(view) = world.view(node) else { return };
+    let Some(target) = view.store.region(target_id) else {
+        return;
+    };
+    let mut followers = source.replicas.iter().filter(|replica| replica.store != node);
+    let are_caught_up = followers.all(|replica| is_caught_up(world, node, source.id, replica.store));
+    if !are_caught_up || target.check_can_absorb(source).is_err() {
+        return;
+    }
+    let merging = PendingMerge {
+        target: target.id,
+        epoch: target.epoch,
+    };
+    propose(world, node, source, RegionCommand::Freeze(merging), "Frozen");
 }
 
 fn transfer_leader(world: &mut World<'_, Stores>, node: NodeId, group: GroupId, to: NodeId) {
@@ -329,7 +365,8 @@ pub(super) fn handle_reply(world: &mut World<'_, Stores>, event_kind: &'static s
     world.faults.add_service_event(event_kind, u64::from(succeeded));
 }
 
-/// Asks the store `remote`, on behalf of `node`, for its copy of a region. Returns `None` if it is unreachable or
+/// Asks the store `remote`, on behalf of `node`, for its copy of a region as synced to disk. If that region
+/// was merged away, the answer is the region that absorbed it. Returns `None` if the store is unreachable or
 /// has no copy.
 fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region: GroupId) -> Option<Region> {
     let is_reachable =
@@ -344,7 +381,8 @@ fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region:
     view.store.durable_region(region).ok()?
 }
 
-/// Returns a store's copy of the merge target that shows how the merge of `source` has ended.
+/// Asks all stores for their copy of the merge target, and returns the first copy that shows whether the
+/// merge of `source` has succeeded or can no longer succeed.
 fn find_deciding_copy(
     world: &World<'_, Stores>,
     node: NodeId,
@@ -357,7 +395,9 @@ fn find_deciding_copy(
 }
 
 /// Returns those stores of `target` that have both the region `target_id` and a frozen copy of `source`.
-/// `target` has another ID if it is a region that has absorbed the merge target.
+///
+/// `target_id` is the region that `source` was frozen for. `target` is normally that region. If a third
+/// region has absorbed it since, `target` is that third region.
 fn stores_ready_to_absorb(
     world: &World<'_, Stores>,
     node: NodeId,
@@ -388,21 +428,30 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
     }
     let Some(view) = world.view(node) else { return };
     let store = view.store.clone();
+
+    // Forget the freezing times of regions that are no longer frozen.
     let frozen = store.regions().into_iter().filter(|r| r.merging.is_some());
     let frozen: Vec<Region> = frozen.collect();
     if let Some((view, _)) = world.view_mut(node) {
         view.frozen_since
             .retain(|id, _| frozen.iter().any(|region| region.id == *id));
     }
+
     for source in frozen {
-        let (Some(merging), Some(_)) = (source.merging, leadership(world, node, source.id)) else {
+        let Some(merging) = source.merging else { continue };
+        if leadership(world, node, source.id).is_none() {
             continue;
-        };
+        }
+
+        // The timeout runs from the moment at which this store, as leader, first saw the region frozen.
         let now = world.now;
-        let frozen_since = world
-            .view_mut(node)
-            .map(|(view, _)| *view.frozen_since.entry(source.id).or_insert(now));
-        let overdue = frozen_since.is_some_and(|frozen_since| now - frozen_since >= MERGE_TIMEOUT_US);
+        let mut overdue = false;
+        if let Some((view, _)) = world.view_mut(node) {
+            let frozen_since = *view.frozen_since.entry(source.id).or_insert(now);
+            overdue = now - frozen_since >= MERGE_TIMEOUT_US;
+        }
+
+        // Find the target on this store, or else on another.
         let local_target = store.region(merging.target);
         let target = local_target.or_else(|| find_deciding_copy(world, node, &source, merging.target));
         let ready_stores = match &target {
@@ -415,17 +464,19 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
         if action == MergeAction::Fence && world.service.bug == Some(Bug::HastyThaw) {
             action = MergeAction::Thaw;
         }
+        // Absorbing and fencing are commands of the target. Thawing is a command of the source.
         let (region, command, event_kind) = match (action, target) {
             (MergeAction::Absorb, Some(target)) => (target, RegionCommand::Absorb(source), "Absorbed"),
             (MergeAction::Fence, Some(target)) => (target, RegionCommand::Fence, "Fenced"),
             (MergeAction::Thaw, _) => (source, RegionCommand::Thaw, "Thawed"),
-            _ => continue,
+            (MergeAction::Wait, _) | (MergeAction::Absorb | MergeAction::Fence, None) => continue,
         };
         let is_late = chance(world, LATE_MERGE_STEP_PER_MILLE);
-        let delay = world.service.rng.below(if is_late { 3_000 } else { 30 }) * MS;
+        let max_delay_ms = if is_late { 3_000 } else { 30 };
+        let delay = world.service.rng.below(max_delay_ms) * MS;
         let step = DelayedMergeStep {
             node,
-            incarnation: world.generation(node),
+            process_generation: world.generation(node),
             region,
             command,
             event_kind,
@@ -436,7 +487,7 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
 
 /// Proposes a delayed merge step, unless the store has stopped or restarted since it chose the step.
 pub(super) fn propose_merge_step(world: &mut World<'_, Stores>, step: DelayedMergeStep) {
-    if world.generation(step.node) == step.incarnation && world.view(step.node).is_some() {
+    if world.generation(step.node) == step.process_generation && world.view(step.node).is_some() {
         propose(world, step.node, &step.region, step.command, step.event_kind);
     }
 }
@@ -448,26 +499,29 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
     }
     let delay = world.service.rng.between(100, 900) * MS;
     world.schedule(world.now + delay, Event::RandomOperation);
-    let regions_with_leader: Vec<(Region, NodeId)> = {
-        let entries = world.service.driver.map.iter().filter(|entry| entry.leader != 0);
-        entries
-            .map(|entry| (entry.region.clone(), entry.leader))
-            .collect()
-    };
-    let stores = world.options().members;
+
+    // Draw the region and the arguments of all three kinds of operation.
+    let entries = world.service.driver.map.iter();
+    let regions_with_leader: Vec<(Region, NodeId)> = entries
+        .filter(|entry| entry.leader != NO_LEADER)
+        .map(|entry| (entry.region.clone(), entry.leader))
+        .collect();
+    let store_count = world.options().members;
     let rng = &mut world.service.rng;
     let Some((region, leader)) = rng.pick(&regions_with_leader).cloned() else {
         return;
     };
     let choice = rng.below(10);
-    let store = rng.between(1, stores);
+    let store = rng.between(1, store_count);
     let mut split_key = prefix(world.service.mode, DEFAULT).to_vec();
     split_key.push(u8::try_from(rng.below(256)).unwrap_or(0));
     if world.view(leader).is_none() {
         return;
     }
 
-    // Of ten choices, six are splits, two are leader transfers and two are replica moves.
+    // Of ten choices, six are splits, two are leader transfers and two are replica moves. A choice that is
+    // not possible for this region does nothing.
+    let has_replica = region.replica(store).is_some();
     match choice {
         0..=5 if regions_with_leader.len() < MAX_REGIONS => {
             let id = world.service.driver.next_id;
@@ -480,14 +534,14 @@ pub(super) fn start_random_operation(world: &mut World<'_, Stores>) {
                 "Split",
             );
         }
-        6..=7 if region.replica(store).is_some() && store != leader => {
+        6..=7 if has_replica && store != leader => {
             transfer_leader(world, leader, region.id, store);
         }
-        8..=9
-            if region.replica(store).is_none()
-                && region.replicas.len() == REPLICAS
-                && !may_have_old_replica(world, store, region.id) =>
-        {
+        8..=9 if !has_replica && region.replicas.len() == REPLICAS => {
+            if may_have_old_replica(world, store, region.id) {
+                return;
+            }
+            // A move only adds the new replica. The scheduler then promotes it and removes a surplus one.
             let group = region.id;
             world.send_request(leader, Requester::Driver("ReplicaBegun"), |id| {
                 Input::ConfChange {

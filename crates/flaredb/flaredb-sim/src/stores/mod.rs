@@ -5,8 +5,11 @@
 //!   driver:  heartbeats --> RegionMap --> flaredb_core::schedule --> operators;  plus random splits, transfers, moves
 //!   leaders of frozen regions --merge::next_action--> absorb, fence, thaw;  delayed, and possibly repeated
 //! ```
-//! Odd seeds run transactions ([`crate::bank`]) instead of raw operations. In every other pair of seeds, idle
-//! regions sleep.
+//! The driver is the simulated placement driver. A merge *freezes* its source region until the target
+//! *absorbs* it. To abort the merge, the target is *fenced*, and the source is *thawed*.
+//!
+//! Odd seeds run transactions ([`crate::bank`]) instead of raw operations. In half of the seeds, idle regions
+//! sleep: their Raft groups stop sending heartbeats.
 //!
 //! A run checks that:
 //! - each raw key is linearizable, whichever region holds it, and transactions have snapshot isolation;
@@ -112,7 +115,7 @@ impl Bug {
         }
     }
 
-    /// Returns the corresponding [`PlantedBug`] bug, if this bug is in the store's own code.
+    /// Returns the corresponding [`PlantedBug`], if this bug is in the store's own code.
     fn planted(self) -> Option<PlantedBug> {
         match self {
             Bug::ForgottenMerge => Some(PlantedBug::ForgottenMerge),
@@ -164,7 +167,8 @@ struct ConvergenceCheck {
     divergence: Option<String>,
 }
 
-/// The state of a store while its process is running.
+/// The state of a store while its process is running. `world.view(node)` returns it, or `None` while the
+/// store is down.
 #[derive(Debug)]
 pub struct RunningStore {
     store: SimulatedStore,
@@ -220,28 +224,31 @@ fn peer(id: NodeId) -> Peer {
 /// Returns the region's leader information if `node` considers itself the leader.
 fn leadership(world: &World<'_, Stores>, node: NodeId, region: GroupId) -> Option<LeaderInfo> {
     let info = world.leader_in(node, region)?;
-    (info.role == Role::Leader).then_some(info)
+    if info.role == Role::Leader {
+        Some(info)
+    } else {
+        None
+    }
 }
 
 /// Starts and stops Raft groups so that they match the regions on a store.
 fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
     let Some(view) = world.view(node) else { return };
     let store = view.store.clone();
-    let new_regions = store.regions().into_iter();
-    let new_regions: Vec<Region> = new_regions
-        .filter(|region| !view.running_groups.contains(&region.id))
-        .collect();
+
+    // Find the groups to start and to stop.
+    let has_no_group = |id: &GroupId| !view.running_groups.contains(id);
+    let mut new_regions = store.regions();
+    new_regions.retain(|region| has_no_group(&region.id));
     let mut removed_regions = store.absorbed_regions();
     if !view.stale_logs_removed {
+        // A region that was removed before the last restart may have left its Raft log behind.
         match store.tombstoned_regions() {
-            Ok(earlier_removed) => removed_regions.extend(
-                earlier_removed
-                    .into_iter()
-                    .filter(|id| !view.running_groups.contains(id)),
-            ),
+            Ok(earlier_removed) => removed_regions.extend(earlier_removed.into_iter().filter(has_no_group)),
             Err(error) => return world.fail(error),
         }
     }
+
     for region in new_regions {
         let machine = match store.machine(region.id) {
             Ok(machine) => machine,
@@ -252,16 +259,19 @@ fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
             initial: peers(&region),
             machine,
         };
-        if !world.add_group(node, group) {
+        let is_store_still_running = world.add_group(node, group);
+        if !is_store_still_running {
             return;
         }
         mark_group_running(world, node, region.id);
-        // After a split, the leader of the parent region campaigns for the new region at once.
+        // After a split, the leader of the parent region campaigns for the new region at once. The parent
+        // is the region that ends where the new one starts.
         let parent = store.regions().into_iter().find(|r| r.end == region.start);
         if parent.is_some_and(|parent| leadership(world, node, parent.id).is_some()) {
             world.send_input(node, Input::Campaign { group: region.id });
         }
     }
+
     for id in removed_regions {
         if world.remove_group(node, id) {
             mark_group_stopped(world, node, id);
@@ -305,6 +315,8 @@ fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
         if region.merging.is_some() || region.replicas.len() != REPLICAS {
             return Some(format!("region {region:?} is not at rest"));
         }
+
+        // Each replica must have the same applied index and data as the first.
         let mut first_state = None;
         for replica in &region.replicas {
             let store = replica.store;
@@ -332,20 +344,22 @@ fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
 /// Describes the first store that still runs regions that it does not belong to.
 fn find_leftover_replicas(world: &World<'_, Stores>) -> Option<String> {
     let driver = &world.service.driver;
-    world.running_nodes().into_iter().find_map(|store| {
-        let view = world.view(store)?;
-        let leftovers = view.running_groups.iter().copied().filter(|id| {
-            let entry = driver.map.get(*id);
-            entry.is_none_or(|entry| entry.region.replica(store).is_none())
-        });
-        let leftovers: Vec<GroupId> = leftovers.collect();
-        let describe = |id: &GroupId| {
-            let leader = world.leader_in(store, *id);
-            format!("{id} ({:?}, {leader:?})", view.store.region(*id))
-        };
-        let leftovers: Vec<String> = leftovers.iter().map(describe).collect();
-        (!leftovers.is_empty()).then(|| format!("store {store} still has regions {leftovers:?}"))
-    })
+    for store in world.running_nodes() {
+        let Some(view) = world.view(store) else { continue };
+        let mut leftovers: Vec<String> = Vec::new();
+        for &id in &view.running_groups {
+            let entry = driver.map.get(id);
+            let belongs_here = entry.is_some_and(|entry| entry.region.replica(store).is_some());
+            if !belongs_here {
+                let leader = world.leader_in(store, id);
+                leftovers.push(format!("{id} ({:?}, {leader:?})", view.store.region(id)));
+            }
+        }
+        if !leftovers.is_empty() {
+            return Some(format!("store {store} still has regions {leftovers:?}"));
+        }
+    }
+    None
 }
 
 impl Service for Stores {
@@ -389,7 +403,10 @@ impl Service for Stores {
         for client in 0..world.options().clients {
             let first_event = match world.service.mode {
                 Mode::Raw => Event::Client(client),
-                Mode::Txn => Event::BankClient(client, 0),
+                Mode::Txn => {
+                    let first_request_id = 0;
+                    Event::BankClient(client, first_request_id)
+                }
             };
             world.schedule(u64::from(client) * MS, first_event);
         }
@@ -447,7 +464,8 @@ impl Service for Stores {
     }
 
     fn pending_work(world: &World<'_, Stores>) -> Option<&'static str> {
-        (world.service.clients.is_busy() || world.service.bank_clients.is_busy()).then_some("a client waits")
+        let is_busy = world.service.clients.is_busy() || world.service.bank_clients.is_busy();
+        if is_busy { Some("a client waits") } else { None }
     }
 
     fn difference(world: &World<'_, Stores>) -> Option<String> {
@@ -462,7 +480,8 @@ impl Service for Stores {
         check.divergence.clone()
     }
 
-    /// Stores hold different regions, so their digests cannot be compared. `difference` does that per region.
+    /// Always fails: stores hold different regions, so digests of whole stores cannot be compared.
+    /// `difference` compares the stores region by region instead.
     fn digest(_view: &RunningStore) -> Result<u64, String> {
         Err("regions are compared one by one".to_owned())
     }
@@ -513,6 +532,7 @@ fn first_region(mode: Mode) -> Region {
 /// Runs one seed with the given number of stores.
 pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> {
     let options = Options {
+        // At the end, all faults are healed and all stores must converge.
         mode: Ending::Safety,
         agree_ms: CONVERGENCE_TIMEOUT_MS,
         ..Options::from_seed(seed, stores)

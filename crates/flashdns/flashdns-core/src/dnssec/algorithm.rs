@@ -1,9 +1,17 @@
-//! Algorithm rollover, in the conservative order of RFC 6781, 4.1.4. Invariant: every algorithm in any DNSKEY
-//! set that a resolver may have cached signs all data that it may have cached.
+//! Algorithm rollover, in the conservative order of RFC 6781, 4.1.4.
+//!
+//! A resolver may expect a signature of every algorithm that is in its cached DNSKEY set. So the new
+//! algorithm signs the data before its keys are published, and the old algorithm keeps signing until its keys
+//! have expired from all caches.
 //!
 //! ```text
-//!  NewSignatures ── cached data has both ──> NewKeys ── the new DS is confirmed, ──> OldSignatures ── cached DNSKEY ──> done
-//!                                                       and the old one has expired                   sets have expired
+//!  NewSignatures
+//!     │  all cached data has signatures of both algorithms
+//!  NewKeys
+//!     │  the new DS is confirmed, and the old DS has expired from caches
+//!  OldSignatures
+//!     │  DNSKEY sets with the old keys have expired from caches
+//!  done
 //! ```
 //! Within `NewKeys` the KSKs go through the phases of an ordinary KSK rollover.
 
@@ -50,6 +58,7 @@ impl Keys {
     /// Fails while another rollover is in progress or the zone is being unsigned.
     pub fn may_roll_algorithm(&self) -> Result<(), RollError> {
         match self.may_roll(Role::Ksk).and_then(|()| self.may_roll(Role::Zsk)) {
+            // Replace the error about one key's rollover with the one that explains algorithm rollovers.
             Err(RollError::Running) => Err(RollError::Unsettled),
             other => other,
         }
@@ -62,6 +71,8 @@ impl Keys {
     pub fn roll_algorithm(&mut self, ksk: u16, zsk: u16, now_s: u64) -> Result<(), RollError> {
         self.may_roll_algorithm()?;
         let old_signer = self.data_signer().ok_or(RollError::Unsettled)?;
+        // The new keys start in `Phase::Published`, but `is_published` keeps them out of the DNSKEY set until
+        // the stage `NewKeys`.
         self.apply(Step::Make(Role::Ksk), Some(ksk), now_s);
         self.apply(Step::Make(Role::Zsk), Some(zsk), now_s);
         self.algorithm = Some(Rollover {
@@ -79,10 +90,13 @@ impl Keys {
     /// # Errors
     /// [`RollError::Algorithm`] if no rollover is in its first stage.
     pub fn cancel_algorithm(&mut self) -> Result<(), RollError> {
-        let rollover = self
-            .algorithm
-            .take_if(|rollover| rollover.stage == Stage::NewSignatures)
-            .ok_or(RollError::Algorithm)?;
+        let Some(rollover) = self.algorithm else {
+            return Err(RollError::Algorithm);
+        };
+        if rollover.stage != Stage::NewSignatures {
+            return Err(RollError::Algorithm);
+        }
+        self.algorithm = None;
         self.keys.retain(|key| !rollover.is_new(key));
         Ok(())
     }
@@ -90,11 +104,14 @@ impl Keys {
     /// Whether a key is in the DNSKEY set. Every published KSK signs that set.
     #[must_use]
     pub fn is_published(&self, key: &Key) -> bool {
-        self.algorithm.is_none_or(|rollover| match rollover.stage {
+        let Some(rollover) = self.algorithm else {
+            return true;
+        };
+        match rollover.stage {
             Stage::NewSignatures => !rollover.is_new(key),
             Stage::NewKeys => true,
             Stage::OldSignatures => rollover.is_new(key),
-        })
+        }
     }
 
     /// Whether a key signs the zone's data.
@@ -112,18 +129,24 @@ impl Keys {
     pub fn next_stage(&self, timing: &Timing) -> Option<(Step, u64)> {
         let rollover = self.algorithm?;
         let ksk = self.keys.iter().find(|key| key.tag == rollover.ksk)?;
+        // Every wait is extended by the time that a change takes to reach all servers.
         let due_s = |since_s: u64, wait_s: u64| {
             since_s
                 .saturating_add(wait_s)
                 .saturating_add(timing.propagation_s)
         };
         let cached_keys_expire_s = due_s(rollover.since_s, KEY_TTL_S.into());
-        match (rollover.stage, ksk.phase) {
-            (Stage::NewSignatures, _) => Some((Step::NextStage, due_s(rollover.since_s, VALIDITY_S))),
-            (Stage::NewKeys, Phase::Published) => Some((Step::Ready(ksk.tag), cached_keys_expire_s)),
-            (Stage::NewKeys, Phase::Active) => Some((Step::NextStage, due_s(ksk.since_s, timing.ds_ttl_s))),
-            (Stage::NewKeys, Phase::Ready | Phase::Retired) => None,
-            (Stage::OldSignatures, _) => Some((Step::NextStage, cached_keys_expire_s)),
+        match rollover.stage {
+            // Data with only old signatures can stay cached for as long as a signature is valid.
+            Stage::NewSignatures => Some((Step::NextStage, due_s(rollover.since_s, VALIDITY_S))),
+            Stage::NewKeys => match ksk.phase {
+                // The DS may be replaced once all resolvers can have the new KSK.
+                Phase::Published => Some((Step::Ready(ksk.tag), cached_keys_expire_s)),
+                // The new DS is confirmed. The old one must expire from caches.
+                Phase::Active => Some((Step::NextStage, due_s(ksk.since_s, timing.ds_ttl_s))),
+                Phase::Ready | Phase::Retired => None,
+            },
+            Stage::OldSignatures => Some((Step::NextStage, cached_keys_expire_s)),
         }
     }
 
@@ -133,6 +156,7 @@ impl Keys {
         };
         let stage = match rollover.stage {
             Stage::NewSignatures => {
+                // The new keys enter the DNSKEY set only now, so their time in `Phase::Published` restarts.
                 for key in self.keys.iter_mut().filter(|key| rollover.is_new(key)) {
                     key.since_s = now_s;
                 }
@@ -140,8 +164,10 @@ impl Keys {
             }
             Stage::NewKeys => Stage::OldSignatures,
             Stage::OldSignatures => {
+                // The rollover ends: remove the old keys, and make the new ZSK the active one.
                 self.keys.retain(|key| rollover.is_new(key));
-                return self.apply(Step::Switch(rollover.zsk), None, now_s);
+                self.apply(Step::Switch(rollover.zsk), None, now_s);
+                return;
             }
         };
         self.algorithm = Some(Rollover {

@@ -3,6 +3,8 @@
 use crate::{name, rr::Rtype};
 
 const CLASS_IN: [u8; 2] = [0, 1];
+/// Size of a record's type, class, TTL and data length.
+const FIXED_FIELDS_BYTES: usize = 10;
 
 /// Returns RDATA in canonical form: names are lower-cased for the types that RFC 4034, 6.2, lists. Other
 /// types are unchanged.
@@ -42,7 +44,7 @@ fn first_name_offset(rtype: Rtype, rdata: &[u8]) -> Option<usize> {
         15 | 18 | 21 | 26 | 36 => Some(2),
         // SRV.
         33 => Some(6),
-        // NAPTR: two numbers and three strings.
+        // NAPTR: the name follows two 16-bit numbers and three length-prefixed strings.
         35 => {
             let mut offset = 4;
             for _ in 0..3 {
@@ -64,7 +66,10 @@ pub(crate) fn encode_set<'d>(
     let mut canonical: Vec<Vec<u8>> = rdatas.map(|data| rdata(rtype, data)).collect();
     canonical.sort_unstable();
     canonical.dedup();
-    let mut set = Vec::with_capacity(canonical.iter().map(|data| data.len() + owner.len() + 10).sum());
+    let record_sizes = canonical
+        .iter()
+        .map(|data| owner.len() + FIXED_FIELDS_BYTES + data.len());
+    let mut set = Vec::with_capacity(record_sizes.sum());
     for data in canonical {
         set.extend_from_slice(owner);
         set.extend(rtype.0.to_be_bytes());
@@ -93,8 +98,11 @@ pub(crate) fn label_count(owner: &[u8]) -> u8 {
 /// from the root.
 pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 4);
-    // The key is built backwards and reversed. Each label is terminated by 0, and the bytes 0 and 1 within a
-    // label are escaped as 1 0 and 1 1.
+    // In the key, each label ends with the byte 0, so that a label sorts before longer ones that start with
+    // it. To keep that byte the lowest, the bytes 0 and 1 within a label are escaped as `1 0` and `1 1`.
+    //
+    // The wire form has the labels in the opposite order. So the loop writes everything backwards, including
+    // the escapes, and the key is reversed at the end.
     while let Some(parent_name) = name::parent(name) {
         key.push(0);
         let label = name.get(1..name.len() - parent_name.len()).unwrap_or(&[]);
