@@ -29,19 +29,23 @@ pub(crate) fn check(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -
     let keyring = shared.keys.load();
     let known_key = keyring.get(request.key());
     let key = known_key.map(|known_key| &known_key.key);
-    match (request.verify(key, now_s()), known_key) {
-        (Ok(Ok(signer)), Some(known_key)) => TsigCheck::Valid(known_key.clone(), signer),
-        (Ok(Err(refusal)), _) => {
+    // The outer error is a malformed signature, and the inner error is a signature that must be refused.
+    let Ok(verdict) = request.verify(key, now_s()) else {
+        return malformed(out);
+    };
+    let signer = match verdict {
+        Ok(signer) => signer,
+        Err(refusal) => {
             shared.metrics.signatures_refused.inc();
             tracing::debug!(key = %request.key(), ?refusal, "a signature is refused");
             tsig::refuse(message, &request, key, refusal, now_s(), out);
-            TsigCheck::Refused
+            return TsigCheck::Refused;
         }
+    };
+    let Some(known_key) = known_key else {
         // Not reachable: a signature cannot verify without a key.
-        (Ok(Ok(_)), None) => {
-            tsig::refuse(message, &request, None, Refusal::BadKey, now_s(), out);
-            TsigCheck::Refused
-        }
-        (Err(_), _) => malformed(out),
-    }
+        tsig::refuse(message, &request, None, Refusal::BadKey, now_s(), out);
+        return TsigCheck::Refused;
+    };
+    TsigCheck::Valid(known_key.clone(), signer)
 }

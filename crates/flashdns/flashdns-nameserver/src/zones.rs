@@ -1,8 +1,9 @@
 //! The built-in zones: their generated records, and the mapping from a name to its zone.
 //!
-//! To DNS clients the internal domain is a single zone. Names at or below `PROJECT.DOMAIN` may belong to that
-//! project; all others belong to the root of the resource hierarchy (see `api::builtin`). Projects' primary
-//! zones are in `store::primary`.
+//! The built-in zones are the cluster's internal domain, its reverse zones and an optional catalog zone. To
+//! DNS clients the domain is a single zone. For storage and permissions it is split: names at or below
+//! `PROJECT.DOMAIN` may belong to that project, and all others belong to the cluster (see `api::builtin`).
+//! The primary zones that projects create are in `store::primary`.
 
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype, ZoneSettings, name::NameError, rr::RrSetError};
 use hearth_types::Name;
@@ -90,7 +91,8 @@ impl Zones {
         for apex in std::iter::once(&self.domain).chain(&self.reverse) {
             catalog.add_zone(&self.settings(apex)?)?;
         }
-        // Transfers expand ALIAS records only if the tree has render inputs, even empty ones.
+        // Transfers expand ALIAS records only if the tree has inputs (the ALIAS addresses and the signing
+        // time), so set empty inputs.
         catalog.set_inputs(Default::default());
         catalog.set_defaults(&self.nameserver()?, self.server_addresses()?);
         match &self.catalog {
@@ -168,7 +170,8 @@ impl Zones {
             .find(|ancestor| self.project_of_zone(ancestor).is_some())
     }
 
-    /// Returns the zones under which `name` may be stored.
+    /// Returns the zones under which `name` may be stored. A name at or below `PROJECT.DOMAIN` is stored
+    /// under either the project's zone or the domain.
     pub fn candidate_zones(&self, name: &DnsName) -> Vec<DnsName> {
         match self.project_zone_of(name) {
             Some(project) => vec![project, self.domain.clone()],
@@ -183,15 +186,16 @@ impl Zones {
             let enclosing = self.reverse.iter().filter(|zone| name.is_within(zone));
             return enclosing.max_by_key(|zone| zone.wire().len()).cloned();
         }
-        // A name belongs to a project's zone only if it is strictly below `PROJECT.DOMAIN`.
-        let depth = name.labels().count() - self.domain.labels().count();
-        // The parent has `depth - 1` labels below the domain, and the project's zone has one.
-        let mut ancestors = std::iter::successors(name.parent(), DnsName::parent);
-        if depth >= 2
-            && let Some(project_zone) = ancestors.nth(depth - 2)
-            && first_label_as_project(&project_zone).is_some()
-        {
-            return Some(project_zone);
+        // By default, a name belongs to a project's zone only if it is strictly below `PROJECT.DOMAIN`.
+        let labels_below_domain = name.labels().count() - self.domain.labels().count();
+        if labels_below_domain >= 2 {
+            // The sequence starts at the parent, so this index is the ancestor directly below the domain.
+            let mut ancestors = std::iter::successors(name.parent(), DnsName::parent);
+            if let Some(project_zone) = ancestors.nth(labels_below_domain - 2)
+                && first_label_as_project(&project_zone).is_some()
+            {
+                return Some(project_zone);
+            }
         }
         Some(self.domain.clone())
     }

@@ -25,13 +25,14 @@ use crate::model::{Annotation, Comment, Follow, NameData};
 
 /// The prefix of all FlashDNS keys that servers watch.
 pub(crate) const PREFIX: &str = "/flashdns/v1/";
-/// The high-water mark of the serial.
+/// Holds the revision that the SOA serial has reached. A deletion raises the serial but leaves no entry, so
+/// a server that starts later needs this key to compute the same serial.
 pub(crate) const SERIAL_KEY: &str = "/flashdns/v1/serial";
-/// Written when changes arrived out of order, to give all servers a new common serial.
+/// Written when changes arrived out of order. The revision of the write becomes the serial on all servers.
 pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
 /// Written when the configured zones change.
 pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
-/// The key prefix of the built-in zones' records.
+/// The key prefix of the records of the built-in zones, which the cluster's configuration defines.
 pub const ZONES_PREFIX: &str = "/flashdns/v1/zones/";
 /// The version of [`StoredName`] that is written. Version 1 is a subset of it.
 const VERSION: u32 = 2;
@@ -80,25 +81,32 @@ struct StoredName {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Extras {
     annotations: Vec<StoredAnnotation>,
+    /// The VM or floating IP with whose addresses the name's A and AAAA records are kept in sync.
     follows: Option<Follow>,
 }
 
+/// The stored form of an [`Annotation`]: what is kept for one record type at a name, but never served.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredAnnotation {
     disabled: StoredSet,
     comments: Vec<Comment>,
+    /// Record data exactly as a client sent it, where that differs from the presentation format.
     spellings: Vec<String>,
 }
 
 impl Extras {
+    /// Returns `None` if the name has nothing but served records.
     pub(crate) fn from_name_data(data: &NameData) -> Option<Self> {
+        if data.is_plain() {
+            return None;
+        }
         let stored = |annotation: &Annotation| StoredAnnotation {
             disabled: StoredSet::new(annotation.rtype, annotation.ttl_s, &annotation.disabled),
             comments: annotation.comments.clone(),
             spellings: annotation.spellings.clone(),
         };
-        (!data.is_plain()).then(|| Self {
+        Some(Self {
             annotations: data.annotations.iter().map(stored).collect(),
             follows: data.follows.clone(),
         })
@@ -261,21 +269,25 @@ mod tests {
             parse_error(r#"{"version":3,"sets":[],"added":1}"#),
             RecordError::Version(VersionError::Newer { found: 3, .. })
         ));
-        let set = |data: &str| format!(r#"{{"version":1,"sets":[{data}]}}"#);
-        let a = r#"{"type":1,"ttl_s":1,"data":["01020304"]}"#;
-        let cname = r#"{"type":5,"ttl_s":1,"data":["0000"]}"#;
+        let value_with_sets = |data: &str| format!(r#"{{"version":1,"sets":[{data}]}}"#);
+        let a_set = r#"{"type":1,"ttl_s":1,"data":["01020304"]}"#;
+        // This CNAME's data has a stray byte after the root name.
+        let malformed_cname = r#"{"type":5,"ttl_s":1,"data":["0000"]}"#;
         assert!(matches!(
-            parse_error(&set(&format!("{a},{a}"))),
+            parse_error(&value_with_sets(&format!("{a_set},{a_set}"))),
             RecordError::ConflictingSets
         ));
         assert!(matches!(
-            parse_error(&set(&a.replace("01", "+1"))),
+            parse_error(&value_with_sets(&a_set.replace("01", "+1"))),
             RecordError::Hex
         ));
         assert!(matches!(
-            parse_error(&set(&a.replace("01020304", "0102"))),
+            parse_error(&value_with_sets(&a_set.replace("01020304", "0102"))),
             RecordError::Set(_)
         ));
-        assert!(matches!(parse_error(&set(cname)), RecordError::Set(_)));
+        assert!(matches!(
+            parse_error(&value_with_sets(malformed_cname)),
+            RecordError::Set(_)
+        ));
     }
 }

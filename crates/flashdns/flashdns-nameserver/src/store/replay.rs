@@ -1,8 +1,11 @@
 //! Orders changes by revision and reconstructs the state before them. No I/O.
 //!
-//! Chainfire keeps an hour of history. Reverting those changes from the current contents gives the contents of an hour ago.
-//! Replaying them in order then gives a new server the same journal as one that ran all the time.
-//! Changes come from two sources, which are watched separately: stored records and the names of running VMs.
+//! Changes come from two sources, which are listed and watched separately: stored records and the names of
+//! running VMs. A *listing* is a full read of a source at one revision.
+//!
+//! Chainfire keeps an hour of history. Reverting those changes from the listings gives the contents of an
+//! hour ago. Replaying them in order then gives a new server the same journal for incremental transfers as a
+//! server that ran all the time.
 
 use std::{
     collections::BTreeMap,
@@ -49,8 +52,8 @@ pub(crate) fn revision(event: &WatchEvent) -> i64 {
     }
 }
 
-/// Returns whether the listing of the event's source already reflects the event. `list_revisions` has the revision of
-/// each source's listing.
+/// Returns whether the listing of the event's source already reflects the event. `list_revisions` has the
+/// revision of each source's listing, indexed by [`Source`].
 pub(crate) fn is_in_listing(list_revisions: [i64; 2], event: &WatchEvent) -> bool {
     let list_revision = Source::of(event.key()).map(|source| list_revisions[source as usize]);
     list_revision.is_some_and(|list_revision| revision(event) <= list_revision)
@@ -71,15 +74,17 @@ pub(crate) fn rewind(
         .rev()
         .filter(|event| is_in_listing(list_revisions, event))
     {
+        // `revision_after` is the entry's revision after the event, and `None` if the event deleted it.
         let (revision_after, previous) = match event {
             WatchEvent::Put { kv, prev } => {
-                // The key existed before, but the event lacks its previous value.
-                if prev.is_none() && kv.create_revision != kv.mod_revision {
+                let existed_before = kv.create_revision != kv.mod_revision;
+                if existed_before && prev.is_none() {
                     return None;
                 }
                 (Some(kv.mod_revision), prev.as_ref())
             }
-            WatchEvent::Delete { prev, .. } => (None, Some(prev.as_ref()?)),
+            WatchEvent::Delete { prev: None, .. } => return None,
+            WatchEvent::Delete { prev, .. } => (None, prev.as_ref()),
         };
         // The entry being undone must be the one that this event left, or an event is missing.
         let replaced = entries.replace(event.key(), previous.cloned().map(Entry::from));
@@ -116,9 +121,9 @@ impl ReorderBuffer {
         self.waiting_since.map(|since| since + MAX_REORDER_DELAY)
     }
 
-    /// Removes the changes up to `synced_revision`, the revision that both sources have reached, or all changes if the
-    /// deadline has passed. Returns the revision up to which changes are now released, and the changes in
-    /// order.
+    /// Removes the changes up to `synced_revision`, the revision that both sources have reached, or all
+    /// changes if the deadline has passed. Returns the revision up to which changes are now released, and
+    /// the changes in order.
     pub(crate) fn take(&mut self, synced_revision: i64, now: Instant) -> (i64, Vec<Change>) {
         let is_overdue = self.deadline().is_some_and(|deadline| deadline <= now);
         let until = match self.newest_revision() {
@@ -128,6 +133,7 @@ impl ReorderBuffer {
         let later = self.pending.split_off(&(until + 1));
         let ready = std::mem::replace(&mut self.pending, later);
         if !ready.is_empty() {
+            // Changes were released, so the wait for the remaining ones starts anew.
             self.waiting_since = if self.pending.is_empty() { None } else { Some(now) };
         }
         (until, ready.into_values().flatten().collect())
@@ -210,8 +216,10 @@ mod tests {
             let revisions = changes.iter().map(Change::revision);
             (until, revisions.collect::<Vec<_>>())
         };
+        // A change is released once both sources have reached its revision.
         assert_eq!(revisions(buffer.take(10, now)), (10, vec![]));
         assert_eq!(revisions(buffer.take(11, now)), (11, vec![11]));
+        // After the deadline, revision 12 is released although a source is still at 11.
         assert_eq!(
             revisions(buffer.take(11, now + MAX_REORDER_DELAY * 2)),
             (12, vec![12])

@@ -4,6 +4,9 @@
 //! /flashdns/v1/secondary/ZONE   JSON: the primaries, and the TSIG key to query them with (StoredSecondary)
 //! /flashdns/v1/onward/ZONE      JSON: who may transfer the zone from this server (OutboundTransferConfig)
 //! ```
+//!
+//! An *onward* transfer goes from this server to further secondaries. A secondary zone is either configured
+//! directly, or is a *member* that a catalog zone lists under a unique name, its *member node* (RFC 9432).
 
 use std::{
     net::SocketAddr,
@@ -21,8 +24,8 @@ use tokio::sync::{Notify, watch};
 use super::{maps, policy::TransferPolicy};
 use crate::model::ZoneOptions;
 
-/// Key prefix of the [`OutboundTransferConfig`] entries. They have their own keys so that changing one does not trigger a
-/// transfer, and so that older releases can still serve the zone.
+/// Key prefix of the [`OutboundTransferConfig`] entries. They have their own keys so that changing one does
+/// not trigger a transfer, and so that older releases can still serve the zone.
 pub(crate) const ONWARD_PREFIX: &str = "/flashdns/v1/onward/";
 /// Key prefix of the secondary zones' configurations.
 pub(crate) const PREFIX: &str = "/flashdns/v1/secondary/";
@@ -143,11 +146,12 @@ impl SecondaryConfig {
     /// the zone.
     pub(crate) fn member_config(&self, catalog: &DnsName, node: &DnsName) -> Self {
         let hash = digest(&SHA256, node.wire());
+        let generation = hash
+            .as_ref()
+            .first_chunk()
+            .map_or(0, |first| i64::from_be_bytes(*first));
         Self {
-            generation: hash
-                .as_ref()
-                .first_chunk()
-                .map_or(0, |first| i64::from_be_bytes(*first)),
+            generation,
             is_catalog: false,
             catalog: Some(catalog.clone()),
             ..self.clone()
@@ -210,7 +214,7 @@ impl RefreshHandle {
 /// Maps each member zone of a catalog to its member node (RFC 9432).
 pub(crate) type Members = OrdMap<DnsName, DnsName>;
 
-/// A zone's new records, which its refresh task sends to the state task.
+/// A zone's new records. Its refresh task sends them to the task that owns the server's state.
 #[derive(Debug)]
 pub struct RefreshedZone {
     pub(crate) refresh: Arc<RefreshHandle>,

@@ -1,8 +1,9 @@
-//! The DNS entries in Chainfire and the catalog built from them. No I/O: the feed pushes entries in, and
-//! snapshots come out.
+//! The DNS entries in Chainfire and the catalog built from them. No I/O: the caller watches Chainfire, passes
+//! the entries in, and takes snapshots out.
 //!
-//! The catalog is the editable name tree of the cluster's built-in zones, not a catalog zone. The entries have two
-//! [sources](Source), which are watched separately. A listing is a full read of both.
+//! The *catalog* is the editable name tree of the cluster's built-in zones, not a catalog zone. The entries
+//! have two [sources](Source), which are watched separately. A *listing* is a full read of both. The
+//! *journal* serves incremental transfers: each of its *steps* holds the records that one revision changed.
 //!
 //! # Serials
 //!
@@ -112,7 +113,8 @@ pub struct State {
     primaries_changed: bool,
     /// The secondary zones, and the index that tells queries which zone serves a name.
     table: ZoneTable,
-    /// Names stored in the domain's zone that are at or below a label which could be a project's zone.
+    /// The domain's own names that look as if they belonged to a project, such as `www.x.DOMAIN`. They are
+    /// *common*: the guests of all projects can resolve them.
     common_names: BTreeSet<DnsName>,
     entries: Entries,
     /// Chainfire's cluster ID; 0 until it is known.
@@ -127,6 +129,7 @@ pub struct State {
     /// Whether the state was restored from disk.
     restored: bool,
     metrics: Metrics,
+    /// Decrypts the stored secrets: TSIG keys, DNSSEC keys and cookie secrets.
     sealer: Option<Arc<Sealer>>,
     keys: Keyring,
     keys_changed: bool,
@@ -247,8 +250,12 @@ impl State {
 
     /// Returns the TSIG keys if they have changed since the last call.
     pub(crate) fn take_keys(&mut self) -> Option<Keyring> {
+        if !std::mem::take(&mut self.keys_changed) {
+            return None;
+        }
+        // The credential that a key was created with limits the key, and is stored in a separate entry.
         let stored_value = |key: &str| self.entries.get(key.as_bytes()).map(|entry| entry.value);
-        std::mem::take(&mut self.keys_changed).then(|| key_source::attach(&self.keys, stored_value))
+        Some(key_source::attach(&self.keys, stored_value))
     }
 
     /// Returns the DNS cookie secrets if they have changed since the last call.
@@ -256,7 +263,7 @@ impl State {
         self.secrets.take()
     }
 
-    /// Makes the next snapshot serve the current primary and secondary zones. Returns the latter.
+    /// Makes the next snapshot serve the current primary and secondary zones. Returns the secondary zones.
     pub(crate) fn resolve_zones(&mut self) -> &SecondaryZones {
         self.table.update(&self.primaries, &self.secondaries);
         &self.table.secondaries
@@ -272,23 +279,24 @@ impl State {
         std::mem::take(&mut self.unsettled)
     }
 
-    /// Restores the state that was saved before a restart. `parsed` is the catalog from the parse cache,
-    /// which already has the entries' stored records.
+    /// Restores the state that was saved before a restart. `parsed` is a catalog from a disk cache. It
+    /// already contains the built-in zones' stored records, so those entries need not be parsed again.
     pub fn restore(&mut self, saved: SavedState, parsed: Option<Catalog>) {
         self.cluster_id = saved.cluster;
         if let Some(parsed) = parsed {
             self.catalog = parsed;
             self.raise_serial(saved.serial_revision);
             for entry in saved.entries.without_prefix(record::ZONES_PREFIX.as_bytes()) {
-                self.put(&entry);
+                self.apply_put(&entry);
             }
+            // `common_names` is not part of the cache.
             for entry in saved.entries.with_prefix(self.domain_prefix.clone().as_bytes()) {
                 let exists = true;
                 self.track_common_name(&entry.key, exists);
             }
         } else {
             for entry in saved.entries.iter() {
-                self.put(&entry);
+                self.apply_put(&entry);
             }
         }
         self.entries = saved.entries;
@@ -341,9 +349,12 @@ impl State {
         &self,
         stored: Vec<(DnsName, Vec<RrSet>)>,
     ) -> BTreeMap<DnsName, Vec<RrSet>> {
-        let answer =
-            |(name, stored): (DnsName, Vec<RrSet>)| (name.clone(), self.catalog.served_with(&name, stored));
-        stored.into_iter().map(answer).collect()
+        let mut answers = BTreeMap::new();
+        for (name, sets) in stored {
+            let served = self.catalog.served_with(&name, sets);
+            answers.insert(name, served);
+        }
+        answers
     }
 
     /// Lists a zone's names after `after`, sorted by their presentation format. A project's zone also
@@ -351,20 +362,22 @@ impl State {
     pub fn list(&self, zone: &DnsName, after: Option<&str>, limit: usize) -> NamePage {
         let prefix = record::zone_prefix(zone);
         let is_after_cursor = |name: &DnsName| after.is_none_or(|after| *name.to_string() > *after);
-        let mut names: Vec<ListedName> = self
-            .entries
-            .with_prefix(prefix.as_bytes())
-            .filter_map(|entry| {
-                let name = self.record_name(&entry.key).ok().filter(is_after_cursor)?;
-                Some((name, entry.value))
-            })
-            .take(limit.saturating_add(1))
-            .map(|(name, value)| ListedName {
-                data: record::parse_value(&value).unwrap_or_default(),
-                name,
-                is_vm: false,
-            })
-            .collect();
+        // Read one name more than the limit, to learn whether another page follows.
+        let mut names = Vec::new();
+        for entry in self.entries.with_prefix(prefix.as_bytes()) {
+            if let Ok(name) = self.record_name(&entry.key)
+                && is_after_cursor(&name)
+            {
+                names.push(ListedName {
+                    name,
+                    data: record::parse_value(&entry.value).unwrap_or_default(),
+                    is_vm: false,
+                });
+            }
+            if names.len() > limit {
+                break;
+            }
+        }
         if let Some(project) = self.zones.project_of_zone(zone) {
             names.extend(self.running_vms(&project));
             names.retain(|listed| is_after_cursor(&listed.name));
@@ -413,7 +426,9 @@ impl State {
     /// to it and then passes it to [`Self::replace`]. Both states share the memory of unchanged names.
     pub(crate) fn rebuild_at(&self, cluster_id: u64, revision: i64, entries: Entries) -> Self {
         let is_same_cluster = self.cluster_id == cluster_id;
-        if self.cluster_id != 0 && !is_same_cluster {
+        // The ID changes when Chainfire is restored from a backup or set up again.
+        let has_cluster_changed = self.cluster_id != 0 && !is_same_cluster;
+        if has_cluster_changed {
             tracing::warn!("Chainfire's cluster ID changed; serials restart from its revisions");
         }
         let mut next = Self {
@@ -440,12 +455,14 @@ impl State {
         // The new state must not fall below a serial that this server published up to `revision`, even if the
         // listing no longer accounts for that serial.
         let published_serial = self.serial_revision;
-        if is_same_cluster && published_serial <= revision && next.serial_revision <= published_serial {
+        let is_behind_published = published_serial <= revision && next.serial_revision <= published_serial;
+        if is_same_cluster && is_behind_published {
             // If the entries differ, something may have been deleted while no server was watching. Neither an
             // entry nor the marker records when, so use the revision of the listing.
             next.serial_revision = if is_unchanged { published_serial } else { revision };
-        } else if !is_same_cluster && self.cluster_id != 0 && published_serial < revision {
-            // The entries of a restored backup have old revisions, but secondaries only follow a serial that rises.
+        } else if has_cluster_changed && published_serial < revision {
+            // The entries of a restored backup have old revisions, but secondaries only follow a serial that
+            // rises.
             next.serial_revision = revision;
         }
 
@@ -465,7 +482,7 @@ impl State {
         for entry in new.iter() {
             while let Some(deleted) = old.next_if(|old| old.key < entry.key) {
                 is_equal &= is_marker(&deleted);
-                self.withdraw(&deleted.key);
+                self.unload_entry(&deleted.key);
             }
             let is_unchanged = old
                 .next_if(|old| old.key == entry.key)
@@ -475,12 +492,12 @@ impl State {
             if is_unchanged && is_name_key(&entry.key) {
                 self.raise_serial(entry.mod_revision);
             } else {
-                self.put(&entry);
+                self.apply_put(&entry);
             }
         }
         for deleted in old {
             is_equal &= is_marker(&deleted);
-            self.withdraw(&deleted.key);
+            self.unload_entry(&deleted.key);
         }
         is_equal
     }
@@ -502,20 +519,23 @@ impl State {
         *self = next;
     }
 
-    /// Records the changes of one revision in the journal, for incremental transfers. `previous_serial` is the serial
-    /// revision before those changes.
+    /// Records the changes of one revision in the journal, for incremental transfers. `previous_serial` is
+    /// the value of `serial_revision` before those changes.
     fn finish_journal_step(&mut self, previous_serial: i64) {
         let step = self.catalog.take_changes(self.serial_revision);
         let needs_reset = std::mem::take(&mut self.needs_journal_reset);
         let mut journal = lock(&self.journal);
         if self.serial_revision <= previous_serial {
             if !step.is_empty() {
-                // The records changed but the serial did not, so the change arrived out of order.
+                // The records changed but the serial did not, so the change arrived out of order. Stop the
+                // journal until the next serial.
                 journal.restart(None);
                 self.unsettled = true;
             }
         } else if needs_reset || !journal.is_running() {
-            journal.restart(self.is_loaded().then_some(self.serial_revision));
+            // Start an empty journal at the new serial. It stays stopped until the state is loaded.
+            let start = self.is_loaded().then_some(self.serial_revision);
+            journal.restart(start);
         } else {
             journal.push(step);
         }
@@ -550,7 +570,7 @@ impl State {
         }
         match change {
             Change::Put(entry) => {
-                self.put(&entry);
+                self.apply_put(&entry);
                 self.entries.insert(entry.clone());
                 let is_in_order = true;
                 self.load_primary(&entry, is_in_order);
@@ -560,7 +580,7 @@ impl State {
                 if let Some(errors) = &mut self.deferred_errors {
                     errors.remove(&key);
                 }
-                self.withdraw(&key);
+                self.unload_entry(&key);
                 // A listing does not show a deletion, so `listing_serial` stays behind.
                 if *key != *record::SERIAL_KEY.as_bytes() {
                     self.serial_revision = self.serial_revision.max(mod_revision);
@@ -570,7 +590,7 @@ impl State {
     }
 
     /// Applies an entry according to its key, and raises the serial.
-    fn put(&mut self, entry: &Entry) {
+    fn apply_put(&mut self, entry: &Entry) {
         let outcome = if *entry.key == *record::SERIAL_KEY.as_bytes() {
             self.load_serial_marker(&entry.value)
         } else {
@@ -593,15 +613,18 @@ impl State {
         if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
             self.needs_journal_reset = true;
         } else if *key == *inputs::KEY.as_bytes() {
-            // Until this key first appears, secondaries may have received their signatures from an earlier
-            // release.
-            self.needs_journal_reset |= self.entries.get(key).is_none();
+            // This key holds the signing time and the ALIAS addresses for transfers. Before the key first
+            // appears, secondaries may have received other signatures from an earlier release, which an
+            // incremental transfer would not replace.
+            let is_new_key = self.entries.get(key).is_none();
+            self.needs_journal_reset |= is_new_key;
             self.catalog.set_inputs(inputs::parse(value));
         } else if *key == *cookies::KEY.as_bytes() {
             self.secrets = Some(Secrets::parse(self.sealer.as_deref(), value)?);
         } else if key.starts_with(keys::PREFIX.as_bytes()) {
             self.load_tsig_key(key, value)?;
         } else if key.starts_with(key_source::PREFIX.as_bytes()) {
+            // `take_keys` reads the entry when it publishes the keys.
             self.keys_changed = true;
         } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
             self.load_dnssec_keys(key, value)?;
@@ -617,20 +640,21 @@ impl State {
 
     /// Reports an unreadable entry. During a replay, only remembers the key's latest error.
     fn record_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
-        match (outcome, &mut self.deferred_errors) {
-            (Ok(()), None) => {}
-            (Ok(()), Some(errors)) => {
-                errors.remove(key);
+        let error = outcome.err().map(|error| chain(&error).to_string());
+        let Some(deferred) = &mut self.deferred_errors else {
+            if let Some(error) = error {
+                self.report_bad_entry(key, &error);
             }
-            (Err(error), Some(errors)) => {
-                errors.insert(key.clone(), chain(&error).to_string());
-            }
-            (Err(error), None) => self.report_bad_entry(key, &chain(&error).to_string()),
-        }
+            return;
+        };
+        match error {
+            Some(error) => deferred.insert(key.clone(), error),
+            None => deferred.remove(key),
+        };
     }
 
     /// Replaces the stored records of a name.
-    fn set_records(&mut self, key: &[u8], name: &DnsName, sets: Vec<RrSet>) {
+    fn set_stored_records(&mut self, key: &[u8], name: &DnsName, sets: Vec<RrSet>) {
         if self.zones.has_apex(name) {
             // Journal steps do not contain the SOA, and a new SOA may change the serial.
             let soa = |sets: &[RrSet]| sets.iter().find(|set| set.rtype() == Rtype::SOA).cloned();
@@ -640,8 +664,8 @@ impl State {
         self.catalog.set_records(name, sets);
     }
 
-    /// Tracks names of the domain's zone that look as if they belonged to a project. All guests can resolve
-    /// these, whatever their project.
+    /// Updates `common_names` and the catalog after the name in `key` was stored or, without `exists`,
+    /// deleted. Does nothing unless the name is the domain's own and looks as if it belonged to a project.
     fn track_common_name(&mut self, key: &[u8], exists: bool) {
         let domain = &self.zones.domain;
         if !key.starts_with(self.domain_prefix.as_bytes()) {
@@ -698,6 +722,7 @@ impl State {
     }
 
     fn load_dnssec_keys(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {
+        // Only built-in zones have entries of this kind. A primary zone's keys are in the zone's own entry.
         let zone = dnssec::parse_key(key).filter(|zone| self.zones.has_apex(zone));
         let zone = zone.ok_or(DnssecError::Zone)?;
         let signing = StoredZone::parse(value)
@@ -732,10 +757,10 @@ impl State {
     fn load_records(&mut self, key: &Bytes, value: &Bytes) -> Result<(), EntryError> {
         let content = self.parse_entry(key, value);
         match content {
-            Ok(EntryContent::Records(name, sets)) => self.set_records(key, &name, sets),
+            Ok(EntryContent::Records(name, sets)) => self.set_stored_records(key, &name, sets),
             Ok(EntryContent::Host(name, hosts)) => self.catalog.set_hosts(&name, hosts),
             Err(error) => {
-                self.withdraw(key);
+                self.unload_entry(key);
                 return Err(error);
             }
         }
@@ -782,9 +807,10 @@ impl State {
     }
 
     /// Removes the effect of the entry with this key.
-    fn withdraw(&mut self, key: &[u8]) {
+    fn unload_entry(&mut self, key: &[u8]) {
         if key == inputs::KEY.as_bytes() {
-            return self.catalog.set_inputs(Default::default());
+            self.catalog.set_inputs(Default::default());
+            return;
         }
         if let Ok(name) = keys::parse_key(key) {
             self.keys_changed |= self.keys.remove(&name).is_some();
@@ -815,15 +841,19 @@ impl State {
         match Source::of(key) {
             Some(Source::Zones) => {
                 if let Ok(name) = self.record_name(key) {
-                    self.set_records(key, &name, Vec::new());
+                    self.set_stored_records(key, &name, Vec::new());
                 }
             }
             Some(Source::Names) => {
-                if let Some(Ok(name)) = AddressName::from_key(key).map(|name| self.address_name(&name)) {
+                // The key is that of a floating IP or load balancer, or that of a VM.
+                if let Some(address) = AddressName::from_key(key)
+                    && let Ok(name) = self.address_name(&address)
+                {
                     self.catalog.set_host(&name, None);
                 }
-                let parsed = names::parse_key(key).ok();
-                if let Some(Ok(name)) = parsed.map(|(project, name)| self.host_name(&project, &name)) {
+                if let Ok((project, vm)) = names::parse_key(key)
+                    && let Ok(name) = self.host_name(&project, &vm)
+                {
                     self.catalog.set_host(&name, None);
                 }
             }
@@ -834,9 +864,8 @@ impl State {
     /// Returns the DNS name in a record's key, after checking that the key's zone may hold that name.
     fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
         let (zone, name) = record::parse_key(key)?;
-        if self.zones.zone_of(&name).as_ref() != Some(&zone)
-            && !self.zones.candidate_zones(&name).contains(&zone)
-        {
+        let is_default_zone = self.zones.zone_of(&name).as_ref() == Some(&zone);
+        if !is_default_zone && !self.zones.candidate_zones(&name).contains(&zone) {
             return Err(EntryError::Zone);
         }
         Ok(name)
@@ -883,6 +912,12 @@ fn parse_serial_marker(value: &[u8]) -> Result<i64, EntryError> {
 mod tests {
     use super::*;
 
+    /// The cluster ID of a new state. The tests pass it when the ID does not matter.
+    const NO_CLUSTER: u64 = 0;
+    const CLUSTER: u64 = 7;
+    const OTHER_CLUSTER: u64 = 8;
+
+    /// Returns an empty state with the domain `h.i` and a reverse zone for 10.77.0.0/16.
     fn state() -> State {
         let zones = Zones {
             domain: "h.i".parse().unwrap(),
@@ -900,6 +935,7 @@ mod tests {
         state.replace(next);
     }
 
+    /// Returns the entry of a running VM in the project `p`. Its DNS name is `NAME.p.h.i`.
     fn vm(name: &str, address: &str, mod_revision: i64) -> Entry {
         let published = names::PublishedName {
             project: "p".parse().unwrap(),
@@ -956,7 +992,7 @@ mod tests {
             mod_revision,
         };
         let transfer = |state: &mut State, serial| {
-            let copy = flashdns_core::incoming::ZoneDelta {
+            let delta = flashdns_core::incoming::ZoneDelta {
                 soa: state.zones.settings(&zone).unwrap().soa(serial).unwrap(),
                 names: flashdns_core::NameRows::default(),
                 is_full_transfer: true,
@@ -964,12 +1000,15 @@ mod tests {
             let current = state.resolve_zones().get(&zone).unwrap().clone();
             state.install(RefreshedZone {
                 refresh: current.refresh.clone(),
-                records: Arc::new(current.records.apply(&copy)),
+                records: Arc::new(current.records.apply(&delta)),
                 members: None,
             });
         };
-        // Each case has the revision of the zone's configuration in the new listing, the serial that is
-        // transferred while the new state catches up, and the expected serial.
+        // The zone is configured at revision 5 and transferred with serial 1. Then Chainfire is listed again.
+        // Each case has:
+        // - the revision of the configuration in the new listing (5: unchanged, 15: changed, `None`: deleted)
+        // - the serial of a transfer that finishes while the new state catches up
+        // - the serial that is served in the end
         for (config_revision, transferred_serial, expected_serial) in [
             (Some(5), None, Some(1)),
             (Some(5), Some(2), Some(2)),
@@ -980,7 +1019,8 @@ mod tests {
             let mut state = state();
             load_listing(&mut state, 10, vec![config_entry(5)]);
             transfer(&mut state, 1);
-            let next = state.rebuild_at(0, 20, config_revision.map(config_entry).into_iter().collect());
+            let listing = config_revision.map(config_entry).into_iter().collect();
+            let next = state.rebuild_at(NO_CLUSTER, 20, listing);
             if let Some(serial) = transferred_serial {
                 transfer(&mut state, serial);
             }
@@ -1005,6 +1045,7 @@ mod tests {
             vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)],
         );
         assert_eq!(old.pending_serial_marker(), None);
+        // The deletion raises the serial to 11, which no entry shows until the marker is written.
         old.apply_changes(11, vec![delete_vm("b", 11)]);
         assert_eq!(old.pending_serial_marker(), Some(11));
         let marker = |mod_revision| Entry {
@@ -1014,6 +1055,7 @@ mod tests {
         };
         old.apply_changes(12, vec![Change::Put(marker(12))]);
         assert_eq!(old.pending_serial_marker(), None);
+
         let mut fresh = state();
         load_listing(&mut fresh, 15, vec![vm("a", "10.77.0.1", 5), marker(12)]);
         assert_eq!(old.snapshot().serial(), 11);
@@ -1041,6 +1083,7 @@ mod tests {
             value: r#"{"version":1,"sets":[{"type":16,"ttl_s":9,"data":["0178"]}]}"#.into(),
             mod_revision: 6,
         };
+        // Fill a state with enough names to get a parse cache, and restore a second state from that cache.
         let mut entries: Vec<Entry> = (0..10_000)
             .map(|n| stored("p.h.i", format!("n{n}.p.h.i")))
             .collect();
@@ -1076,6 +1119,7 @@ mod tests {
         }
         parse_cache::store(dir.path(), &before.entries, before.to_parse_cache()).unwrap();
 
+        // The restored state serves the same records as the original.
         let served_records = |state: &State| -> BTreeMap<_, _> {
             let names = state.snapshot().names_within(&DnsName::root()).into_iter();
             names
@@ -1088,6 +1132,7 @@ mod tests {
             state.apply_changes(11, vec![delete_vm("n1", 11), delete_vm("b", 11)]);
         }
         assert!(served_records(&after) == served_records(&before));
+        // The deletions changed the entries, so the cache no longer matches.
         assert!(load(&before.zones, &before).is_none());
     }
 
@@ -1095,7 +1140,7 @@ mod tests {
     fn a_restart_without_chainfire_serves_the_same_records() {
         let mut before = state();
         let entries = vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)];
-        before.replace(before.rebuild_at(7, 10, Entries::from_iter(entries)));
+        before.replace(before.rebuild_at(CLUSTER, 10, Entries::from_iter(entries)));
         before.apply_changes(11, vec![delete_vm("b", 11)]);
         let mut after = state();
         after.restore(before.to_saved(), None);
@@ -1106,7 +1151,7 @@ mod tests {
         assert_eq!(after.to_saved(), before.to_saved());
 
         // With another cluster ID, the serial restarts from the revisions of that cluster.
-        after.replace(after.rebuild_at(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
+        after.replace(after.rebuild_at(OTHER_CLUSTER, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
         assert_eq!(after.snapshot().serial(), 2);
         assert!(served(&after, "a.p.h.i").is_empty());
     }
@@ -1115,9 +1160,10 @@ mod tests {
     fn the_serial_rises_when_the_store_is_restored_from_a_backup() {
         let mut state = state();
         let backup = || Entries::from_iter([vm("a", "10.77.0.1", 5)]);
-        state.replace(state.rebuild_at(7, 10, backup()));
+        state.replace(state.rebuild_at(CLUSTER, 10, backup()));
         state.apply_changes(11, vec![Change::Put(vm("b", "10.77.0.2", 11))]);
-        state.replace(state.rebuild_at(8, 1_000_010, backup()));
+        // The restored store has a new cluster ID and a much higher revision, but only the old entry.
+        state.replace(state.rebuild_at(OTHER_CLUSTER, 1_000_010, backup()));
         assert_eq!(state.snapshot().serial(), 1_000_010);
         assert!(served(&state, "b.p.h.i").is_empty());
     }
@@ -1125,6 +1171,7 @@ mod tests {
     #[test]
     fn a_restarted_server_rebuilds_its_journal_from_history() {
         let put = |name: &str, address: &str, revision| Change::Put(vm(name, address, revision));
+        // Returns the revisions of the steps between two serials, or `None` if the journal lacks any.
         let steps = |state: &State, from: u32, to: u32| {
             let steps = lock(&state.journal).between(from, to);
             steps.map(|steps| steps.iter().map(|step| step.revision).collect::<Vec<_>>())
@@ -1140,11 +1187,12 @@ mod tests {
         load_listing(&mut old, 10, vec![vm("a", "10.77.0.1", 5)]);
         old.apply_changes(18, changes());
 
+        // A restarted server has the saved records but no journal. It replays the changes since revision 10.
         let mut restarted = state();
         restarted.restore(old.to_saved(), None);
         let shared_journal = restarted.journal();
         assert_eq!(steps(&restarted, 17, 17), None);
-        let mut next = restarted.rebuild_at(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
+        let mut next = restarted.rebuild_at(NO_CLUSTER, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
         next.apply_changes(18, changes());
         // The restored state is served while the new one catches up.
         assert_eq!(served(&restarted, "c.p.h.i"), [Rtype::A]);
@@ -1161,11 +1209,12 @@ mod tests {
             value: "{".into(),
             ..vm("d", "10.77.0.4", mod_revision)
         };
-        for (last, count) in [(put("d", "10.77.0.4", 20), 0), (Change::Put(bad(20)), 1)] {
-            let mut next = restarted.rebuild_at(0, 19, Entries::from_iter([bad(19)]));
-            next.apply_changes(20, vec![last]);
+        for (last_change, expected_bad_entries) in [(put("d", "10.77.0.4", 20), 0), (Change::Put(bad(20)), 1)]
+        {
+            let mut next = restarted.rebuild_at(NO_CLUSTER, 19, Entries::from_iter([bad(19)]));
+            next.apply_changes(20, vec![last_change]);
             restarted.replace(next);
-            assert_eq!(restarted.metrics.bad_entries.get(), count);
+            assert_eq!(restarted.metrics.bad_entries.get(), expected_bad_entries);
         }
     }
 
@@ -1173,11 +1222,14 @@ mod tests {
     fn the_journal_records_only_in_order_changes() {
         let mut state = state();
         let journal = state.journal();
+        // Returns the revisions of the steps between two serials, or `None` if the journal lacks any.
         let steps = |from: u32, to: u32| {
             let steps = lock(&journal).between(from, to);
             steps.map(|steps| steps.iter().map(|step| step.revision).collect::<Vec<_>>())
         };
         let put = |name: &str, address: &str, revision| Change::Put(vm(name, address, revision));
+
+        // The journal starts at the listing's serial, 5, and gets one step per later revision.
         assert_eq!(steps(0, 0), None);
         load_listing(&mut state, 10, vec![vm("a", "10.77.0.1", 5)]);
         assert_eq!(steps(5, 5), Some(vec![]));
@@ -1248,7 +1300,9 @@ mod tests {
         assert!(served(&state, "web.p.h.i").is_empty());
         assert_eq!(state.metrics.bad_entries.get(), 1);
 
-        let stray = |key: &'static str| Entry {
+        // Each of these keys adds one to the count: a name in another project's zone, the name server as a
+        // zone, a zone that is not built in, and an unknown key.
+        let empty_entry = |key: &'static str| Entry {
             key: key.into(),
             value: r#"{"version":1,"sets":[]}"#.into(),
             mod_revision: 12,
@@ -1259,12 +1313,15 @@ mod tests {
             (4, "/flashdns/v1/zones/example./names/a.example."),
             (5, "/flashdns/v1/else"),
         ] {
-            state.apply_changes(12, vec![Change::Put(stray(key))]);
+            state.apply_changes(12, vec![Change::Put(empty_entry(key))]);
             assert_eq!(state.metrics.bad_entries.get(), count, "{key}");
         }
+        // The same value under a valid key is accepted.
         state.apply_changes(
             12,
-            vec![Change::Put(stray("/flashdns/v1/zones/p.h.i./names/web.p.h.i."))],
+            vec![Change::Put(empty_entry(
+                "/flashdns/v1/zones/p.h.i./names/web.p.h.i.",
+            ))],
         );
         assert_eq!(state.metrics.bad_entries.get(), 5);
     }

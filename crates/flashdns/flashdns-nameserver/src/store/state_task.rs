@@ -1,4 +1,5 @@
-//! The task that owns the state: it applies changes from the watch, publishes snapshots, saves them, and serves the API's reads.
+//! The task that owns the state: it applies changes from the watches of Chainfire, publishes snapshots for
+//! queries, saves the state to disk, and serves the API's reads.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -39,7 +40,8 @@ const SAVE_PAUSE_FACTOR: u32 = 50;
 /// Marker file that is written at shutdown once the whole state is saved, and removed at startup. Its absence
 /// indicates a crash.
 const STOPPED_FILE: &str = "stopped";
-/// After a crash the saved state lacks the last changes, so it is served only if Chainfire takes longer than this.
+/// After a crash, the saved state lacks the last changes. The server therefore waits this long for the
+/// current state from Chainfire before it serves the saved state.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(3);
 /// Maximum number of callers that wait for a revision. Further callers do not wait.
 const MAX_WAITERS: usize = 1024;
@@ -58,7 +60,7 @@ pub enum Event {
     Changed { revision: i64, changes: Vec<Change> },
     /// All changes up to the present have been sent.
     CaughtUp,
-    /// Whether the watch of each [`Source`] is live.
+    /// Whether the watch of each [`Source`] is live, indexed by source.
     Live([bool; 2]),
     /// Requests a page of a zone's names.
     List {
@@ -113,6 +115,7 @@ pub struct StateTask {
     /// Incremented to request a write of the settle key. That write gives all servers a new common serial
     /// after changes have arrived out of order.
     pub settle: watch::Sender<u64>,
+    /// The serial that the built-in zones are currently served with.
     pub serial: watch::Sender<u32>,
     pub keys: Arc<ArcSwap<Keyring>>,
     pub primaries: Arc<ArcSwap<PrimaryZones>>,
@@ -120,7 +123,7 @@ pub struct StateTask {
     pub secondaries: Arc<ArcSwap<SecondaryZones>>,
     /// Signalled whenever a snapshot is published.
     pub snapshots: watch::Sender<()>,
-    /// Whether the watch of each `Source` is live.
+    /// Whether the watch of each `Source` is live, indexed by source.
     pub live: [bool; 2],
     /// The callers that wait until a revision is served.
     pub waiters: Vec<(i64, oneshot::Sender<()>)>,
@@ -131,7 +134,8 @@ impl StateTask {
     #[hearth_service::boxed]
     pub async fn run(mut self, mut events: mpsc::Receiver<Event>, tasks: Tasks) -> Result<(), TaskError> {
         let stopped_file = self.dir.join(STOPPED_FILE);
-        // After a crash, the saved state is withheld until Chainfire has caught up or the grace period ends.
+        // After a crash, the saved state is withheld from queries until the server has caught up with
+        // Chainfire or the grace period ends.
         let was_stopped_cleanly = std::fs::remove_file(&stopped_file).is_ok();
         let mut is_withheld = !was_stopped_cleanly;
         if !is_withheld {
@@ -154,7 +158,7 @@ impl StateTask {
                 event = events.recv() => match event {
                     Some(event) => {
                         dirty |= self.handle(event) == SaveNeeded::Yes;
-                        // An event that changes the state also publishes it.
+                        // An event that makes the state dirty has also published it.
                         if dirty {
                             is_withheld = false;
                         }
@@ -173,6 +177,7 @@ impl StateTask {
                     }
                     next_save = next_save.max(Instant::now() + save_started.elapsed() * SAVE_PAUSE_FACTOR);
                 }
+                // Only wakes the loop, which then starts the save that has become due.
                 () = tokio::time::sleep_until(next_save), if dirty && saving.is_none() => {}
             }
         }
@@ -297,15 +302,18 @@ impl StateTask {
 
         self.snapshots.send_replace(());
         self.health.set_ready();
-        self.serial
-            .send_if_modified(|current| std::mem::replace(current, serial) != serial);
-        if self.state.take_unsettled() {
+        self.serial.send_if_modified(|current| {
+            let has_changed = *current != serial;
+            *current = serial;
+            has_changed
+        });
+        let saw_change_out_of_order = self.state.take_unsettled();
+        if saw_change_out_of_order {
             self.settle.send_modify(|requests| *requests += 1);
         }
         self.wake_waiters();
-        if let Some(revision) = self.state.pending_serial_marker()
-            && self.live.iter().all(|live| *live)
-        {
+        let are_all_watches_live = self.live.iter().all(|live| *live);
+        if are_all_watches_live && let Some(revision) = self.state.pending_serial_marker() {
             self.serial_marker.send_replace(revision);
         }
     }
@@ -325,8 +333,8 @@ impl StateTask {
                 _ => {}
             }
         }
-        let live = live.iter().filter(|live| **live).count();
-        self.metrics.feeds.set(i64::try_from(live).unwrap_or(0));
+        let live_count = live.iter().filter(|live| **live).count();
+        self.metrics.feeds.set(i64::try_from(live_count).unwrap_or(0));
     }
 
     /// Replies to the callers whose revision is now served.

@@ -1,11 +1,10 @@
 //! Decides which secondary zones exist, and which zones are served under each name. No I/O.
 //!
-//! ```text
-//!   primary zones, settings of secondary zones, catalogs' members ── the names that changed ──> resolve ──> index for queries
-//! ```
-//! A catalog is a secondary zone that lists further zones to transfer, its members (RFC 9432). To resolve a name
-//! here is to recompute its entries in this table. The `onward` settings say who may transfer a zone from this
-//! server.
+//! The inputs are the primary zones, the settings of the secondary zones, and the members of the catalogs.
+//! When an input changes, only the names that it affects are recomputed.
+//!
+//! A *catalog* is a secondary zone that lists further zones to transfer, its *members* (RFC 9432). The
+//! `onward` settings say who may transfer a secondary zone from this server.
 //!
 //! Transferred records are not stored in Chainfire, so the table is retained when Chainfire is listed again.
 
@@ -62,6 +61,7 @@ impl ZoneTable {
         for (old, new) in primaries.changes_since(&self.primaries) {
             names.extend(old.into_iter().chain(new).map(|zone| zone.head.name.clone()));
         }
+
         let old = std::mem::replace(&mut self.settings, settings.clone());
         let configured = maps::changes(&old.zones, &settings.zones)
             .into_iter()
@@ -76,12 +76,13 @@ impl ZoneTable {
             if let Some(members) = &members {
                 names.extend(members.keys().cloned());
             }
+            // The entry was removed above. Put it back if the zone is a catalog under the new settings.
             if settings.zones.get(name).is_some_and(|config| config.is_catalog) {
                 self.catalogs.insert(name.clone(), members);
             }
         }
         self.primaries = primaries.clone();
-        self.resolve_all(&names);
+        self.recompute_all(&names);
     }
 
     /// Serves a zone's new records, unless it has been deleted meanwhile.
@@ -95,27 +96,27 @@ impl ZoneTable {
         if !is_same_zone {
             return;
         }
-        self.resolve(&name, Some(refreshed.records));
+        self.recompute(&name, Some(refreshed.records));
         if let (Some(members), Some(current_members)) = (refreshed.members, self.catalogs.get_mut(&name)) {
             let old = current_members.replace(members.clone()).unwrap_or_default();
             let changed_members: BTreeSet<DnsName> = maps::changes(&old, &members)
                 .into_iter()
                 .map(|(name, ..)| name.clone())
                 .collect();
-            self.resolve_all(&changed_members);
+            self.recompute_all(&changed_members);
         }
     }
 
-    /// Resolves each name. If that frees capacity in a full table, the excluded zones are tried again.
-    fn resolve_all(&mut self, names: &BTreeSet<DnsName>) {
+    /// Recomputes each name. If that frees capacity in a full table, the excluded zones are tried again.
+    fn recompute_all(&mut self, names: &BTreeSet<DnsName>) {
         let mut was_full = false;
         for name in names {
             was_full |= self.secondaries.count() >= self.limit;
-            self.resolve(name, None);
+            self.recompute(name, None);
         }
         if was_full && self.secondaries.count() < self.limit {
             for name in self.secondaries.excluded.clone().keys() {
-                self.resolve(name, None);
+                self.recompute(name, None);
             }
         }
         self.secondaries.is_complete = self.catalogs.values().all(Option::is_some);
@@ -124,7 +125,7 @@ impl ZoneTable {
 
     /// Recomputes the secondary zone, the exclusions and the query index for one name. `records`, if given,
     /// replaces the zone's records.
-    fn resolve(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
+    fn recompute(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
         let (config, excluded) = self.choose_config(name);
         if excluded.is_empty() {
             self.secondaries.excluded.remove(name);
@@ -148,20 +149,23 @@ impl ZoneTable {
             .set(name, private.chain(secondary).chain(public).cloned().collect());
     }
 
-    /// Returns the configuration that the zone is transferred with, and the sources that are ignored. The
-    /// zone's own configuration takes precedence over any catalog's.
+    /// Returns the configuration that the zone is transferred with, or `None` if the name is to have no
+    /// secondary zone. The zone's own configuration takes precedence over any catalog's.
+    ///
+    /// Also returns the rejected requests for the zone. Each has the name of the catalog that lists the zone,
+    /// or the zone's own name if it is configured directly, and the reason.
     fn choose_config(&self, name: &DnsName) -> (Option<SecondaryConfig>, Vec<(DnsName, Exclusion)>) {
-        match self.settings.zones.get(name) {
-            Some(_) if self.built_in.is_reserved(name) => {
+        if let Some(config) = self.settings.zones.get(name) {
+            if self.built_in.is_reserved(name) {
                 return (None, vec![(name.clone(), Exclusion::Reserved)]);
             }
-            Some(config) => return (Some(config.clone()), Vec::new()),
-            None => {}
+            return (Some(config.clone()), Vec::new());
         }
-        let mut chosen = None::<SecondaryConfig>;
+
+        let mut chosen: Option<SecondaryConfig> = None;
         let mut excluded = Vec::new();
-        // If several catalogs list the zone, the current one keeps it (RFC 9432, 5.2). During the initial
-        // load, catalogs arrive in any order, so the one with the oldest configuration wins.
+        // If several catalogs list the zone, the catalog that already provides it keeps it (RFC 9432, 5.2).
+        // During the initial load, catalogs arrive in any order, so the oldest configuration wins instead.
         let current = match self.secondaries.get(name) {
             Some(zone) if self.is_initial_load_done => zone.definition.catalog.as_ref(),
             _ => None,
@@ -170,6 +174,7 @@ impl ZoneTable {
         catalogs.sort_by_key(|(catalog, _)| {
             let is_current = Some(*catalog) == current;
             let generation = self.settings.zones.get(*catalog).map(|config| config.generation);
+            // `false` sorts first, so the current catalog comes before all others.
             (!is_current, generation)
         });
         for (catalog, members) in catalogs {
@@ -192,7 +197,8 @@ impl ZoneTable {
         if self.built_in.is_reserved(member) {
             return Some(Exclusion::Reserved);
         }
-        // A promoted member stays a primary zone although its catalog still lists it.
+        // A member can be promoted to an approved primary zone. It then stays a primary zone although its
+        // catalog still lists it.
         if self
             .primaries
             .public(member)
@@ -216,7 +222,7 @@ impl ZoneTable {
     }
 
     /// Creates or updates a secondary zone, or deletes it if `config` is `None`, and tells its refresh task.
-    /// Without `records`, the zone keeps those that it has.
+    /// If `records` is `None`, the zone keeps its current records.
     fn set_secondary(
         &mut self,
         name: &DnsName,
@@ -244,14 +250,17 @@ impl ZoneTable {
             (None, Some(old)) => old.records.clone(),
             (None, None) => Arc::new(SecondaryTree::empty(name)),
         };
+        // A member uses the onward settings of its catalog.
+        let settings_zone = config.catalog.as_ref().unwrap_or(name);
+        let onward = self
+            .settings
+            .onward
+            .get(settings_zone)
+            .cloned()
+            .unwrap_or_default();
         let zone = SecondaryZone {
             name: name.clone(),
-            onward: self
-                .settings
-                .onward
-                .get(config.catalog.as_ref().unwrap_or(name))
-                .cloned()
-                .unwrap_or_default(),
+            onward,
             definition: config,
             records,
             refresh,
@@ -314,7 +323,8 @@ mod tests {
                 .unwrap();
         }
         table.update(&PrimaryZones::default(), &settings);
-        // The three configured zones leave room for three members: `a`, `b.a` and `i`.
+        // The three configured zones leave room for three members: `a`, `b.a` and `i`. `own.a` keeps its own
+        // configuration, and `h.i` is the built-in domain.
         assert_eq!(
             set_members(&mut table, "one", &["a", "b.a", "i", "own.a", "h.i", "z"]),
             [
@@ -326,8 +336,12 @@ mod tests {
             table.secondaries.get(&name("own.a")).unwrap().definition.catalog,
             None
         );
+
+        // Dropping `i` makes room for `z`.
         assert!(set_members(&mut table, "one", &["a", "b.a", "z"]).is_empty());
         assert!(table.secondaries.get(&name("z")).is_some());
+
+        // The table is incomplete until `two` is loaded. `two` also lists `a`, which `one` keeps.
         assert!(!table.secondaries.is_complete);
         assert_eq!(
             set_members(&mut table, "two", &["a"]),

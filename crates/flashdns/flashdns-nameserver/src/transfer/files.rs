@@ -1,12 +1,12 @@
 //! The saved copies of secondary zones. All functions block.
 //!
 //! ```text
-//! DATA/copies/HASH          the zone's records (flashdns_core::ZoneRows); the file's mtime is the last refresh.
-//!                           HASH covers the zone's name and the revision of the settings that it was transferred with
-//! DATA/copies/HASH.latest   a link to the zone's newest file, which is served until a transfer with changed settings
-//!                           succeeds. HASH covers the name alone
+//! DATA/copies/HASH          the zone's records (flashdns_core::ZoneRows); the mtime is the last refresh
+//! DATA/copies/HASH.latest   a link to the zone's newest file
 //! ```
-//! The code calls that revision the zone's `generation`.
+//! A zone's *generation* identifies the settings that it is transferred with. The hash of a records file
+//! covers the zone's name and generation, and the hash of a link covers the name alone. After the settings
+//! change, the link therefore still finds the old copy, which is served until the next transfer succeeds.
 
 use std::{
     collections::HashSet,
@@ -54,10 +54,8 @@ impl SavedZoneDir {
 
     /// Returns the path of a zone's records. The name is hashed, because it may be too long for a file name.
     fn file_path(&self, zone: &DnsName, generation: i64) -> PathBuf {
-        self.path.join(hex::encode(digest(
-            &SHA256,
-            &[zone.wire(), &generation.to_be_bytes()].concat(),
-        )))
+        let hash = digest(&SHA256, &[zone.wire(), &generation.to_be_bytes()].concat());
+        self.path.join(hex::encode(hash))
     }
 
     fn link_path(&self, zone: &DnsName) -> PathBuf {
@@ -68,21 +66,19 @@ impl SavedZoneDir {
 
     /// Returns the file that the zone's link points to.
     fn link_target(&self, zone: &DnsName) -> Option<PathBuf> {
-        Some(
-            self.path
-                .join(fs::read_link(self.link_path(zone)).ok()?.file_name()?),
-        )
+        let target = fs::read_link(self.link_path(zone)).ok()?;
+        Some(self.path.join(target.file_name()?))
     }
 
-    /// Reads the copy that was transferred with these settings, or else the zone's latest copy.
+    /// Reads the zone's copy of this generation, or else its latest copy. Returns `None` if there is no copy.
     pub(super) fn read(&self, zone: &DnsName, generation: i64) -> io::Result<Option<SavedZone>> {
         let current = self.file_path(zone, generation);
-        let inherited = if current.exists() {
+        let inherited_path = if current.exists() {
             None
         } else {
             self.link_target(zone)
         };
-        let path = inherited.as_ref().unwrap_or(&current);
+        let path = inherited_path.as_ref().unwrap_or(&current);
         let Some(body) = persist::read(path, MAGIC).map_err(io::Error::other)? else {
             return Ok(None);
         };
@@ -91,14 +87,12 @@ impl SavedZoneDir {
         if let Err(error) = self.point_to(zone, path) {
             tracing::warn!(%zone, %error, "cannot link the saved secondary zone");
         }
+        let records = SecondaryTree::load(zone, &rows);
+        let modified = fs::metadata(path)?.modified()?;
         Ok(Some(SavedZone {
-            records: SecondaryTree::load(zone, &rows),
-            refreshed_s: fs::metadata(path)?
-                .modified()?
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_secs(),
-            is_inherited: inherited.is_some(),
+            records,
+            refreshed_s: modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+            is_inherited: inherited_path.is_some(),
         }))
     }
 
@@ -159,8 +153,8 @@ impl SavedZoneDir {
         Ok(paths)
     }
 
-    /// Deletes each of the given files that belongs to none of the zones, because its zone was deleted while
-    /// the server was down.
+    /// Deletes each of the `candidates` that belongs to none of the zones. Such a file is left over from a
+    /// zone that was deleted while the server was down. The candidates are what [`Self::prepare`] returned.
     pub(super) fn sweep(&self, mut candidates: HashSet<PathBuf>, zones: &SecondaryZones) -> io::Result<()> {
         for zone in zones.iter() {
             let zone_paths = [
@@ -222,6 +216,8 @@ mod tests {
 
     #[test]
     fn a_zone_always_has_a_durable_copy_until_it_is_removed() {
+        // The test runs again under `strace`, and only that run gets a scenario. The trace must show that
+        // each acknowledged step would survive a power cut.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
@@ -231,6 +227,7 @@ mod tests {
         files.write(&transferred_records(&zone), 1, 100).unwrap();
         scenario.acknowledge("first transfer");
         for (step, generation) in [("refresh", 1), ("transfer with new settings", 2)] {
+            // At every moment of the write, at least one copy must be durable.
             scenario.protect("copies/*");
             files.write(&transferred_records(&zone), generation, 200).unwrap();
             scenario.acknowledge(step);
@@ -247,6 +244,7 @@ mod tests {
         files.prepare().unwrap();
         files.write(&transferred_records(&zone), 1, 100).unwrap();
         let paths = files.prepare().unwrap();
+        // The copy was written with generation 1. Reading with generation 2 falls back to it.
         for (generation, is_inherited) in [(1, false), (2, true), (1, false)] {
             let saved = files.read(&zone, generation).unwrap().unwrap();
             assert_eq!(saved.is_inherited, is_inherited);
@@ -262,6 +260,7 @@ mod tests {
         assert!(files.file_path(&zone, 1).exists());
         assert!(files.link_target(&zone).is_some());
 
+        // A sweep deletes only files that were among its candidates.
         let no_zones = SecondaryZones::default();
         files.sweep(HashSet::new(), &no_zones).unwrap();
         assert!(files.file_path(&zone, 1).exists());

@@ -1,7 +1,7 @@
 //! Inbound zone transfers: queries a zone's primaries over TCP for the SOA, then for the changes.
 //!
-//! A route is a primary together with the local address from which it is contacted. A probe asks a primary for
-//! its serial. A primary *confirms* the local copy if it has nothing newer.
+//! A *route* is a primary together with the local address from which it is contacted. A *probe* asks a
+//! primary for its serial. A primary *confirms* the local copy if it has nothing newer.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -116,7 +116,7 @@ impl RefreshCheck<'_> {
         };
         while !progress.candidates.is_empty() {
             let Some((attempt, session)) = self.find_newer(&mut progress, key.as_ref()).await else {
-                // Failed probes may have added fallback routes to the candidates.
+                // No primary had a newer version. Go on if failed probes have added fallback routes.
                 continue;
             };
             let _slot = self.shared.remotes.transfers.acquire().await;
@@ -131,6 +131,8 @@ impl RefreshCheck<'_> {
                 Err(error) => progress.finish(attempt.route, Err(error)),
             }
         }
+
+        // Nothing was transferred. The check still succeeds if any primary confirmed the copy.
         for route in &progress.confirmed {
             self.shared.remotes.note_success(*route);
         }
@@ -161,6 +163,7 @@ impl RefreshCheck<'_> {
                 .into_iter()
                 .map(|source| Route { primary, source })
                 .collect();
+            // `false` sorts first, so this moves the route that has worked to the front.
             routes.sort_by_key(|route| !self.shared.remotes.has_worked(*route));
             if let Some(&route) = routes.first() {
                 candidates.push(Candidate {
@@ -173,7 +176,10 @@ impl RefreshCheck<'_> {
     }
 
     /// Queries the remaining primaries for their serials, concurrently with staggered starts. Returns the
-    /// first one that has a version to transfer, with its open connection.
+    /// first primary that has a version to transfer, with its open connection.
+    ///
+    /// Returns `None` once all candidates have confirmed or failed, or once the deadline has passed and at
+    /// least one has confirmed. Those results are recorded in `progress`.
     async fn find_newer<'a>(
         &'a self,
         progress: &mut CheckProgress<'a>,
@@ -184,8 +190,10 @@ impl RefreshCheck<'_> {
         let probe = |route| async move { (route, self.probe(route, key).await) };
         // The number of candidates whose first probe has not finished.
         let mut outstanding = unprobed.len();
+        // The routes that have confirmed the copy, and are probed again if a NOTIFY arrives.
         let mut reprobe_routes = progress.confirmed.clone();
         while outstanding > 0 {
+            // Each round of the loop starts the probe of one more candidate.
             if let Some(candidate) = unprobed.next() {
                 probes.push(probe(candidate.route));
             }
@@ -195,26 +203,32 @@ impl RefreshCheck<'_> {
                 self.wake.notified().await;
             };
             tokio::select! {
-                next = probes.next() => match next? {
-                    (_, Ok(Some(newer))) => return Some(newer),
-                    (route, other) => {
-                        let is_reprobe = progress.confirmed.contains(&route);
-                        if !is_reprobe {
-                            outstanding -= 1;
-                        }
-                        if other.is_ok() {
-                            reprobe_routes.push(route);
-                        }
-                        progress.finish(route, other.map(drop));
+                finished = probes.next() => {
+                    let (route, result) = finished?;
+                    let confirmation = match result {
+                        Ok(Some(newer)) => return Some(newer),
+                        Ok(None) => Ok(()),
+                        Err(error) => Err(error),
+                    };
+                    let is_reprobe = progress.confirmed.contains(&route);
+                    if !is_reprobe {
+                        outstanding -= 1;
                     }
-                },
+                    if confirmation.is_ok() {
+                        reprobe_routes.push(route);
+                    }
+                    progress.finish(route, confirmation);
+                }
+                // The running probes are slow, so let the next round start another.
                 () = sleep(PROBE_STAGGER), if unprobed.len() > 0 => {}
-                // Waiting for an unresponsive primary must neither delay the handling of a NOTIFY nor let the
-                // zone expire. On a NOTIFY, query the primaries that have already confirmed again.
+                // An unresponsive primary must not delay the handling of a NOTIFY. The primaries that have
+                // already confirmed are therefore probed again at once.
                 () = notified, if !reprobe_routes.is_empty() => {
                     progress.consumed_notify = Some(self.wake);
                     probes.extend(reprobe_routes.drain(..).map(probe));
                 }
+                // An unresponsive primary must not let the zone expire either. At the deadline, give up on
+                // the remaining candidates if another primary has confirmed.
                 () = sleep_until(self.deadline), if !progress.confirmed.is_empty() && unprobed.len() == 0 => {
                     progress.candidates.clear();
                     break;
@@ -224,7 +238,8 @@ impl RefreshCheck<'_> {
         None
     }
 
-    /// Queries one primary for its serial. Returns `None` if the primary has nothing new.
+    /// Queries one primary for its serial. Returns the open connection if the primary has a version to
+    /// transfer, and `None` if it confirms the copy.
     async fn probe<'a>(
         &'a self,
         route: Route,
@@ -287,8 +302,8 @@ struct CheckProgress<'a> {
     error: Option<TransferError>,
     /// The routes whose primaries confirmed that the copy is current.
     confirmed: Vec<Route>,
-    /// Set if this check consumed a NOTIFY. Not every primary was queried after it, so `drop` signals it
-    /// again to trigger another check.
+    /// Set if this check consumed a NOTIFY from [`RefreshCheck::wake`]. The check did not query every primary
+    /// after that NOTIFY, so `drop` signals `wake` again to trigger another check.
     consumed_notify: Option<&'a Notify>,
 }
 
@@ -301,8 +316,8 @@ impl Drop for CheckProgress<'_> {
 }
 
 impl CheckProgress<'_> {
-    /// Records the result of a route and removes it from the candidates. After a failure that the source
-    /// address may have caused, adds the fallback route.
+    /// Records that a route has confirmed the copy (`Ok`) or failed, and removes it from the candidates.
+    /// After a failure that the source address may have caused, adds the fallback route.
     fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
         let position = self
             .candidates
@@ -317,7 +332,8 @@ impl CheckProgress<'_> {
                 }
             }
             Err(error) => {
-                // If the source address was accepted, a refusal of the fallback would hide the real cause.
+                // If the primary accepted this source address, the fallback is not tried. The primary might
+                // refuse the fallback, and that error would replace the real cause.
                 if error.may_be_due_to_source_address()
                     && let Some(fallback) = candidate.and_then(|candidate| candidate.fallback)
                 {
@@ -340,6 +356,7 @@ struct Attempt<'a> {
     route: Route,
     primary: SocketAddr,
     key: Option<&'a Arc<tsig::Key>>,
+    /// The route's pool of idle connections.
     remote: Arc<Remote>,
     _primary_slot: Option<OwnedSemaphorePermit>,
     _global_slot: Option<SemaphorePermit<'a>>,
@@ -366,7 +383,7 @@ impl Attempt<'_> {
     }
 
     /// Transfers the zone, incrementally if possible. If the connection breaks or the IXFR fails, retries
-    /// once with AXFR on a new connection.
+    /// once with AXFR on a new connection. Returns `None` if the transfer brought no changes.
     #[hearth_service::boxed]
     async fn fetch(&self, session: Session) -> Result<Option<TransferredZone>, TransferError> {
         // After a change of settings, the local serial says nothing about the primary's records.
@@ -381,11 +398,8 @@ impl Attempt<'_> {
         };
         tracing::debug!(zone = %self.zone, error = %chain(&error), "requesting the whole zone on a new connection");
         let opened = timeout(PROBE_TIMEOUT, self.open()).await;
-        self.transfer(
-            opened.map_err(|_| TransferError::NoResponse(self.primary))??,
-            Query::Axfr,
-        )
-        .await
+        let session = opened.map_err(|_| TransferError::NoResponse(self.primary))??;
+        self.transfer(session, Query::Axfr).await
     }
 
     fn reply_error(&self, error: IncomingError) -> TransferError {
@@ -410,6 +424,7 @@ impl Attempt<'_> {
             .map_err(|error| TransferError::Connect(self.primary, error))
     }
 
+    /// Runs one AXFR or IXFR, and applies it to the local copy. Returns `None` if it brought no changes.
     async fn transfer(
         &self,
         mut session: Session,
@@ -430,10 +445,11 @@ impl Attempt<'_> {
         if session
             .verifier
             .as_ref()
-            .is_some_and(|replies| !replies.is_covered())
+            .is_some_and(|verifier| !verifier.is_covered())
         {
             return Err(TransferError::Signature(self.primary, ReplyError::Unsigned));
         }
+
         let old = self.check.records.clone();
         let apply = move || {
             let changes = incoming.changes(old.tree())?;

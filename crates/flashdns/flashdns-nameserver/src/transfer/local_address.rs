@@ -13,6 +13,7 @@ use crate::{
 
 #[derive(Debug)]
 pub struct LocalAddresses {
+    /// The source addresses that the configuration sets explicitly.
     configured: Vec<IpAddr>,
     listeners: Vec<SocketAddr>,
     /// The service addresses in order of preference: the public addresses, then the listeners' addresses.
@@ -69,9 +70,11 @@ impl LocalAddresses {
         has_wildcard_listener && is_local(address)
     }
 
-    /// Returns the one or two source addresses to try for a peer, in order. `None` stands for the routing
-    /// table's choice, which is the fallback unless a source is configured, because the peer may allow only
-    /// the host's address.
+    /// Returns the one or two source addresses to try for a peer, in order. `None` stands for the address
+    /// that the routing table picks.
+    ///
+    /// A configured source address is the only choice. Otherwise a service address comes first, and the
+    /// routing table's choice is the fallback, because the peer may allow only the host's own address.
     ///
     /// Sends no packets. Nothing is cached, so the result follows a virtual address when it moves.
     pub(super) fn sources_for(&self, peer: SocketAddr) -> Vec<Option<IpAddr>> {
@@ -79,14 +82,15 @@ impl LocalAddresses {
         // Prefers the routing table's choice if the list has it, and otherwise takes the first usable
         // address.
         let choose = |list: &[IpAddr]| {
+            if routed.is_some_and(|routed| list.contains(&routed)) {
+                return routed;
+            }
             let is_usable = |address: &IpAddr| {
                 address.is_ipv4() == peer.is_ipv4()
                     && address.is_loopback() == peer.ip().is_loopback()
                     && effective_source(Some(*address), peer).is_some()
             };
-            routed
-                .filter(|routed| list.contains(routed))
-                .or_else(|| list.iter().copied().find(is_usable))
+            list.iter().copied().find(is_usable)
         };
         if let Some(configured) = choose(&self.configured) {
             return vec![Some(configured)];

@@ -46,18 +46,19 @@ pub enum ZoneId {
     Secondary(DnsName),
 }
 
-/// The TSIG key that signs a NOTIFY, if any.
+/// The TSIG key that signs a NOTIFY; `None` sends it unsigned.
 type NotifyKey = Option<Arc<tsig::Key>>;
+const UNSIGNED: NotifyKey = None;
 
 /// The NOTIFY targets of a zone's current version.
 struct NotifyPlan {
     name: DnsName,
     tree: Snapshot,
     targets: BTreeMap<SocketAddr, NotifyKey>,
-    /// If set, the servers in the zone's NS records are also notified, with this key.
+    /// `Some` if the servers in the zone's NS records are also notified. It holds the key for those messages.
     nameservers: Option<NotifyKey>,
     /// Whether a catalog zone lists this zone.
-    is_member: bool,
+    is_catalog_member: bool,
 }
 
 /// The last NOTIFY that was queued for each of a zone's targets.
@@ -65,7 +66,7 @@ struct NotifyPlan {
 struct SentState {
     targets: BTreeMap<SocketAddr, SentVersion>,
     /// The addresses of the zone's name servers, as last resolved.
-    nameservers: Vec<SocketAddr>,
+    nameserver_addresses: Vec<SocketAddr>,
 }
 
 /// A target is notified again when either field changes.
@@ -85,7 +86,8 @@ struct Notifier {
     sent: HashMap<ZoneId, SentState>,
 }
 
-/// Runs until shutdown. `requests` receives the zones whose NOTIFY must be sent again.
+/// Runs until shutdown. `snapshots` signals that zones may have changed. `requests` receives the zones whose
+/// NOTIFY must be sent again.
 #[hearth_service::boxed]
 pub async fn run(
     shared: SyncArc<ServerContext>,
@@ -117,15 +119,17 @@ pub async fn run(
                 notifier.reset_zone(&id);
                 BTreeSet::from([id])
             }
+            // A lookup has finished. The zone does not count as changed, or it would be looked up again.
             Some((id, addresses)) = lookups.next() => {
-                notifier.announce(&id, Some(addresses));
+                notifier.notify_targets(&id, Some(addresses));
                 BTreeSet::new()
             }
         };
         for id in changed {
             // Thousands of zones may change at once, so let other tasks run.
             tokio::task::consume_budget().await;
-            let needs_lookup = notifier.announce(&id, None);
+            let new_addresses = None;
+            let needs_lookup = notifier.notify_targets(&id, new_addresses);
             if needs_lookup && queued.insert(id.clone()) {
                 unresolved.push_back(id);
             }
@@ -146,12 +150,14 @@ impl Notifier {
     fn take_changes(&mut self) -> BTreeSet<ZoneId> {
         let primaries = self.shared.primaries.load_full();
         let secondaries = self.shared.secondaries.load_full();
+        // The built-in zones are few, so they always count as changed.
         let mut changed: BTreeSet<ZoneId> =
             self.shared.zones.all().into_iter().map(ZoneId::BuiltIn).collect();
         for (old, new) in primaries.changes_since(&self.primaries) {
             let Some(zone) = new.or(old) else { continue };
             changed.insert(ZoneId::Primary(zone.id.clone()));
-            // The members of a catalog zone inherit its NOTIFY targets and keys.
+            // The members of a catalog zone inherit its NOTIFY targets and keys. If those change, any zone of
+            // the project may be affected.
             let has_same_notify_options = match (old, new) {
                 (Some(old), Some(new)) => {
                     old.options().distribution() == new.options().distribution()
@@ -179,27 +185,29 @@ impl Notifier {
 
     /// Computes a zone's targets. Returns `None` if the zone no longer exists or has no records.
     fn plan(&self, id: &ZoneId) -> Option<NotifyPlan> {
-        let empty_plan = |name: &DnsName, tree: &Snapshot, is_member| NotifyPlan {
+        let empty_plan = |name: &DnsName, tree: &Snapshot, is_catalog_member| NotifyPlan {
             name: name.clone(),
             tree: tree.clone(),
             targets: BTreeMap::new(),
             nameservers: None,
-            is_member,
+            is_catalog_member,
         };
         let has_catalog = self.shared.zones.catalog.is_some();
         match id {
             ZoneId::BuiltIn(name) => {
-                let is_member = has_catalog && self.shared.zones.has_apex(name);
-                let mut plan = empty_plan(name, &self.shared.published.load(), is_member);
+                let is_catalog_member = has_catalog && self.shared.zones.has_apex(name);
+                let mut plan = empty_plan(name, &self.shared.published.load(), is_catalog_member);
                 self.add_configured_targets(&mut plan);
                 Some(plan)
             }
             ZoneId::Primary(id) => {
                 let zone = self.primaries.by_id.get(id)?;
+                // Such a zone also goes to the secondaries in the server's configuration, and is listed in
+                // the cluster's catalog zone.
                 let uses_config = self.config.include_primary_zones && zone.is_for_cluster_secondaries();
-                let is_member =
+                let is_catalog_member =
                     (uses_config && has_catalog) || self.primaries.catalogs_of(zone).next().is_some();
-                let mut plan = empty_plan(&zone.head.name, zone.tree(), is_member);
+                let mut plan = empty_plan(&zone.head.name, zone.tree(), is_catalog_member);
                 for policy in self.primaries.policies(zone) {
                     self.add_targets(&mut plan, policy);
                 }
@@ -213,7 +221,8 @@ impl Notifier {
                     .secondaries
                     .get(name)
                     .filter(|zone| zone.records.soa().is_some())?;
-                let mut plan = empty_plan(name, zone.records.tree(), zone.definition.catalog.is_some());
+                let is_catalog_member = zone.definition.catalog.is_some();
+                let mut plan = empty_plan(name, zone.records.tree(), is_catalog_member);
                 self.add_targets(&mut plan, zone.policy());
                 Some(plan)
             }
@@ -223,10 +232,10 @@ impl Notifier {
     /// Adds the targets from the server's configuration. They get unsigned messages.
     fn add_configured_targets(&self, plan: &mut NotifyPlan) {
         for target in &self.config.notify {
-            plan.targets.entry(*target).or_default();
+            plan.targets.entry(*target).or_insert(UNSIGNED);
         }
         if self.config.notify_nameservers {
-            plan.nameservers.get_or_insert_default();
+            plan.nameservers.get_or_insert(UNSIGNED);
         }
     }
 
@@ -260,17 +269,18 @@ impl Notifier {
     }
 
     /// Queues a NOTIFY for each target that has not been sent the current serial, and cancels those for
-    /// former targets. `resolved` updates the name servers' addresses. Returns whether the zone notifies its
-    /// name servers, in which case the caller resolves them.
-    fn announce(&mut self, id: &ZoneId, resolved: Option<Vec<SocketAddr>>) -> bool {
+    /// former targets. `resolved` has the name servers' new addresses after a lookup.
+    ///
+    /// Returns whether the zone notifies its name servers, in which case their addresses need a lookup.
+    fn notify_targets(&mut self, id: &ZoneId, resolved: Option<Vec<SocketAddr>>) -> bool {
         let Some(mut plan) = self.plan(id) else {
             self.reset_zone(id);
             return false;
         };
         let has_targets = !plan.targets.is_empty() || plan.nameservers.is_some();
         // The message ID stays zero until the message is sent.
-        let mut message = Vec::new();
-        let is_written = has_targets && transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message);
+        let mut wire = Vec::new();
+        let is_written = has_targets && transfer::notify(&plan.tree, &plan.name, [0; 2], &mut wire);
         if !is_written {
             self.reset_zone(id);
             return false;
@@ -278,21 +288,22 @@ impl Notifier {
 
         let sent = self.sent.entry(id.clone()).or_default();
         if let Some(resolved) = resolved {
-            sent.nameservers = resolved;
+            sent.nameserver_addresses = resolved;
         }
         if let Some(key) = &plan.nameservers {
-            for target in &sent.nameservers {
+            for target in &sent.nameserver_addresses {
                 plan.targets.entry(*target).or_insert_with(|| key.clone());
             }
         }
 
         let notifies_nameservers = plan.nameservers.is_some();
-        self.update_queues(id, plan, &message);
+        self.update_queues(id, plan, &wire);
         notifies_nameservers
     }
 
-    /// Queues `message` for the plan's targets that lack this version, and cancels it for former targets.
-    fn update_queues(&mut self, id: &ZoneId, plan: NotifyPlan, message: &[u8]) {
+    /// Queues the encoded NOTIFY `wire` for the plan's targets that lack this version, and cancels the
+    /// pending messages of former targets.
+    fn update_queues(&mut self, id: &ZoneId, plan: NotifyPlan, wire: &[u8]) {
         let project = match id {
             ZoneId::Primary(id) => self.primaries.by_id.get(id).map(|zone| zone.head.project),
             ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
@@ -300,7 +311,7 @@ impl Notifier {
         let Some(sent) = self.sent.get_mut(id) else { return };
 
         // Targets with the same key share one message. What remains in `previous` is no longer a target.
-        let mut notices = HashMap::new();
+        let mut messages = HashMap::new();
         let mut previous = std::mem::take(&mut sent.targets);
         for (target, key) in plan.targets {
             let version = SentVersion {
@@ -309,17 +320,17 @@ impl Notifier {
             };
             let last_sent = previous.remove(&target);
             if last_sent.as_ref() != Some(&version) {
-                let notice = notices.entry(version.key_name.clone()).or_insert_with(|| {
+                let message = messages.entry(version.key_name.clone()).or_insert_with(|| {
                     Arc::new(NotifyMessage {
                         project,
                         id: id.clone(),
                         zone: plan.name.clone(),
-                        message: message.to_vec(),
+                        wire: wire.to_vec(),
                         key,
-                        is_member: plan.is_member,
+                        is_catalog_member: plan.is_catalog_member,
                     })
                 });
-                notify_queue::push(&self.shared, &self.tasks, target, notice.clone());
+                notify_queue::push(&self.shared, &self.tasks, target, message.clone());
             }
             sent.targets.insert(target, version);
         }
@@ -338,6 +349,7 @@ async fn resolve_nameservers(
 ) -> (ZoneId, Vec<SocketAddr>) {
     let mut targets = Vec::new();
     for host in secondary_hosts(&plan) {
+        // Prefer the addresses in the zone itself, and ask the resolver only if there are none.
         let mut addresses = Vec::new();
         for set in plan.tree.sets(&host) {
             addresses.extend(
@@ -361,6 +373,12 @@ async fn resolve_nameservers(
     (id, targets)
 }
 
+/// Returns the name at the start of record data: the target of an NS, or the primary server of an SOA.
+fn leading_name(rdata: &[u8]) -> Option<DnsName> {
+    let length = wire_len(rdata)?;
+    DnsName::from_wire(rdata.get(..length)?).ok()
+}
+
 /// Returns the targets of the zone's NS records, except the primary that the SOA names.
 fn secondary_hosts(plan: &NotifyPlan) -> Vec<DnsName> {
     let apex = plan.tree.sets(&plan.name);
@@ -369,7 +387,7 @@ fn secondary_hosts(plan: &NotifyPlan) -> Vec<DnsName> {
             .iter()
             .filter(move |set| set.rtype() == rtype)
             .flat_map(|set| set.rdatas());
-        rdatas.filter_map(|rdata| DnsName::from_wire(rdata.get(..wire_len(rdata)?)?).ok())
+        rdatas.filter_map(|rdata| leading_name(rdata))
     };
     let primary = names(Rtype::SOA).next();
     names(Rtype::NS)

@@ -43,10 +43,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delays between attempts. They need no upper limit, because the number of attempts is limited.
 const RETRY_BACKOFF: Backoff = Backoff::new(RESPONSE_TIMEOUT, Duration::MAX);
 const MAX_ATTEMPTS: u32 = 5;
-/// Maximum number of attempts for a catalog member. A secondary rejects a new member until it has processed
-/// the catalog, so the NOTIFY is retried for longer, and the rejection is reported only after [`MAX_ATTEMPTS`]
-/// attempts.
-const MAX_MEMBER_ATTEMPTS: u32 = 12;
+/// Maximum number of attempts after a rejection that may be temporary. For example, a secondary rejects a new
+/// member of a catalog zone until it has processed the catalog. Such a rejection is reported only after it
+/// has occurred more than [`MAX_ATTEMPTS`] times.
+const MAX_ATTEMPTS_AFTER_REJECTION: u32 = 12;
 /// The attempt limit of a message that is not sent again.
 const NO_MORE_ATTEMPTS: u32 = 0;
 
@@ -57,10 +57,11 @@ pub(super) struct NotifyMessage {
     /// `None` for a zone of the cluster.
     pub(super) project: Option<ProjectId>,
     pub(super) zone: DnsName,
-    pub(super) message: Vec<u8>,
+    /// The encoded message, with the ID 0 and no signature.
+    pub(super) wire: Vec<u8>,
     pub(super) key: Option<Arc<tsig::Key>>,
     /// Whether a catalog zone lists the zone.
-    pub(super) is_member: bool,
+    pub(super) is_catalog_member: bool,
 }
 
 /// A secondary that rejected a zone's last NOTIFY.
@@ -74,10 +75,10 @@ pub struct Rejection {
 
 #[derive(Debug)]
 struct PendingNotify {
-    notice: Arc<NotifyMessage>,
+    message: Arc<NotifyMessage>,
     attempts: u32,
     /// Number of consecutive rejections, including those of earlier serials.
-    rejections: u32,
+    rejection_count: u32,
     due: Instant,
 }
 
@@ -94,7 +95,7 @@ impl PendingNotify {
         QueuePosition {
             is_retry: self.attempts > 0,
             due: self.due,
-            id: self.notice.id.clone(),
+            id: self.message.id.clone(),
         }
     }
 }
@@ -110,7 +111,7 @@ struct Queue {
 impl Queue {
     fn insert(&mut self, pending: PendingNotify) {
         self.order.insert(pending.position());
-        self.pending.insert(pending.notice.id.clone(), pending);
+        self.pending.insert(pending.message.id.clone(), pending);
     }
 
     fn remove(&mut self, id: &ZoneId) -> Option<PendingNotify> {
@@ -175,8 +176,8 @@ impl NotifyQueues {
         }
     }
 
-    /// Takes a batch of due messages, and returns it with the due time of the queue's first message. If the
-    /// queue is empty, removes it and returns `None`.
+    /// Takes a batch of due messages, and returns it with the due time of the queue's first message. The
+    /// batch is empty if nothing is due yet. If the queue itself is empty, removes it and returns `None`.
     fn take_batch(&self, target: SocketAddr) -> Option<(Batch, Instant)> {
         let mut state = self.lock();
         let queue = state.queues.get_mut(&target)?;
@@ -190,21 +191,21 @@ impl NotifyQueues {
             if let Some(position) = queue.order.pop_first()
                 && let Some(pending) = queue.pending.get(&position.id)
             {
-                batch.push((pending.notice.clone(), None));
+                batch.push((pending.message.clone(), None));
             }
         }
         Some((batch, first_due))
     }
 
-    /// Records the result of an attempt, and schedules a retry if one is needed. Returns whether the message
-    /// is abandoned without a response.
+    /// Records the result of an attempt, and schedules a retry if one is needed. `rcode` is `None` if no
+    /// response arrived. Returns whether the message is abandoned without a response.
     ///
     /// If some exchange of the batch timed out or failed, a rejection is not final: the lost message may have
     /// been the one from the source address that the secondary allows.
     fn finish(
         &self,
         target: SocketAddr,
-        notice: &Arc<NotifyMessage>,
+        message: &Arc<NotifyMessage>,
         rcode: Option<u16>,
         sent_at: Instant,
         had_packet_loss: bool,
@@ -216,30 +217,31 @@ impl NotifyQueues {
         let Some(queue) = queues.get_mut(&target) else {
             return false;
         };
-        let Some(mut pending) = queue.remove(&notice.id) else {
+        let Some(mut pending) = queue.remove(&message.id) else {
             return false;
         };
-        let key = (notice.id.clone(), target);
+        let key = (message.id.clone(), target);
 
+        // The response decides how many attempts the message gets in all.
         let max_attempts = match rcode {
             None => MAX_ATTEMPTS,
             Some(NOERROR) => {
-                pending.rejections = 0;
+                pending.rejection_count = 0;
                 rejections.remove(&key);
                 NO_MORE_ATTEMPTS
             }
             Some(rcode) => {
-                pending.rejections = pending.rejections.saturating_add(1);
-                let zone = &notice.zone;
+                pending.rejection_count = pending.rejection_count.saturating_add(1);
+                let zone = &message.zone;
                 let rcode = rcode_name(rcode);
                 let rejection = Rejection {
-                    id: notice.id.clone(),
+                    id: message.id.clone(),
                     zone: zone.clone(),
                     secondary: target,
                     rcode,
                 };
-                let is_final = !notice.is_member && !had_packet_loss;
-                if is_final || pending.rejections > MAX_ATTEMPTS {
+                let is_final = !message.is_catalog_member && !had_packet_loss;
+                if is_final || pending.rejection_count > MAX_ATTEMPTS {
                     let is_first_report = rejections.insert(key, rejection).is_none();
                     if is_first_report {
                         tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
@@ -249,17 +251,19 @@ impl NotifyQueues {
                 if is_final {
                     NO_MORE_ATTEMPTS
                 } else {
-                    MAX_MEMBER_ATTEMPTS
+                    MAX_ATTEMPTS_AFTER_REJECTION
                 }
             }
         };
 
-        // Count the attempt only if no newer serial has been queued in the meantime.
-        if Arc::ptr_eq(&pending.notice, notice) {
+        // If a newer message for the zone has been queued in the meantime, the attempt does not count
+        // against that message, which simply goes back into the queue.
+        let is_same_message = Arc::ptr_eq(&pending.message, message);
+        if is_same_message {
             pending.due = sent_at + RETRY_BACKOFF.delay(pending.attempts);
             pending.attempts += 1;
             if pending.attempts >= max_attempts {
-                // The message stays out of the queue.
+                // The message is not queued again. Without an RCODE, it is abandoned unanswered.
                 return rcode.is_none();
             }
         }
@@ -273,9 +277,10 @@ pub(super) fn push(
     shared: &SyncArc<ServerContext>,
     tasks: &Tasks,
     target: SocketAddr,
-    notice: Arc<NotifyMessage>,
+    message: Arc<NotifyMessage>,
 ) {
     let mut state = shared.notifies.lock();
+    // A new queue gets a delivery task, which ends when the queue is empty.
     let queue = state.queues.entry(target).or_insert_with(|| {
         let queue = Queue::default();
         let shared = shared.clone();
@@ -292,13 +297,13 @@ pub(super) fn push(
     });
     let now = Instant::now();
     // A zone that changes often keeps its place in the queue, so that it is not starved.
-    let replaced = queue.remove(&notice.id);
+    let replaced = queue.remove(&message.id);
     let due = replaced.as_ref().map_or(now, |old| old.due.min(now));
-    let rejections = replaced.map_or(0, |old| old.rejections);
+    let rejection_count = replaced.map_or(0, |old| old.rejection_count);
     queue.insert(PendingNotify {
-        notice,
+        message,
         attempts: 0,
-        rejections,
+        rejection_count,
         due,
     });
     queue.wake.notify_one();
@@ -307,18 +312,19 @@ pub(super) fn push(
 /// Sends a secondary's messages until its queue is empty.
 async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
     while let Some((mut batch, due)) = shared.notifies.take_batch(target) {
-        let Some((first_notice, _)) = batch.first() else {
+        let Some((first_message, _)) = batch.first() else {
             // Nothing is due yet.
             let _ = timeout_at(due, wake.notified()).await;
             continue;
         };
-        let quota = shared.notifies.owner_quota(first_notice.project);
+        let quota = shared.notifies.owner_quota(first_message.project);
         let _owner_permit = quota.acquire().await;
         let _socket_permit = shared.notifies.sockets.acquire().await;
         let sent_at = Instant::now();
         // A timeout or a socket error both count as a loss.
         let mut had_packet_loss = false;
-        // The secondary may accept only one of this server's addresses, so try each.
+        // The secondary may accept only one of this server's addresses, so try each. A later exchange sends
+        // only the messages that no earlier one got accepted.
         for source in shared.local_addresses.sources_for(target) {
             let result = timeout(RESPONSE_TIMEOUT, exchange(shared, source, target, &mut batch)).await;
             had_packet_loss |= !matches!(result, Ok(Ok(())));
@@ -326,10 +332,10 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
                 tracing::debug!(%target, ?source, %error, "cannot notify a secondary");
             }
         }
-        for (notice, rcode) in batch {
+        for (message, rcode) in batch {
             let is_abandoned = shared
                 .notifies
-                .finish(target, &notice, rcode, sent_at, had_packet_loss);
+                .finish(target, &message, rcode, sent_at, had_packet_loss);
             if is_abandoned {
                 shared.metrics.notify_unanswered.inc();
             }
@@ -351,17 +357,17 @@ async fn exchange(
     let mut id = [0; 2];
     aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("no randomness"))?;
     let mut waiting = HashMap::new();
-    for (notice, rcode) in batch {
+    for (message, rcode) in batch {
         if *rcode == Some(NOERROR) {
             continue;
         }
         // Each message gets the next ID, which replaces its first two bytes.
         id = u16::from_be_bytes(id).wrapping_add(1).to_be_bytes();
-        let mut message = [&id, &notice.message[2..]].concat();
-        if let Some(key) = &notice.key {
-            tsig::Signer::request(key.clone()).sign(&mut message, now_s());
+        let mut datagram = [&id, &message.wire[2..]].concat();
+        if let Some(key) = &message.key {
+            tsig::Signer::request(key.clone()).sign(&mut datagram, now_s());
         }
-        socket.send(&message).await?;
+        socket.send(&datagram).await?;
         shared.metrics.notify_sent.inc();
         waiting.insert(id, rcode);
     }

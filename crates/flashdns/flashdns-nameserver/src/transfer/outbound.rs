@@ -48,8 +48,10 @@ pub(crate) fn may_be_transfer_request(query: &[u8]) -> bool {
     transfer::is_transfer_query(query)
 }
 
-/// Looks up the zone to transfer. A version that lacks the addresses of a new ALIAS target, or is due for
-/// re-signing, is about to be replaced, so this waits briefly for the next version.
+/// Looks up the zone to transfer. The error is the RCODE to respond with.
+///
+/// A version that lacks the addresses of a new ALIAS target, or is due for re-signing, is about to be
+/// replaced, so this waits briefly for the next version.
 async fn find_current(
     shared: &ServerContext,
     request: &TransferRequest,
@@ -60,48 +62,54 @@ async fn find_current(
     loop {
         let (tree, steps) = source::find(shared, request, key, client)?;
         let is_timed_out = Instant::now() >= deadline;
-        let is_unresolved = inputs::has_new_targets(tree.clone()).await;
-        // Fail the IXFR, so that the secondary keeps its old addresses until the lookup completes. Built-in
-        // zones are exempt, because one tenant's ALIAS would block the transfer for all tenants.
-        let is_ixfr = request.client_serial.is_some();
-        if is_timed_out && is_unresolved && is_ixfr && !shared.zones.has_apex(&request.zone) {
-            return Err(SERVFAIL);
+        let has_unresolved_alias = inputs::has_new_targets(tree.clone()).await;
+        if is_timed_out {
+            // Fail an IXFR, so that the secondary keeps its old addresses until the lookup completes.
+            // Built-in zones are exempt, because one tenant's ALIAS would block the transfer for all tenants.
+            let is_ixfr = request.client_serial.is_some();
+            let is_built_in = shared.zones.has_apex(&request.zone);
+            if has_unresolved_alias && is_ixfr && !is_built_in {
+                return Err(SERVFAIL);
+            }
+            return Ok((tree, steps));
         }
-        if is_timed_out || !(is_unresolved || tree.is_resigning_due(shared.clock.now_s())) {
+        let is_about_to_change = has_unresolved_alias || tree.is_resigning_due(shared.clock.now_s());
+        if !is_about_to_change {
             return Ok((tree, steps));
         }
         tokio::time::sleep(INPUTS_POLL_INTERVAL).await;
     }
 }
 
-/// Starts the requested transfer, or writes a refusal into `out` and returns `None`.
+/// Starts the requested transfer, or writes a refusal into `out` and returns `None`. `request` is the parsed
+/// `query`, or the RCODE with which the parser rejected it.
 async fn start_transfer(
     shared: &ServerContext,
     query: &[u8],
-    transfer_request: Result<TransferRequest, u16>,
+    request: Result<TransferRequest, u16>,
     key: Option<&KnownKey>,
     client: IpAddr,
     out: &mut Vec<u8>,
 ) -> Option<(Transfer, Option<transfer::Changes>)> {
-    let transfer_request = match transfer_request {
-        Ok(transfer_request) => transfer_request,
+    let request = match request {
+        Ok(request) => request,
         Err(rcode) => {
             count_transfer(shared, key, "refused");
             transfer::refuse(query, rcode, out);
             return None;
         }
     };
-    let (snapshot, steps) = match find_current(shared, &transfer_request, key, client).await {
+    let (snapshot, steps) = match find_current(shared, &request, key, client).await {
         Ok(source) => source,
         Err(rcode) => {
             count_transfer(shared, key, "refused");
-            tracing::info!(%client, zone = %transfer_request.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
+            tracing::info!(%client, zone = %request.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
             transfer::refuse(query, rcode, out);
             return None;
         }
     };
 
-    let owned_request = transfer_request.clone();
+    let owned_request = request.clone();
     let query_bytes = query.to_vec();
     let now_s = shared.clock.now_s();
     let started =
@@ -111,29 +119,25 @@ async fn start_transfer(
         Ok(transfer_state) => transfer_state,
         Err(error) => {
             count_transfer(shared, key, "refused");
-            tracing::warn!(zone = %transfer_request.zone, %error, "zone transfer refused");
+            tracing::warn!(zone = %request.zone, %error, "zone transfer refused");
             transfer::refuse(query, SERVFAIL, out);
             return None;
         }
     };
 
-    match &transfer_state {
+    let Some((transfer, changes)) = transfer_state else {
         // The snapshot has no such zone.
-        None => {
-            count_transfer(shared, key, "refused");
-            transfer::refuse(query, NOTAUTH, out);
-        }
-        Some((transfer, _)) => count_transfer(
-            shared,
-            key,
-            match transfer.kind() {
-                TransferKind::Full => "whole",
-                TransferKind::Incremental => "changes",
-                TransferKind::UpToDate => "current",
-            },
-        ),
-    }
-    transfer_state
+        count_transfer(shared, key, "refused");
+        transfer::refuse(query, NOTAUTH, out);
+        return None;
+    };
+    let outcome_label = match transfer.kind() {
+        TransferKind::Full => "whole",
+        TransferKind::Incremental => "changes",
+        TransferKind::UpToDate => "current",
+    };
+    count_transfer(shared, key, outcome_label);
+    Some((transfer, changes))
 }
 
 /// Serves a transfer request on a stream.
@@ -155,7 +159,7 @@ pub(crate) async fn serve(
     };
 
     let request = transfer::parse_request(query).unwrap_or(Err(FORMERR));
-    // Projects' zones have their own limit, so that their clients cannot block the built-in zones.
+    // Projects' primary zones have their own limit, so that their clients cannot block the built-in zones.
     let is_primary =
         |request: &TransferRequest| shared.primaries.load().named(&request.zone).next().is_some();
     let slots = if request.as_ref().is_ok_and(is_primary) {
@@ -175,10 +179,11 @@ pub(crate) async fn serve(
         return Ok(refusal_outcome);
     };
 
+    // Each message leaves room for its TSIG signature.
     let tsig_bytes = key.as_ref().map_or(0, |key| key.key.max_signature_len());
     loop {
-        // Sign on a blocking thread, because a message may need hundreds of signatures and the async workers
-        // also serve TCP queries.
+        // Build the message on a blocking thread, because it may need hundreds of DNSSEC signatures and the
+        // async workers also serve TCP queries.
         let signing_permit = if transfer.may_sign() {
             Some(shared.signing_transfers.acquire().await)
         } else {
@@ -193,6 +198,7 @@ pub(crate) async fn serve(
         (is_written, transfer, changes, message) = next.await?;
         drop(signing_permit);
         if !is_written {
+            // The transfer has no more messages.
             return Ok(outcome(&message));
         }
         sign(&mut message, signer.as_mut());
@@ -253,7 +259,8 @@ pub(crate) fn serve_udp(
         client_serial: Some(snapshot.zone_serial(&request.zone)),
         ..request
     };
-    match Transfer::start(snapshot, &current, None, query, shared.clock.now_s()) {
+    let journal_steps = None;
+    match Transfer::start(snapshot, &current, journal_steps, query, shared.clock.now_s()) {
         Ok(Some((mut transfer, mut changes))) => {
             transfer.next(&mut changes, flashdns_core::limits::PLAIN_UDP_REPLY, out);
         }

@@ -23,13 +23,14 @@ pub(super) const HOLD_DOWN: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Route {
     pub(super) primary: SocketAddr,
+    /// `None` lets the routing table pick the address.
     pub(super) source: Option<IpAddr>,
 }
 
 #[derive(Debug)]
 pub struct Remotes {
     active: Mutex<HashMap<Route, Weak<Remote>>>,
-    /// When each unresponsive route was put on hold-down.
+    /// When each unresponsive route was put on hold-down, during which it is not queried.
     held_down: Mutex<HashMap<Route, Instant>>,
     /// The source address that last worked for each primary.
     sources: Mutex<HashMap<SocketAddr, Option<IpAddr>>>,
@@ -65,16 +66,17 @@ impl Default for Remotes {
 impl Remotes {
     pub(super) fn get(&self, route: Route) -> Arc<Remote> {
         let mut active = lock(&self.active);
-        active.get(&route).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let remote = Arc::new(Remote {
-                slots: Arc::new(Semaphore::new(MAX_PER_PRIMARY)),
-                idle: Mutex::default(),
-                last_response: Mutex::default(),
-            });
-            active.retain(|_, remote| remote.strong_count() > 0);
-            active.insert(route, Arc::downgrade(&remote));
-            remote
-        })
+        if let Some(remote) = active.get(&route).and_then(Weak::upgrade) {
+            return remote;
+        }
+        let remote = Arc::new(Remote {
+            slots: Arc::new(Semaphore::new(MAX_PER_PRIMARY)),
+            idle: Mutex::default(),
+            last_response: Mutex::default(),
+        });
+        active.retain(|_, remote| remote.strong_count() > 0);
+        active.insert(route, Arc::downgrade(&remote));
+        remote
     }
 
     pub(super) fn note_success(&self, route: Route) {
@@ -94,7 +96,8 @@ impl Remotes {
     /// Puts a route on hold-down after a timeout, unless the primary has responded for another zone since the
     /// query was sent.
     pub(super) fn note_timeout(&self, route: Route, remote: &Remote, sent_at: Instant) {
-        if *lock(&remote.last_response) < Some(sent_at) {
+        let has_responded = lock(&remote.last_response).is_some_and(|at| at >= sent_at);
+        if !has_responded {
             let mut held_down = lock(&self.held_down);
             held_down.retain(|_, since| since.elapsed() < HOLD_DOWN);
             held_down.insert(route, Instant::now());

@@ -7,7 +7,8 @@
 //! ```
 //! A catalog zone lists further secondary zones, which use the same primaries.
 //!
-//! Every server transfers and stores the data itself. It is not in Chainfire and does not affect the shared serial.
+//! Every server transfers and stores the records itself. They are not in Chainfire, and do not affect the
+//! serial that the built-in zones share. The *state task* publishes what the server answers with.
 
 use std::{collections::HashMap, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
@@ -129,7 +130,7 @@ pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) ->
             }
         }
 
-        // Occasionally drop the locks that no task uses any more.
+        // Drop the locks that no task uses any more, once the locks far outnumber the zones.
         if zone_locks.len() > 2 * zones.count() {
             zone_locks.retain(|_, zone_lock| Arc::strong_count(zone_lock) > 1);
         }
@@ -173,6 +174,7 @@ enum NextCheck {
 enum Action {
     /// Process the result of a check. `Ok(None)` means that the copy is current.
     Apply(Result<Option<TransferredZone>, TransferError>),
+    /// Save the zone. The permit of the file writers is held until the save ends.
     Save(Option<OwnedSemaphorePermit>),
     Check,
     Expire,
@@ -219,6 +221,8 @@ impl Refresher {
     async fn run(mut self, zone_lock: Arc<Mutex<()>>) -> Result<(), TaskError> {
         let _zone_guard = zone_lock.lock().await;
         let mut configs = self.handle.config.subscribe();
+        // The settings may have changed, or the zone may have been deleted, before this subscription. The
+        // first round of the loop therefore reads them.
         configs.mark_changed();
         self.load().await;
         loop {
@@ -236,6 +240,7 @@ impl Refresher {
                 Action::Expire => self.expire().await,
                 Action::Reconfigure => {
                     let Some(config) = configs.borrow_and_update().clone() else {
+                        // No settings means that the zone has been deleted.
                         break;
                     };
                     self.reconfigure(config);
@@ -288,21 +293,24 @@ impl Refresher {
 
     fn reconfigure(&mut self, config: SecondaryConfig) {
         let old = std::mem::replace(&mut self.config, config);
-        if old != self.config {
-            // A catalog that lists a member under a new label resets that zone, so any serial is accepted
-            // (RFC 9432, 5.4). `max` keeps a more permissive policy until a transfer succeeds.
-            let is_relabeled = old.catalog.is_some()
-                && old.catalog == self.config.catalog
-                && old.generation != self.config.generation;
-            self.serial_policy = self.serial_policy.max(if is_relabeled {
-                SerialPolicy::Any
-            } else {
-                SerialPolicy::SameOrNewer
-            });
-            self.failures = 0;
-            self.next_check = NextCheck::Now;
-            self.next_save = Instant::now();
+        if old == self.config {
+            return;
         }
+        // A member's generation is derived from its label in the catalog. A new label resets the zone, so any
+        // serial is accepted (RFC 9432, 5.4).
+        let is_relabeled = old.catalog.is_some()
+            && old.catalog == self.config.catalog
+            && old.generation != self.config.generation;
+        let policy = if is_relabeled {
+            SerialPolicy::Any
+        } else {
+            SerialPolicy::SameOrNewer
+        };
+        // If an earlier change set a more permissive policy, that policy stays until a transfer succeeds.
+        self.serial_policy = self.serial_policy.max(policy);
+        self.failures = 0;
+        self.next_check = NextCheck::Now;
+        self.next_save = Instant::now();
     }
 
     /// Returns one of the SOA's timers, or `None` if the zone has no records.
@@ -319,8 +327,10 @@ impl Refresher {
             .saturating_sub(age)
     }
 
+    /// Processes the result of a check, and schedules the next check.
     #[hearth_service::boxed]
     async fn apply(&mut self, result: Result<Option<TransferredZone>, TransferError>) {
+        // `outcome` is the label of the metric, and `pause` is the time until the next check.
         let (outcome, pause) = match result {
             Ok(None) => {
                 self.unsaved.get_or_insert(Unsaved::Time);
@@ -335,10 +345,8 @@ impl Refresher {
                     // The first primary to respond may not have had the newest serial, so check again.
                     self.handle.wake.notify_one();
                 }
-                (
-                    if transferred.is_full { "whole" } else { "changes" },
-                    self.record_success(),
-                )
+                let outcome = if transferred.is_full { "whole" } else { "changes" };
+                (outcome, self.record_success())
             }
             Err(error) => ("failed", self.record_failure(&error)),
         };
@@ -381,8 +389,8 @@ impl Refresher {
         let pause = self
             .soa_timer(|timers| timers.retry_s)
             .unwrap_or(backed_off(INITIAL_RETRY_DELAY));
-        // A primary that timed out is skipped for `HOLD_DOWN`. Another zone's query may have caused that, so
-        // retry sooner.
+        // After a timeout, all zones skip the primary for `HOLD_DOWN`. This zone may have failed only because
+        // another zone's query timed out, so the pause is limited to a backoff that starts at `HOLD_DOWN`.
         if matches!(error, TransferError::NoResponse(_)) {
             pause.min(backed_off(HOLD_DOWN))
         } else {
@@ -426,7 +434,8 @@ impl Refresher {
         members.ok()
     }
 
-    /// Sends the records to the state task, and waits until they are served or the server stops.
+    /// Sends the records to the state task, and waits until they are served or the server stops. If `members`
+    /// is `None`, a catalog keeps its current members.
     async fn publish(&self, members: Option<Members>) {
         let (reply, served) = oneshot::channel();
         let zone = RefreshedZone {
@@ -434,13 +443,12 @@ impl Refresher {
             records: self.records.clone(),
             members,
         };
-        if self
+        let sent = self
             .context
             .state_task
             .send(Event::Refreshed { zone, reply })
-            .await
-            .is_ok()
-        {
+            .await;
+        if sent.is_ok() {
             let _ = served.await;
         }
     }
@@ -527,23 +535,24 @@ pub(crate) fn handle_notify(shared: &ServerContext, message: &[u8], client: IpAd
     let secondaries = shared.secondaries.load();
     let zone = incoming::parse_notify(message);
     let secondary = zone.as_ref().and_then(|zone| secondaries.get(zone));
-    let rcode = match (&zone, secondary) {
-        (None, _) => FORMERR,
-        (_, None) => NOTAUTH,
-        (_, Some(secondary)) => {
-            let SecondaryConfig { primaries, key, .. } = &secondary.definition;
-            let is_primary = primaries
-                .iter()
-                .any(|primary| primary.ip() == client.to_canonical());
-            let is_signed = tsig_key.is_some_and(|tsig_key| key.as_ref() == Some(tsig_key.key.name()));
-            if is_primary || is_signed {
-                shared.remotes.note_notify(client.to_canonical());
-                secondary.refresh.wake.notify_one();
-                NOERROR
-            } else {
-                REFUSED
-            }
+    let rcode = if let Some(secondary) = secondary {
+        let SecondaryConfig { primaries, key, .. } = &secondary.definition;
+        let is_from_primary = primaries
+            .iter()
+            .any(|primary| primary.ip() == client.to_canonical());
+        let has_zone_key = tsig_key.is_some_and(|tsig_key| key.as_ref() == Some(tsig_key.key.name()));
+        if is_from_primary || has_zone_key {
+            shared.remotes.note_notify(client.to_canonical());
+            secondary.refresh.wake.notify_one();
+            NOERROR
+        } else {
+            REFUSED
         }
+    } else if zone.is_some() {
+        // This server is not a secondary of the zone.
+        NOTAUTH
+    } else {
+        FORMERR
     };
     // `refuse` writes an empty reply with any response code, so it also writes the acknowledgement.
     transfer::refuse(message, rcode, out);

@@ -1,4 +1,8 @@
 //! Authorizes a transfer request, and selects the zone that it gets.
+//!
+//! Several zones can have the requested name: private zones of projects, a public primary zone, a secondary
+//! zone, and a built-in zone of the cluster. A project's part of the cluster's domain, `PROJECT.DOMAIN`, can
+//! also be transferred as if it were a zone.
 
 use std::{
     net::IpAddr,
@@ -32,27 +36,30 @@ fn key_covers(key: &KnownKey, project: Option<ProjectId>, reference: &str) -> bo
 /// Returns whether the key is still valid and its owner may read the project's zones. The zones of a deleted
 /// project are treated as the cluster's.
 fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<ProjectId>) -> bool {
-    shared.authorizer.get().is_some_and(|authorizer| {
-        let project = project.filter(|id| authorizer.project_by_id(*id).is_some());
-        key.may_read(
-            authorizer,
-            &project.map_or(ResourceRef::Root, ResourceRef::Project),
-        )
-    })
+    let Some(authorizer) = shared.authorizer.get() else {
+        return false;
+    };
+    let resource = match project {
+        Some(id) if authorizer.project_by_id(id).is_some() => ResourceRef::Project(id),
+        _ => ResourceRef::Root,
+    };
+    key.may_read(authorizer, &resource)
 }
 
-/// Returns whether the key authorizes the transfer of a primary zone.
+/// Returns whether the key authorizes the transfer of a primary zone. Either the zone or one of its catalog
+/// zones must list the key, or the key's own scope must cover the zone.
 fn key_authorizes(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
     let is_listed = shared
         .primaries
         .load()
         .policies(zone)
         .any(|policy| policy.lists_key(key));
-    // An unlimited key does not identify which of several private zones with the same name is meant.
-    let is_specific = !zone.is_private() || !key.scope.is_unlimited();
+    // Several projects can have a private zone of the same name, and a key without a scope does not tell
+    // which of them is meant.
+    let is_ambiguous = zone.is_private() && key.scope.is_unlimited();
     let project = Some(zone.head.project);
-    (is_listed || (is_specific && key_covers(key, project, &zone.reference())))
-        && owner_may_read(shared, key, project)
+    let key_applies = is_listed || (!is_ambiguous && key_covers(key, project, &zone.reference()));
+    key_applies && owner_may_read(shared, key, project)
 }
 
 /// A client that requests a transfer. Either its address or its TSIG key can authorize it.
@@ -128,8 +135,8 @@ pub(super) fn find(
         .any(|set| set.rtype() == Rtype::SOA);
     let secondary = shared.secondaries.load().get(&request.zone).cloned();
 
-    // A private zone can be selected only by a key. If the key also authorizes the public zone, prefer the
-    // zone that lists the key.
+    // First, try the primary zones. A built-in or secondary zone hides a public zone of the same name. If the
+    // client may transfer several zones, a zone that lists the key wins, and then the public zone.
     let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
     let is_public_zone_shadowed = is_built_in || secondary.is_some();
     let zones = primaries
@@ -143,16 +150,15 @@ pub(super) fn find(
         return Ok((zone.tree().clone(), steps));
     }
 
+    // Next, try the secondary zone.
     if let Some(zone) = secondary {
         if !requester.may_transfer_secondary(&zone) {
             return Err(rcode::REFUSED);
         }
-        return Ok((
-            zone.records.tree().clone(),
-            request
-                .client_serial
-                .and_then(|from| zone.records.steps_since(from)),
-        ));
+        let steps = request
+            .client_serial
+            .and_then(|from| zone.records.steps_since(from));
+        return Ok((zone.records.tree().clone(), steps));
     }
 
     // What remains is a built-in zone, or a project's part of the internal domain.
@@ -179,11 +185,10 @@ fn find_built_in(
     if !requester.may_transfer_built_in(&request.zone, owner) {
         return Err(rcode::REFUSED);
     }
-    // The catalog omits unreadable zones, and secondaries would delete them. Fail the transfer instead.
-    if shared.zones.includes_primaries
-        && shared.zones.catalog.as_ref() == Some(&request.zone)
-        && !primaries.unreadable.is_empty()
-    {
+    // The catalog zone may lack the primary zones that cannot be loaded, and secondaries would then delete
+    // their copies. Fail the transfer instead.
+    let is_catalog_zone = shared.zones.catalog.as_ref() == Some(&request.zone);
+    if is_catalog_zone && shared.zones.includes_primaries && !primaries.unreadable.is_empty() {
         return Err(rcode::SERVFAIL);
     }
     if project.is_some() {
@@ -192,7 +197,8 @@ fn find_built_in(
         return Ok((tree, None));
     }
 
-    // The journal uses the shared serial, from which a stored SOA may offset the zone's serial.
+    // The journal uses the serial that all built-in zones share. A stored SOA may add an offset to a zone's
+    // serial, so that offset is subtracted from the client's serial.
     let offset = built_in
         .zone_serial(&request.zone)
         .wrapping_sub(built_in.serial());
@@ -204,7 +210,7 @@ fn find_built_in(
 }
 
 /// Builds a separate zone from a project's part of the domain, for tools that read a zone by AXFR. It is
-/// never signed.
+/// never signed. Returns `None` until the server has loaded its state.
 fn project_zone(shared: &ServerContext, built_in: &Snapshot, apex: &DnsName) -> Option<Snapshot> {
     // Before the state is loaded, an empty zone would make such tools create every record again.
     if built_in.names() == 0 {
@@ -222,7 +228,7 @@ impl ServerContext {
     /// Returns whether any client may be allowed to transfer a primary zone, or a built-in zone if `zone` is
     /// `None`.
     pub fn may_be_transferred(&self, zone: Option<&PrimaryZone>) -> bool {
-        let has_list = |zone: &PrimaryZone| {
+        let names_recipients = |zone: &PrimaryZone| {
             !zone.options().allow_transfer.is_empty()
                 || !zone.options().transfer_keys.is_empty()
                 || self.primaries.load().catalogs_of(zone).next().is_some()
@@ -232,7 +238,7 @@ impl ServerContext {
             None => key.may_transfer && key.scope.allows_owner(None),
         };
         !self.transfer_networks.is_empty()
-            || zone.is_some_and(has_list)
+            || zone.is_some_and(names_recipients)
             || self.keys.load().values().any(covers)
     }
 }

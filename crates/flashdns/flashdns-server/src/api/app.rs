@@ -50,12 +50,15 @@ pub(crate) struct App {
     pub(crate) state_task: mpsc::Sender<Event>,
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) authorizer: Authorizer,
+    /// Whether creating a TSIG key needs an API key or a token issued for that purpose, rather than an
+    /// ordinary access token.
     pub(crate) keys_need_credentials_token: bool,
     /// Limits the number of zone files that are parsed concurrently.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
     pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     pub(crate) zone_locks: Arc<ZoneLocks>,
+    /// Checks and reserves the projects' quotas.
     pub(crate) ledger: Arc<QuotaLedger>,
     /// Requests that a zone's secondaries be notified again.
     pub(crate) notify_requests: mpsc::Sender<ZoneId>,
@@ -173,14 +176,15 @@ impl App {
         self.wait_for(revision, SERVE_TIMEOUT).await;
     }
 
-    /// Like [`Self::wait_until_served`], but with a timeout that allows for loading a whole zone. Returns whether the
-    /// revision is served.
+    /// Like [`Self::wait_until_served`], but with a timeout that allows for loading a whole zone. Returns
+    /// whether the revision is served.
     pub(super) async fn wait_until_zone_served(&self, revision: i64) -> bool {
         self.wait_for(revision, ZONE_LOAD_TIMEOUT).await
     }
 
     async fn wait_for(&self, revision: i64, max_wait: Duration) -> bool {
         if self.store.is_dry_run() {
+            // The state task never sees a dry run's writes, so load them into the dry run's own zones.
             return self.simulate_background_work().await.is_ok();
         }
         let served = self.request_state(|reply| Event::WaitForRevision { revision, reply });

@@ -1,10 +1,10 @@
 //! Group commit for primary zones: the changes that arrive during one transaction share the next transaction,
 //! and one serial.
 //!
-//! ```text
-//!   change ── edit the local zone plus the batch's earlier edits ── join the batch ── wait ──> Outcome
-//!   the first change spawns the commit task, which queues behind the changes waiting to join
-//! ```
+//! A change edits this server's version of the zone plus the batch's earlier edits, joins the batch, and
+//! waits for the batch's [`Outcome`]. The first change of a batch spawns the commit task. That task needs the
+//! same lock as a change that joins, so all changes that are already waiting join before the commit starts.
+//!
 //! Each change is checked on its own, and has its own history entry. No result is reported before the batch
 //! has committed, not even a failed prerequisite, because the result may depend on a stale zone or on
 //! uncommitted edits.
@@ -117,7 +117,10 @@ impl Batch {
 }
 
 impl App {
-    /// Applies a change as part of a batch. Returns `None` if the change must be tried on its own instead.
+    /// Applies a change as part of a batch. The result is `Ok(None)` if the edit changed nothing.
+    ///
+    /// Returns `None` if there is no result, because the zone is not loaded or the batch was too large. The
+    /// caller must then commit the change on its own.
     pub(super) async fn change_in_batch(
         &self,
         zone: &PrimaryZone,
@@ -129,13 +132,16 @@ impl App {
             // Join the open batch, or start one.
             let mut open = writer.open_batch.lock().await;
             if open.is_none() {
-                *open = Some(self.open_batch(&zone.id, &writer).await?);
+                let started = self.start_batch(&zone.id, &writer).await?;
+                *open = Some(started);
             }
             let batch = open.as_mut()?;
             let mut outcome_rx = batch.outcome.subscribe();
             let added = batch.add(self, change);
-            if let Some(full) = open.take_if(|batch| batch.is_full()) {
-                self.spawn_commit(&writer, Some(full));
+            if batch.is_full() {
+                // Close the batch and commit it at once. The next change starts a new batch.
+                let full_batch = open.take();
+                self.spawn_commit(&writer, full_batch);
             }
             drop(open);
 
@@ -169,14 +175,15 @@ impl App {
     }
 
     /// Takes the zone's write lock and starts an empty batch. Returns `None` if the zone is not loaded.
-    async fn open_batch(&self, id: &str, writer: &Arc<ZoneWriter>) -> Option<Batch> {
+    async fn start_batch(&self, id: &str, writer: &Arc<ZoneWriter>) -> Option<Batch> {
         let write_guard = writer.write_lock.clone().lock_owned().await;
         let zone = self.primaries.load().by_id.get(id)?.clone();
         let mut commit = commit_on(id, zone.revision, zone.head.clone());
         commit.cached_runs.clone_from(&zone.small_runs);
         let requested_serial = None;
         self.advance_serial(&mut commit.head, requested_serial);
-        // The task waits for the `open_batch` lock, so the changes that already wait for it join first.
+        // Spawn the task that commits whichever batch is open. The caller holds the `open_batch` lock, and
+        // the task queues for that lock behind the changes that are waiting to join.
         let full_batch = None;
         self.spawn_commit(writer, full_batch);
         Some(Batch {

@@ -72,6 +72,7 @@ struct NameState {
     stored: NameData,
     /// The zone under which the name is stored, or would be stored if it is new.
     holder: DnsName,
+    /// The project that owns the name; `None` if the cluster does.
     owner: Option<ProjectId>,
     /// Set if the request addresses a project's zone but the name belongs to the domain.
     is_foreign: bool,
@@ -106,9 +107,10 @@ impl ReadSet {
             .collect()
     }
 
-    /// Returns comparisons that fail if anything that was read has changed after `revision`. A deleted key
-    /// leaves no revision to compare, so the zone's history is compared too, since every change appends to
-    /// it.
+    /// Returns comparisons that fail if the zones that were read have changed after `revision`.
+    ///
+    /// A deleted key leaves no revision to compare. Every change also appends to its zone's history, so the
+    /// keys of the history are compared too.
     fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
         let zones: BTreeSet<&DnsName> = self.keys.iter().map(|read| &read.holder).chain([zone]).collect();
 
@@ -185,8 +187,10 @@ impl App {
         });
         data.sets.extend(defaults);
         if let Some(soa) = data.set(Rtype::SOA) {
-            let serial = match stored.set(Rtype::SOA).and_then(serial::of_soa) {
+            let stored_offset = stored.set(Rtype::SOA).and_then(serial::of_soa);
+            let serial = match stored_offset {
                 Some(offset) => self.published.load().serial().wrapping_add(offset),
+                // A project's zone shows the domain's serial, including the domain's offset.
                 None if zone.is_project() => self.builtin_serial(zone),
                 None => self.published.load().serial(),
             };
@@ -214,14 +218,15 @@ impl App {
             return Ok(stored);
         }
         if let Some(soa) = stored.set(Rtype::SOA) {
+            // Store a requested serial as an offset from the shared serial, or else keep the old offset.
             let requested_offset = plan
                 .serial
                 .map(|requested| requested.wrapping_sub(self.published.load().serial()));
             let offset = requested_offset.or_else(|| state.stored.set(Rtype::SOA).and_then(serial::of_soa));
             stored.put(serial::with_serial(soa, offset.unwrap_or(0)));
         }
-        // Any stored address replaces both default addresses. A default set is therefore omitted only if no
-        // custom set would hide it.
+        // A set that equals its default need not be stored. However, any stored address hides both the
+        // default A and the default AAAA. A default set that a custom set would hide is therefore stored.
         let custom_types: Vec<Rtype> = stored
             .sets
             .iter()
@@ -242,7 +247,8 @@ impl App {
     async fn stored_names(&self, zone: &DnsName, read: ReadConsistency) -> Result<Names, ApiError> {
         Ok(match read {
             ReadConsistency::Local => {
-                let page = self.list_local_names(zone, None, usize::MAX).await?;
+                let after = None;
+                let page = self.list_local_names(zone, after, usize::MAX).await?;
                 let stored = page.names.into_iter().filter(|listed| !listed.is_vm);
                 stored.map(|listed| (listed.name, listed.data)).collect()
             }
@@ -262,6 +268,7 @@ impl App {
         })
     }
 
+    /// Returns all names of a built-in zone as users see them.
     pub(super) async fn read_builtin(
         &self,
         zone: &ZoneRef,
@@ -282,6 +289,7 @@ impl App {
         Ok(names)
     }
 
+    /// Returns the given names of a built-in zone as users see them.
     pub(super) async fn read_builtin_names(
         &self,
         zone: &ZoneRef,
@@ -303,8 +311,8 @@ impl App {
         read_set.names.iter().map(to_visible).collect()
     }
 
-    /// Reads names from Chainfire, under every key that they may be stored at. `may_edit_cluster` decides
-    /// which zone gets a new name `PROJECT.DOMAIN` that is written through the domain.
+    /// Reads names from Chainfire, under every key that they may be stored at. `may_edit_cluster` states that
+    /// the caller may change the cluster's own records; [`Self::new_holder`] needs that for a new name.
     async fn read_name_states(
         &self,
         zone: &ZoneRef,
@@ -355,9 +363,12 @@ impl App {
                 None => (self.new_holder(zone, name, may_edit_cluster), NameData::default()),
             };
             let is_foreign = zone.is_project() && holder != *zone.name();
+            // A request for a foreign name is authorized against the project that it addresses.
+            let owning_zone = if is_foreign { zone.name() } else { &holder };
+            let owner = self.project_at(owning_zone);
             let state = NameState {
                 stored: if is_foreign { NameData::default() } else { stored },
-                owner: self.project_at(if is_foreign { zone.name() } else { &holder }),
+                owner,
                 holder,
                 is_foreign,
             };
@@ -368,6 +379,7 @@ impl App {
 
     /// Returns the zone under which a new name is stored.
     fn new_holder(&self, zone: &ZoneRef, name: &DnsName, may_edit_cluster: bool) -> DnsName {
+        // A name at or below the zone of an existing project goes to that project.
         if let Some(project_zone) = self.zones.project_zone_of(name)
             && self.project_at(&project_zone).is_some()
         {
@@ -377,6 +389,7 @@ impl App {
                 return project_zone;
             }
         }
+        // No project gets the name. If the request addresses a project's zone, the domain holds the name.
         if zone.is_project() {
             self.zones.domain.clone()
         } else {
@@ -399,7 +412,8 @@ impl App {
             let Some(state) = read_set.names.get(&edit.name) else {
                 continue;
             };
-            authorizer.check(zone, &[zone.id(), state.holder.to_string()], edit, state.owner)?;
+            let zone_ids = [zone.id(), state.holder.to_string()];
+            authorizer.check(zone, &zone_ids, edit, state.owner)?;
             let stored = self.without_defaults(zone, edit, state, plan)?;
             let mut old = state.stored.clone();
             old.normalize();
@@ -410,6 +424,13 @@ impl App {
             let key = record::key(&state.holder, &edit.name);
             let value =
                 record::value(&stored).map_err(|error| ApiError::internal("storing the name", error))?;
+            let growth = match (old.is_empty(), stored.is_empty()) {
+                // The name is created.
+                (true, false) => 1,
+                // The name is deleted.
+                (false, true) => -1,
+                _ => 0,
+            };
             writes.push(NameWrite {
                 holder: state.holder.clone(),
                 owner: state.owner,
@@ -418,11 +439,7 @@ impl App {
                     ..edit.clone()
                 },
                 bytes: key.len() + value.len() + OP_OVERHEAD_BYTES,
-                growth: match (old.is_empty(), stored.is_empty()) {
-                    (true, false) => 1,
-                    (false, true) => -1,
-                    _ => 0,
-                },
+                growth,
                 op: if stored.is_empty() {
                     Op::delete(&key)
                 } else {
@@ -491,7 +508,7 @@ impl App {
     }
 
     /// Commits writes and their history entries in one transaction. Returns `None` if a condition failed.
-    async fn commit(
+    async fn commit_writes(
         &self,
         editor: &Editor,
         when: Vec<Compare>,
@@ -513,15 +530,16 @@ impl App {
             history_entries.map_err(|error| ApiError::internal("recording the change", error))?;
 
         ops.extend(writes.iter().map(|write| write.op.clone()));
-        let owners: BTreeMap<_, _> = writes
-            .iter()
-            .filter_map(|write| Some((&write.holder, write.owner?)))
-            .collect();
-        ops.extend(
-            owners
-                .into_iter()
-                .map(|(zone, project)| claim_zone_op(zone, project)),
-        );
+        // Record the owner of each project's zone, in case this is the zone's first write.
+        let mut owners = BTreeMap::new();
+        for write in writes {
+            if let Some(project) = write.owner {
+                owners.insert(&write.holder, project);
+            }
+        }
+        for (zone, project) in owners {
+            ops.push(claim_zone_op(zone, project));
+        }
 
         let ops = match layout {
             TxnLayout::Flat => ops,
@@ -534,7 +552,7 @@ impl App {
     }
 
     /// Applies an edit to names of a built-in zone, and retries if a concurrent change invalidates what was
-    /// read.
+    /// read. Returns `None` if the edit changes nothing.
     pub(super) async fn change_builtin(
         &self,
         editor: &Editor,
@@ -570,8 +588,9 @@ impl App {
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
 
-            // For a small change, compare the individual keys, so that changes of other names can proceed
-            // concurrently. Each name needs up to three operations.
+            // Each name needs up to three operations, so `NESTED_OPS` names still fit in a flat transaction.
+            // Such a small change compares the individual keys, so that changes of other names can proceed
+            // concurrently. A larger change compares whole zones.
             let layout = if names.len() <= NESTED_OPS {
                 TxnLayout::Flat
             } else {
@@ -581,7 +600,7 @@ impl App {
                 TxnLayout::Flat => read_set.keys_unchanged(),
                 TxnLayout::Nested => read_set.unchanged_since(zone.name(), read_set.revision),
             };
-            if let Some(done) = self.commit(editor, when, &writes, layout).await? {
+            if let Some(done) = self.commit_writes(editor, when, &writes, layout).await? {
                 return Ok(Some(done));
             }
         }
@@ -608,7 +627,8 @@ impl App {
         Ok(())
     }
 
-    /// Replaces all records of a built-in zone, and also returns the revision of the last write.
+    /// Replaces all records of a built-in zone, as an import does. Also returns the revision of the last
+    /// write, or `None` if nothing was written.
     ///
     /// Beyond [`MAX_TXN_BYTES`] this takes several transactions, with the deletions last. If it stops midway,
     /// each name has either its old or its new records.
@@ -627,6 +647,8 @@ impl App {
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
             retry.attempt().await.map_err(|_| contended(zone.name()))?;
+
+            // Read every name that the zone has now or is to have.
             let listing = self
                 .store
                 .list(record::zone_prefix(zone.name()))
@@ -650,6 +672,7 @@ impl App {
                 )
                 .await?;
 
+            // Plan and check the writes.
             let mut plan = ChangePlan::default();
             for (name, before) in self.visible_names(zone, &read_set)? {
                 plan.replace(editor, &name, before, desired.get(&name));
@@ -658,7 +681,7 @@ impl App {
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
 
-            // Deletions sort last.
+            // Put the deletions last: `false` sorts before `true`.
             writes.sort_by_key(|write| write.growth < 0);
             let batches = split_into_batches(&writes);
             let mut last_revision = None;
@@ -690,8 +713,9 @@ impl App {
         let mut revision = read_revision;
         for (committed, batch) in batches.iter().enumerate() {
             let partial_import = |kind| partial_import_error(zone.name(), committed, batches.len(), kind);
+            // Each batch requires that nothing has changed since the previous batch, or since the read.
             let when = read_set.unchanged_since(zone.name(), revision);
-            match self.commit(editor, when, batch, TxnLayout::Nested).await {
+            match self.commit_writes(editor, when, batch, TxnLayout::Nested).await {
                 Ok(Some(done)) => revision = done.revision,
                 Ok(None) if committed == 0 => return Ok(None),
                 Ok(None) => return Err(partial_import(ErrorKind::Conflict)),

@@ -50,7 +50,8 @@ pub(crate) type ZoneChange<'a> = (Option<&'a Arc<PrimaryZone>>, Option<&'a Arc<P
 pub struct PrimaryZones {
     /// Chainfire's cluster ID.
     pub cluster: u64,
-    /// Changes whenever a VM or floating IP changes, because names may follow their addresses.
+    /// Revision of the latest change of a VM or floating IP. A name in a zone may follow their addresses,
+    /// so the zone may need an update when this revision moves.
     pub hosts_revision: i64,
     pub by_id: OrdMap<String, Arc<PrimaryZone>>,
     /// IDs of the zones that exist but cannot be loaded, each with its name if the zone was loaded before.
@@ -170,7 +171,7 @@ impl PrimaryZones {
             .filter(|catalog| catalog.head.lists(zone))
     }
 
-    /// A zone's own policy, then those of its catalogs.
+    /// Returns the zone's own transfer policy, followed by those of the catalog zones that list it.
     pub(crate) fn policies<'a>(&'a self, zone: &'a PrimaryZone) -> impl Iterator<Item = TransferPolicy<'a>> {
         std::iter::once(zone.policy()).chain(self.catalogs_of(zone).map(|catalog| catalog.policy()))
     }
@@ -196,8 +197,9 @@ impl PrimaryZone {
         self.options().producer().is_some()
     }
 
-    /// Returns whether the cluster's secondaries may transfer this zone. They may also be resolvers, so an
-    /// administrator must have approved the zone.
+    /// Returns whether the cluster's secondary servers may transfer this zone. Those servers may also be
+    /// resolvers, so the zone must be approved by an administrator or shared with everyone. These are the
+    /// audiences from `Recursive` up.
     pub(crate) fn is_for_cluster_secondaries(&self) -> bool {
         self.served.audience >= Audience::Recursive && !self.is_catalog()
     }
@@ -218,10 +220,11 @@ impl Head {
             return false;
         }
         let Some(scope) = self.options.producer() else {
+            // This is not a catalog zone.
             return false;
         };
         match member.options().member_of() {
-            Some(catalog) => catalog == self.name,
+            Some(assigned_catalog) => assigned_catalog == self.name,
             None => scope == CatalogScope::Project,
         }
     }

@@ -4,13 +4,13 @@
 //! ```text
 //! /flashdns/v1/primaries/ID          JSON (Head): name, owner, options, serial, DNSSEC keys, and the runs, oldest first
 //! /flashdns/v1/runs/ID/RUN/PART      protobuf (see `run`): names with their data; a later run overrides an earlier one
-//! /flashdns/registry/v1              empty: guards the check that zone names do not conflict
+//! /flashdns/registry/v1              empty: its revision detects concurrent checks for name conflicts
 //! /flashdns/serials/v1/PROJECT/NAME  decimal: the last serial of a deleted zone
 //! ```
 //! A change writes a new run, in as many requests as it needs, and then swaps the head in one transaction. A
 //! change of any size is therefore atomic within Chainfire's limits, and the serial is the same on every
-//! server. A new run absorbs the preceding runs that are not much larger, which keeps their number
-//! logarithmic (see `write`).
+//! server. A new run absorbs (merges and replaces) the preceding runs that are not much larger, which keeps
+//! the number of runs logarithmic (see `write`).
 
 mod index;
 mod reload;
@@ -43,7 +43,7 @@ pub(crate) const HEADS_PREFIX: &str = "/flashdns/v1/primaries/";
 pub(crate) const RUNS_PREFIX: &str = "/flashdns/v1/runs/";
 pub const REGISTRY_KEY: &str = "/flashdns/registry/v1";
 const SERIALS_PREFIX: &str = "/flashdns/serials/v1/";
-/// The format version that is written. Version 1 has no names that follow a floating IP.
+/// The format version that is written. Version 2 added names whose addresses track a floating IP.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the primary zone", VERSION);
 /// How far the serial jumps after Chainfire is restored from a backup, so that it exceeds the serials of the
@@ -138,10 +138,12 @@ impl Head {
     /// restore of Chainfire, the increase is at least `RESTORE_JUMP`.
     pub fn advance(&mut self, requested: Option<u32>, cluster: u64, now_s: u64) {
         let step = requested.map_or(1, |requested| requested.wrapping_sub(self.soa_serial()));
-        let min_step = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
+        let was_restored = cluster != self.cluster;
+        let min_step = if was_restored { RESTORE_JUMP } else { 1 };
         self.serial += min_step.max(step.into());
         self.cluster = cluster;
         self.changed_s = now_s;
+        // Record that this release wrote the serial, so that an incremental transfer may start from it.
         self.mark_rendered();
     }
 
@@ -220,13 +222,15 @@ mod tests {
         assert_eq!(head.soa_serial(), 0);
         head.advance(Some(2_026_122_501), CLUSTER, 2);
         assert_eq!(head.soa_serial(), 2_026_122_501);
-        // Chainfire was restored from a backup.
+        // Chainfire was restored from a backup. The first change adds `RESTORE_JUMP`, and the second adds 1.
         head.advance(None, RESTORED_CLUSTER, 3);
         head.advance(None, RESTORED_CLUSTER, 4);
         assert_eq!(head.soa_serial(), 2_027_122_502);
     }
 
-    /// Otherwise each new catalog member would trigger a pass over all other members.
+    /// The distribution is the set of options that decide which catalog zones list a zone and which servers
+    /// are notified. A catalog's serial rises with each new member. If that changed the distribution, each
+    /// new member would trigger a pass over all other members.
     #[test]
     fn a_new_serial_does_not_change_a_catalogs_distribution() {
         let old = head(1);

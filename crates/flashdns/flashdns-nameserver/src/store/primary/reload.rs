@@ -1,4 +1,5 @@
-//! Updates a dry run's private copy of the zones, as the watch does for the served zones.
+//! Reloads single zones from Chainfire. A dry run of an API request uses this to update its private copy of
+//! the zones, which no watch keeps up to date.
 //!
 //! A zone's head is its metadata record, which lists the runs (immutable batches) that hold its records.
 

@@ -65,10 +65,13 @@ pub fn encode<'a>(
             .collect(),
     };
     let encode_row = |(name, data): (&DnsName, &NameData)| {
-        let extras = Extras::from_name_data(data).map(|extras| serde_json::to_vec(&extras));
+        let extras = match Extras::from_name_data(data) {
+            Some(extras) => serde_json::to_vec(&extras)?,
+            None => Vec::new(),
+        };
         let data = EncodedNameData {
             sets: data.sets.iter().map(encode_set).collect(),
-            extras: extras.transpose()?.unwrap_or_default(),
+            extras,
         };
         let relative = name.wire().strip_suffix(apex.wire()).unwrap_or_default();
         Ok((Bytes::copy_from_slice(relative), data.encode_to_vec().into()))
@@ -86,13 +89,8 @@ pub(super) fn decode(apex: &DnsName, name: &[u8], data: &[u8]) -> Result<(DnsNam
             set.rdatas.into_iter().map(Into::into).collect(),
         )
     };
-    let mut data = NameData::from(
-        stored
-            .sets
-            .into_iter()
-            .map(decode_set)
-            .collect::<Result<Vec<_>, _>>()?,
-    );
+    let sets: Result<Vec<_>, _> = stored.sets.into_iter().map(decode_set).collect();
+    let mut data = NameData::from(sets?);
     if !stored.extras.is_empty() {
         serde_json::from_slice::<Extras>(&stored.extras)?.add_to(&mut data)?;
     }

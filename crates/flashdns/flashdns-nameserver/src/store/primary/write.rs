@@ -28,7 +28,7 @@ pub struct Commit {
     /// The revision of the head that this one replaces; 0 creates the zone.
     pub base_revision: i64,
     pub head: Head,
-    /// The names that change.
+    /// The names that change, with their new data.
     pub rows: Rows,
     /// Cached contents of single-part runs, by run ID, which saves reading them from Chainfire.
     pub cached_runs: Vec<(String, bytes::Bytes)>,
@@ -55,14 +55,14 @@ impl Commit {
     /// failed or a concurrent change won.
     #[hearth_service::boxed]
     pub async fn run(mut self, client: &Client) -> Result<Option<i64>, PrimaryError> {
-        let mut staged = None;
+        let mut staged_prefix = None;
         self.head.version = super::VERSION;
         if self.compact || !self.rows.is_empty() {
-            let is_absorbed = self.absorb(client).await?;
-            if !is_absorbed {
+            let found_all_runs = self.absorb(client).await?;
+            if !found_all_runs {
                 return Ok(None);
             }
-            staged = self.stage(client).await?;
+            staged_prefix = self.stage(client).await?;
         }
         let key = head_key(&self.id);
         self.when
@@ -71,13 +71,14 @@ impl Commit {
         self.then.push(Op::put(&key, serde_json::to_vec(&self.head)?));
         let txn = Txn::new().when(self.when).then(self.then);
         // If a condition fails, the same transaction deletes the parts that were already written.
-        let response = client.txn(txn.otherwise(staged.map(Op::delete_prefix))).await?;
+        let cleanup = staged_prefix.map(Op::delete_prefix);
+        let response = client.txn(txn.otherwise(cleanup)).await?;
         Ok(response.succeeded.then_some(response.revision))
     }
 
     /// Merges older runs into the rows. Returns `false` if a concurrent change has removed one of those runs.
     async fn absorb(&mut self, client: &Client) -> Result<bool, PrimaryError> {
-        // A run that counts as large as the whole zone absorbs all others.
+        // To compact, treat the new run as if it were as large as the whole zone. It then absorbs all others.
         let new_run_bytes = if self.compact {
             self.head.stored_bytes()
         } else {
@@ -113,8 +114,10 @@ impl Commit {
         Ok(true)
     }
 
-    /// Writes all parts except the last, which is added to the head's transaction. Returns the run's prefix
-    /// if anything was written.
+    /// Turns the rows into a new run, and adds the run to the head. All parts except the last are *staged*:
+    /// they are written at once. The last part is added to the head's transaction.
+    ///
+    /// Returns the run's key prefix if any part was staged.
     pub(super) async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
         let bytes = run::size(&self.rows);
         let parts = run::split_into_parts(std::mem::take(&mut self.rows));
@@ -129,7 +132,8 @@ impl Commit {
                 self.then.push(Op::put(key(index), part));
             }
         }
-        if count > 1 {
+        let has_staged_parts = count > 1;
+        if has_staged_parts {
             // Fail the commit if `remove_orphans` has deleted the staged parts in the meantime.
             self.when.push(Compare::exists(key(0)));
         }
@@ -138,8 +142,17 @@ impl Commit {
             parts: count,
             bytes,
         });
-        Ok((count > 1).then_some(prefix))
+        Ok(has_staged_parts.then_some(prefix))
     }
+}
+
+/// Returns the zone ID and the run ID in the key of a run's part.
+fn parse_part_key(key: &[u8]) -> Option<(&str, &str)> {
+    let path = std::str::from_utf8(key).ok()?.strip_prefix(RUNS_PREFIX)?;
+    let mut segments = path.split('/');
+    let zone = segments.next()?;
+    let run = segments.next()?;
+    Some((zone, run))
 }
 
 /// Deletes old runs that no head refers to. Their writer failed or was killed before it committed.
@@ -152,17 +165,15 @@ pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfir
         ..RangeRequest::default()
     };
     let reply = client.range(request).await?;
-    let runs = reply.kvs.iter().filter_map(|kv| {
-        let mut path = std::str::from_utf8(&kv.key)
-            .ok()?
-            .strip_prefix(RUNS_PREFIX)?
-            .split('/');
-        let zone = path.next()?;
-        let run = path.next()?;
-        let written_ms = super::id_time_ms(run)?;
-        (written_ms + ORPHAN_AGE_MS < now_ms).then_some((zone, run))
-    });
-    for (zone, run) in runs.collect::<BTreeSet<_>>() {
+    let is_old =
+        |run: &str| super::id_time_ms(run).is_some_and(|written_ms| written_ms + ORPHAN_AGE_MS < now_ms);
+    let old_runs: BTreeSet<_> = reply
+        .kvs
+        .iter()
+        .filter_map(|kv| parse_part_key(&kv.key))
+        .filter(|(_, run)| is_old(run))
+        .collect();
+    for (zone, run) in old_runs {
         let stored_head = client.get(head_key(zone)).await?;
         // If the head cannot be parsed, for example because it has a newer format, all its runs are kept.
         let is_referenced = |value: &[u8]| {
@@ -186,22 +197,23 @@ mod tests {
 
     #[test]
     fn runs_stay_few_and_small_changes_rewrite_little() {
+        const CHANGES: usize = 100_000;
+        const CHANGE_BYTES: usize = 40;
         let mut runs = Vec::new();
         let mut written = 0;
-        for _ in 0..100_000 {
-            let bytes = 40
-                + take_absorbed(&mut runs, 40)
-                    .iter()
-                    .map(|run| run.bytes)
-                    .sum::<usize>();
+        for _ in 0..CHANGES {
+            let absorbed = take_absorbed(&mut runs, CHANGE_BYTES);
+            let absorbed_bytes: usize = absorbed.iter().map(|run| run.bytes).sum();
+            let bytes = CHANGE_BYTES + absorbed_bytes;
             written += bytes;
             runs.push(Run {
                 id: String::new(),
                 parts: 1,
                 bytes,
             });
+            // Each run is more than twice as large as the next, so their number is logarithmic.
             assert!(runs.len() <= 14, "{runs:?}");
         }
-        assert!(written / 100_000 < 2048, "{written}");
+        assert!(written / CHANGES < 2048, "{written}");
     }
 }

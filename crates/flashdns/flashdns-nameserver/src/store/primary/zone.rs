@@ -2,6 +2,9 @@
 //!
 //! A zone is stored as a head (its metadata) and the runs that the head lists. A run is an immutable batch of
 //! names, which overrides the runs before it. A new run may absorb (merge and replace) the latest runs.
+//!
+//! Each version of a zone has a journal for incremental transfers (IXFR). A *step* of the journal holds the
+//! records that one version changed.
 
 use std::{
     collections::HashSet,
@@ -37,7 +40,7 @@ struct Contents {
     catalog: Catalog,
     /// The data that is not served: comments, disabled records, and the VM or floating IP that a name follows.
     extras: imbl::OrdMap<DnsName, Arc<NameData>>,
-    /// The names whose addresses follow a VM or floating IP.
+    /// The names whose A and AAAA records are kept in sync with the addresses of a VM or floating IP.
     followers: imbl::OrdMap<DnsName, Follow>,
     name_count: usize,
 }
@@ -66,7 +69,9 @@ pub struct PrimaryZone {
 #[derive(Clone, Copy)]
 pub(crate) struct ZoneBuilder<'a> {
     pub(crate) entries: &'a Entries,
+    /// The cluster's domain, in which each project has a zone for its VMs.
     pub(crate) domain: &'a DnsName,
+    /// Decrypts the private DNSSEC keys.
     pub(crate) sealer: Option<&'a Sealer>,
     pub(crate) signatures: &'a Cache,
     /// Whether the head directly follows the previous version. If so, its new runs include all names of the
@@ -90,13 +95,10 @@ impl Contents {
 
     /// Returns a name's records together with its annotations and follow target.
     fn get(&self, name: &DnsName) -> NameData {
+        let extras = self.extras.get(name).map(|data| NameData::clone(data));
         NameData {
             sets: self.catalog.stored(name),
-            ..self
-                .extras
-                .get(name)
-                .map(|data| NameData::clone(data))
-                .unwrap_or_default()
+            ..extras.unwrap_or_default()
         }
     }
 
@@ -114,6 +116,7 @@ impl Contents {
         if let Some(soa) = data.set(Rtype::SOA) {
             self.catalog.add_zone_records(name, soa, Vec::new())?;
         }
+        // The record sets go into the name tree. What remains in `data` is never served.
         self.catalog.set_records(name, std::mem::take(&mut data.sets));
         if let Some(follow) = &data.follows {
             self.followers.insert(name.clone(), follow.clone());
@@ -130,7 +133,9 @@ impl Contents {
 
     /// Returns all names, in unspecified order.
     fn all_names(&self, apex: &DnsName) -> Vec<DnsName> {
+        // The snapshot's serial does not matter for listing names.
         let mut names = self.catalog.snapshot(0).names_within(apex);
+        // The tree lacks the names that have only comments, disabled records or a follow target.
         let unserved = self
             .extras
             .keys()
@@ -155,11 +160,14 @@ impl ZoneBuilder<'_> {
         };
         let apex = &head.name;
 
+        // Apply the new runs. The changes are tracked only if they can become a step of the old journal.
         let ixfr_base = old.filter(|old| self.can_continue_journal(old, &head));
         contents.catalog.track_changes(ixfr_base.is_some());
-        let changed_names = self.apply(id, &head, old, &mut contents)?;
+        let changed_names = self.apply_runs(id, &head, old, &mut contents)?;
+        // The inputs are the signing time and the addresses of ALIAS targets.
         contents.catalog.set_inputs(head.inputs());
 
+        // Extend the old journal, or start a new one.
         let new_soa = contents.soa(apex).ok_or(PrimaryError::NoSoa)?;
         let journal_revision = i64::try_from(head.serial).unwrap_or(i64::MAX);
         let mut journal = Journal::default();
@@ -168,11 +176,12 @@ impl ZoneBuilder<'_> {
                 journal.clone_from(&old.journal);
                 journal.push(contents.catalog.take_changes(journal_revision));
             }
-            // Secondaries need a full transfer. That includes a new SOA, which steps do not contain.
+            // Secondaries need a full transfer. Steps do not contain the SOA, so a changed SOA needs one too.
             _ => journal.restart(Some(journal_revision)),
         }
         contents.catalog.track_changes(false);
 
+        // The cloned contents still have the old DNSSEC keys. Load the keys only if those do not fit.
         let has_same_keys = old.is_some_and(|old| {
             old.unsignable.is_none()
                 && old.head.dnssec == head.dnssec
@@ -207,8 +216,10 @@ impl ZoneBuilder<'_> {
     fn can_continue_journal(self, old: &PrimaryZone, head: &Head) -> bool {
         // If the serial jumped, a secondary may have a serial in the gap from another primary.
         let has_no_serial_gap = matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1));
-        // The signatures and ALIAS addresses that an earlier release sent cannot be reproduced.
-        let is_reproducible = old.head.is_rendered() || !old.tree().uses_inputs();
+        // If an earlier release wrote the old version, its signatures and ALIAS addresses cannot be
+        // reproduced. That matters only for a zone that is signed or has an ALIAS.
+        let was_written_by_earlier_release = !old.head.is_rendered();
+        let is_reproducible = !was_written_by_earlier_release || !old.tree().uses_inputs();
         // Steps do not contain DNSSEC keys, so those must be the same.
         self.is_in_order && has_no_serial_gap && is_reproducible && old.head.dnssec == head.dnssec
     }
@@ -234,19 +245,18 @@ impl ZoneBuilder<'_> {
     }
 
     fn small_runs(self, id: &str, head: &Head) -> Vec<(String, bytes::Bytes)> {
-        let runs = head
-            .runs
-            .iter()
-            .filter(|run| run.parts == 1 && run.bytes <= MAX_SMALL_RUN_BYTES);
-        runs.filter_map(|run| {
-            let part = self
-                .entries
-                .with_prefix(run_prefix(id, &run.id).as_bytes())
-                .next()?;
-            // Copy the value, because a slice would keep its whole block of entries alive.
-            Some((run.id.clone(), bytes::Bytes::copy_from_slice(&part.value)))
-        })
-        .collect()
+        let mut small_runs = Vec::new();
+        for run in &head.runs {
+            if run.parts != 1 || run.bytes > MAX_SMALL_RUN_BYTES {
+                continue;
+            }
+            let prefix = run_prefix(id, &run.id);
+            if let Some(part) = self.entries.with_prefix(prefix.as_bytes()).next() {
+                // Copy the value, because a slice would keep its whole block of entries alive.
+                small_runs.push((run.id.clone(), bytes::Bytes::copy_from_slice(&part.value)));
+            }
+        }
+        small_runs
     }
 
     /// Returns the number of leading runs that both versions share. If versions were missed and runs were
@@ -260,7 +270,8 @@ impl ZoneBuilder<'_> {
             .zip(old_runs)
             .take_while(|(new, old)| new == old)
             .count();
-        if self.is_in_order || shared == old_runs.len() {
+        let kept_all_old_runs = shared == old_runs.len();
+        if self.is_in_order || kept_all_old_runs {
             shared
         } else {
             0
@@ -268,7 +279,7 @@ impl ZoneBuilder<'_> {
     }
 
     /// Applies the runs that `old` does not have. Returns the number of names that changed.
-    fn apply(
+    fn apply_runs(
         self,
         id: &str,
         head: &Head,
@@ -276,11 +287,11 @@ impl ZoneBuilder<'_> {
         contents: &mut Contents,
     ) -> Result<usize, PrimaryError> {
         let applied_runs = self.runs_already_applied(head, old);
-        // The first run has no tombstones. When all runs are applied from the start, a name that none of them
-        // mentions has therefore been deleted.
-        let mut unseen: HashSet<DnsName> = HashSet::new();
+        // The first run has no tombstones (rows that delete a name). When all runs are applied from the
+        // start, an existing name that no run mentions has therefore been deleted.
+        let mut unmentioned: HashSet<DnsName> = HashSet::new();
         if applied_runs == 0 {
-            unseen.extend(contents.all_names(&head.name));
+            unmentioned.extend(contents.all_names(&head.name));
         }
 
         let mut changed = 0;
@@ -301,7 +312,7 @@ impl ZoneBuilder<'_> {
                 parts += 1;
                 for (name, data) in run::read_part(part.value)? {
                     let (name, data) = run::decode(&head.name, &name, &data)?;
-                    unseen.remove(&name);
+                    unmentioned.remove(&name);
                     put(&name, data)?;
                 }
             }
@@ -309,7 +320,8 @@ impl ZoneBuilder<'_> {
                 return Err(PrimaryError::Missing);
             }
         }
-        for name in &unseen {
+        // Empty data deletes a name.
+        for name in &unmentioned {
             put(name, NameData::default())?;
         }
         Ok(changed)

@@ -20,7 +20,9 @@ use crate::{
     },
 };
 
-const ZONE: &str = "zone";
+const ZONE_ID: &str = "zone";
+/// The last segment of the key of a run's first part.
+const FIRST_PART: &str = "000000";
 
 fn name(text: &str) -> DnsName {
     text.parse().unwrap()
@@ -37,13 +39,13 @@ fn address() -> NameData {
     NameData::from(vec![RrSet::new(Rtype::A, 60, vec![rdata.into()]).unwrap()])
 }
 
-/// Adds a run of one part, which holds one name.
+/// Adds a run of one part, which holds one name. The run's ID is its index in the head.
 fn add_run(entries: &mut Entries, head: &mut Head, owner: &str, data: &NameData) {
     let rows = run::encode(&head.name, std::iter::once((&name(owner), data))).unwrap();
     let id = head.runs.len().to_string();
     let bytes = run::size(&rows);
     entries.insert(Entry {
-        key: (run_prefix(ZONE, &id) + "000000").into(),
+        key: (run_prefix(ZONE_ID, &id) + FIRST_PART).into(),
         value: run::split_into_parts(rows).remove(0).into(),
         mod_revision: 1,
     });
@@ -58,9 +60,11 @@ fn build(entries: &Entries, head: Head) -> Result<PrimaryZone, PrimaryError> {
         signatures: &Cache::new(Default::default()),
         is_in_order: false,
     };
-    builder.build(ZONE, head, 1, None)
+    let revision = 1;
+    builder.build(ZONE_ID, head, revision, None)
 }
 
+/// Builds the public zone `z.`, which has only an SOA, after `change` has edited its head.
 fn zone_with(change: impl FnOnce(&mut Head)) -> PrimaryZone {
     let mut entries = Entries::default();
     let mut head = head(1);
@@ -93,7 +97,7 @@ fn a_zone_is_loaded_only_with_all_its_parts() {
 
     // Overwrite the second run's only part with invalid protobuf.
     entries.insert(Entry {
-        key: (run_prefix(ZONE, "1") + "000000").into(),
+        key: (run_prefix(ZONE_ID, "1") + FIRST_PART).into(),
         value: vec![0xff_u8].into(),
         mod_revision: 2,
     });
@@ -107,11 +111,14 @@ fn a_catalog_lists_only_public_zones_of_its_project_that_are_not_assigned_elsewh
     let plain = zone_with(|_| {});
     // The zone becomes a catalog only through `set_producer`.
     assert!(!catalog.lists(&plain));
+
+    // With the scope `Assigned`, the catalog lists only the zones that name it.
     catalog.options.set_producer(CatalogScope::Assigned);
     assert!(!catalog.lists(&plain));
     let assigned = zone_with(|head| head.options.set_member_of(Some(&name("catalog."))));
     assert!(catalog.lists(&assigned));
 
+    // With the scope `Project`, it also lists the project's public zones that name no catalog.
     catalog.options.set_producer(CatalogScope::Project);
     assert!(catalog.lists(&plain));
     let foreign = zone_with(|head| head.project = "0190d0c0-0000-7000-8000-000000000002".parse().unwrap());
@@ -173,7 +180,8 @@ enum Listing {
     Unreadable,
 }
 
-fn transfer(table: &ZoneTable, listing: Listing) -> RefreshedZone {
+/// Returns the result of a transfer of `catalog.` that has this list of members.
+fn transfer_catalog(table: &ZoneTable, listing: Listing) -> RefreshedZone {
     let catalog = table.secondaries.get(&name("catalog.")).unwrap();
     RefreshedZone {
         refresh: catalog.refresh.clone(),
@@ -187,6 +195,8 @@ fn transfer(table: &ZoneTable, listing: Listing) -> RefreshedZone {
 
 #[test]
 fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
+    // The catalog lists `member`. The server has the built-in zone `hearth.internal.` and the primary zone
+    // `z.`. Each case expects the reason why the member is excluded, or `None` if it becomes a secondary.
     let inside = Exclusion::InsideBuiltIn(name("hearth.internal."));
     for (member, is_approved, expected) in [
         ("p.hearth.internal.", false, Some(inside)),
@@ -196,7 +206,7 @@ fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
         let mut primaries = PrimaryZones::default();
         primaries.insert(Arc::new(zone_with(|head| head.options.approved = is_approved)));
         let mut table = table_with_catalog(&primaries);
-        let refreshed = transfer(&table, Listing::Only(member));
+        let refreshed = transfer_catalog(&table, Listing::Only(member));
         table.install(refreshed);
 
         let reasons = table.secondaries.excluded.get(&name(member));
@@ -212,9 +222,10 @@ fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
 #[test]
 fn an_unreadable_list_of_members_removes_no_zone() {
     let mut table = table_with_catalog(&PrimaryZones::default());
-    // The table must stay incomplete, because the files of unknown zones are deleted once it is complete.
+    // Once the table is complete, the files of zones that it lacks are deleted. The table must therefore
+    // stay incomplete until the catalog's members are known.
     assert!(!table.secondaries.is_complete);
-    let unreadable = transfer(&table, Listing::Unreadable);
+    let unreadable = transfer_catalog(&table, Listing::Unreadable);
     table.install(unreadable);
     assert!(!table.secondaries.is_complete);
 
@@ -224,7 +235,7 @@ fn an_unreadable_list_of_members_removes_no_zone() {
         (Listing::Unreadable, true),
         (Listing::Only("b."), false),
     ] {
-        let refreshed = transfer(&table, listing);
+        let refreshed = transfer_catalog(&table, listing);
         table.install(refreshed);
         assert!(table.secondaries.is_complete);
         assert_eq!(
@@ -239,14 +250,14 @@ fn an_unreadable_list_of_members_removes_no_zone() {
 fn a_transfer_for_a_deleted_zone_is_not_applied_to_a_recreated_one() {
     let primaries = PrimaryZones::default();
     let mut table = table_with_catalog(&primaries);
-    let stale = transfer(&table, Listing::Only("a."));
+    let stale = transfer_catalog(&table, Listing::Only("a."));
     // Delete the catalog zone and create it again.
     table.update(&primaries, &Settings::default());
     table.update(&primaries, &catalog_settings());
     table.install(stale);
     assert!(table.secondaries.get(&name("a.")).is_none());
 
-    let current = transfer(&table, Listing::Only("a."));
+    let current = transfer_catalog(&table, Listing::Only("a."));
     table.install(current);
     assert!(table.secondaries.get(&name("a.")).is_some());
 }

@@ -32,16 +32,18 @@ impl State {
 
     /// Removes a zone, readable or not, and returns its name if that is known.
     fn unload_primary(&mut self, id: &str) -> Option<DnsName> {
-        let unreadable = self.primaries.unreadable.remove(id).flatten();
-        self.primaries
-            .remove(id)
-            .map(|zone| zone.head.name.clone())
-            .or(unreadable)
+        let name_if_unreadable = self.primaries.unreadable.remove(id).flatten();
+        match self.primaries.remove(id) {
+            Some(zone) => Some(zone.head.name.clone()),
+            None => name_if_unreadable,
+        }
     }
 
-    /// Adds a zone to the cluster's catalog zone or removes it, according to whether the cluster's
-    /// secondaries should have it.
+    /// Adds a zone to the cluster's catalog zone (RFC 9432) or removes it, according to whether the cluster's
+    /// secondaries should have it. The catalog zone's records are in `self.catalog`, which despite its name
+    /// is the name tree of all built-in zones.
     fn update_cluster_catalog(&mut self, name: &DnsName) {
+        // The configuration decides whether the catalog zone lists primary zones at all.
         if !self.zones.includes_primaries {
             return;
         }
