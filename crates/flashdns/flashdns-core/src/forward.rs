@@ -1,7 +1,7 @@
 //! Forwarding to upstream resolvers: builds the queries, parses the responses and caches them.
 //!
 //! ```text
-//!   client query ──> ForwardQuery ──> upstream ──> UpstreamResponse ──> Cache ──> responses to this and later clients
+//!   client query ──> ForwardQuery ──> upstream ──> UpstreamResponse ──> Cache ──> responses to clients
 //! ```
 //! An upstream's response is parsed and then written again for each client, so only its records, response
 //! code and AD bit are passed on. This module does not decide whose queries are forwarded, or to which
@@ -37,7 +37,7 @@ pub struct ForwardQuery {
     rtype: Rtype,
     dnssec_ok: bool,
     checking_disabled: bool,
-    /// The tenant whose guests sent the query. Each tenant has separate cache entries.
+    /// The zone of the tenant whose VM sent the query, if any. Each tenant has separate cache entries.
     tenant: Option<DnsName>,
 }
 
@@ -46,7 +46,8 @@ impl ForwardQuery {
     #[must_use]
     pub fn read(query: &[u8]) -> Option<Self> {
         let (_, flags) = message::header(query)?;
-        let is_recursive_query = !flags.is_response() && flags.opcode() == 0 && flags.has(RECURSION_DESIRED);
+        let is_standard_query = !flags.is_response() && flags.opcode() == 0;
+        let is_recursive_query = is_standard_query && flags.has(RECURSION_DESIRED);
         if !is_recursive_query {
             return None;
         }
@@ -114,15 +115,20 @@ impl ForwardQuery {
         let mut query = id.to_vec();
         query.extend((RECURSION_DESIRED | cd_flag).to_be_bytes());
 
-        // One question and one additional record.
+        // The record counts of the four sections: one question, and the OPT record as additional data.
         query.extend([0, 1, 0, 0, 0, 0, 0, 1]);
         query.extend_from_slice(self.name.wire());
         query.extend(self.rtype.0.to_be_bytes());
         query.extend(CLASS_IN.to_be_bytes());
-        // The OPT record (RFC 6891): root owner, type, UDP payload size, version 0, DO bit, no options.
-        let [.., high, low] = MAX_UDP_REPLY.to_be_bytes();
+
+        // The OPT record (RFC 6891).
+        let [.., size_high, size_low] = MAX_UDP_REPLY.to_be_bytes();
         let do_flag = if self.dnssec_ok { 0x80 } else { 0 };
-        query.extend([0, 0, 41, high, low, 0, 0, do_flag, 0, 0, 0]);
+        query.push(0); // The owner, which is the root
+        query.extend([0, 41]); // TYPE
+        query.extend([size_high, size_low]); // UDP payload size
+        query.extend([0, 0, do_flag, 0]); // Extended RCODE, version and flags
+        query.extend([0, 0]); // RDLENGTH
         query
     }
 }
@@ -223,14 +229,14 @@ impl UpstreamResponse {
             }
         }
 
-        let mut answer = Self {
+        let mut response = Self {
             rcode: flags.rcode(),
             is_authentic: flags.has(AUTHENTIC_DATA),
             records,
             lifetime_s: 0,
         };
-        answer.lifetime_s = answer.lifetime();
-        Ok(answer)
+        response.lifetime_s = response.lifetime();
+        Ok(response)
     }
 
     /// Whether the upstream failed, so that another one should be tried.
@@ -263,7 +269,9 @@ impl UpstreamResponse {
         if self.is_failure() || (rdatas.is_empty() && is_referral) {
             return Addresses::failed();
         }
-        Addresses::resolved(RrSet::new(rtype, ttl_s.saturating_sub(age_s), rdatas).ok())
+        // A set cannot be empty, so `None` records that the name has no addresses of this type.
+        let addresses = RrSet::new(rtype, ttl_s.saturating_sub(age_s), rdatas).ok();
+        Addresses::resolved(addresses)
     }
 
     /// The addresses in the answer section.
@@ -283,13 +291,12 @@ impl UpstreamResponse {
     /// complete.
     #[must_use]
     pub fn unresolved_target(&self, forward_query: &ForwardQuery) -> Option<DnsName> {
-        let is_authority_soa =
-            |(section, rr): &(Section, Rr)| *section == Section::Authority && rr.rtype == Rtype::SOA;
-        if self.is_failure()
-            || self.rcode != rcode::NOERROR
-            || matches!(forward_query.rtype, Rtype::CNAME | Rtype::ANY)
-            || self.records.iter().any(is_authority_soa)
-        {
+        let has_error = self.rcode != rcode::NOERROR;
+        let cname_is_the_answer = matches!(forward_query.rtype, Rtype::CNAME | Rtype::ANY);
+        let is_negative = self
+            .records_in(Section::Authority)
+            .any(|rr| rr.rtype == Rtype::SOA);
+        if has_error || cname_is_the_answer || is_negative {
             return None;
         }
         let last = self
@@ -301,10 +308,11 @@ impl UpstreamResponse {
         DnsName::from_wire(&last.rdata).ok()
     }
 
-    /// Appends `rest`, the response for the target of this response's final CNAME, with its TTLs reduced by
-    /// `age_s`. `self` may also be empty.
+    /// Extends a CNAME chain with `rest`, the response for the target of the final CNAME. The TTLs of `rest`
+    /// are reduced by `age_s`. If `self` has no records, the chain starts with `rest`.
     #[must_use]
     pub fn followed_by(mut self, rest: &Self, age_s: u32) -> Self {
+        // The AD bit of `rest` says nothing about earlier records, so it is kept only if there are none.
         self.is_authentic = rest.is_authentic && self.records.is_empty();
         self.records.retain(|(section, _)| *section == Section::Answer);
         let aged = rest.records.iter().map(|(section, rr)| {
@@ -322,25 +330,26 @@ impl UpstreamResponse {
             return FAILURE_TTL_S;
         }
         let answer_ttl_s = self.records_in(Section::Answer).map(|rr| rr.ttl_s).min();
-        let is_positive = self.rcode == rcode::NOERROR && answer_ttl_s.is_some();
         let soa = self
             .records_in(Section::Authority)
             .find(|rr| rr.rtype == Rtype::SOA);
-        // RFC 2308, 5: a negative response without an SOA is not cached. A CNAME chain can also end in a
-        // negative response.
-        let negative_ttl_s = soa.map(|soa| negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_NEGATIVE_CACHE_TTL_S));
-        match (answer_ttl_s, negative_ttl_s) {
-            (Some(answer_ttl_s), Some(negative_ttl_s)) => answer_ttl_s.min(negative_ttl_s),
-            (Some(answer_ttl_s), None) if is_positive => answer_ttl_s,
-            (_, negative_ttl_s) => negative_ttl_s.unwrap_or(0),
+        if let Some(soa) = soa {
+            // The response is negative. It can still have answers, if a CNAME chain leads to the missing
+            // data.
+            let negative_ttl_s = negative_ttl(soa.ttl_s, &soa.rdata).min(MAX_NEGATIVE_CACHE_TTL_S);
+            return answer_ttl_s.map_or(negative_ttl_s, |ttl_s| ttl_s.min(negative_ttl_s));
+        }
+        match answer_ttl_s {
+            Some(ttl_s) if self.rcode == rcode::NOERROR => ttl_s,
+            // RFC 2308, 5: a negative response without an SOA is not cached.
+            _ => 0,
         }
     }
 
     fn estimated_size(&self) -> usize {
-        let records = self.records.iter();
-        let records =
-            records.map(|(_, rr)| size_of::<(Section, Rr)>() + rr.owner.wire().len() + rr.rdata.len());
-        size_of::<Self>() + records.sum::<usize>()
+        let record_size = |rr: &Rr| size_of::<(Section, Rr)>() + rr.owner.wire().len() + rr.rdata.len();
+        let records_size: usize = self.records.iter().map(|(_, rr)| record_size(rr)).sum();
+        size_of::<Self>() + records_size
     }
 
     /// Writes the response to a client's `query`, with the TTLs reduced by `age_s`.
@@ -356,7 +365,10 @@ impl UpstreamResponse {
             out.clear();
             return Outcome::NoReply;
         };
-        let cookie = edns.and_then(|edns| edns.cookie).zip(cookies);
+        let cookie_option = edns.and_then(|edns| edns.cookie);
+        let response_cookie = cookie_option
+            .zip(cookies)
+            .map(|(option, cookies)| cookies.response_cookie(option));
         let mut writer = Writer::new(
             out,
             response_size_limit(transport, edns),
@@ -365,16 +377,20 @@ impl UpstreamResponse {
             Some(question),
             edns,
         )
-        .with_cookie(cookie.map(|(option, cookies)| cookies.response_cookie(option)));
+        .with_cookie(response_cookie);
         writer.set_flag(RECURSION_AVAILABLE);
         // RFC 6840, 5.8: set AD only if the query had the AD or DO bit.
         if self.is_authentic && (flags.has(AUTHENTIC_DATA) || edns.is_some_and(|edns| edns.dnssec_ok)) {
             writer.set_flag(AUTHENTIC_DATA);
         }
+
         for (section, rr) in &self.records {
             let ttl_s = rr.ttl_s.saturating_sub(age_s);
-            let result = writer.put(*section, rr.owner.wire(), rr.rtype, ttl_s, &rr.rdata);
-            if result.is_err() {
+            let is_full = writer
+                .put(*section, rr.owner.wire(), rr.rtype, ttl_s, &rr.rdata)
+                .is_err();
+            if is_full {
+                // Additional records are optional, so leaving them out does not truncate the response.
                 if *section != Section::Additional {
                     writer.truncate();
                 }
@@ -401,59 +417,59 @@ pub struct Cache {
     newer: Generation,
     older: Generation,
     /// Estimated size of the newer generation.
-    bytes: usize,
-    limit: usize,
+    newer_bytes: usize,
+    limit_bytes: usize,
 }
 
 impl Cache {
-    /// Creates a cache of about `limit` bytes at most.
+    /// Creates a cache of about `limit_bytes` bytes at most.
     #[must_use]
-    pub fn new(limit: usize) -> Self {
+    pub fn new(limit_bytes: usize) -> Self {
         Self {
             newer: Generation::new(),
             older: Generation::new(),
-            bytes: 0,
-            limit,
+            newer_bytes: 0,
+            limit_bytes,
         }
     }
 
     /// Returns an unexpired response and its age in seconds.
     pub fn find(&mut self, forward_query: &ForwardQuery, now_s: u64) -> Option<(Arc<UpstreamResponse>, u32)> {
         let is_in_newer = self.newer.contains_key(forward_query);
-        let (answer, since_s) = if is_in_newer {
+        let (response, stored_at_s) = if is_in_newer {
             self.newer.get(forward_query).cloned()?
         } else {
             self.older.remove(forward_query)?
         };
         // If the clock was set back, the age is 0.
-        let age_s = u32::try_from(now_s.saturating_sub(since_s)).unwrap_or(u32::MAX);
-        if age_s >= answer.lifetime_s {
+        let age_s = u32::try_from(now_s.saturating_sub(stored_at_s)).unwrap_or(u32::MAX);
+        if age_s >= response.lifetime_s {
             return None;
         }
         if !is_in_newer {
-            self.insert(forward_query.clone(), answer.clone(), since_s);
+            self.insert(forward_query.clone(), response.clone(), stored_at_s);
         }
-        Some((answer, age_s))
+        Some((response, age_s))
     }
 
     /// Stores a response, unless its lifetime is 0.
-    pub fn store(&mut self, forward_query: ForwardQuery, answer: Arc<UpstreamResponse>, now_s: u64) {
-        if answer.lifetime_s > 0 {
-            self.insert(forward_query, answer, now_s);
+    pub fn store(&mut self, forward_query: ForwardQuery, response: Arc<UpstreamResponse>, now_s: u64) {
+        if response.lifetime_s > 0 {
+            self.insert(forward_query, response, now_s);
         }
     }
 
-    fn insert(&mut self, forward_query: ForwardQuery, answer: Arc<UpstreamResponse>, since_s: u64) {
+    fn insert(&mut self, forward_query: ForwardQuery, response: Arc<UpstreamResponse>, stored_at_s: u64) {
         let entry_size =
-            answer.estimated_size() + size_of::<ForwardQuery>() + forward_query.name.wire().len();
-        if self.bytes + entry_size > self.limit / 2 {
+            response.estimated_size() + size_of::<ForwardQuery>() + forward_query.name.wire().len();
+        if self.newer_bytes + entry_size > self.limit_bytes / 2 {
             self.older = std::mem::take(&mut self.newer);
-            self.bytes = 0;
+            self.newer_bytes = 0;
         }
         // A replaced entry is counted twice until the next rotation. That can only make the cache smaller
         // than its limit.
-        self.bytes += entry_size;
-        self.newer.insert(forward_query, (answer, since_s));
+        self.newer_bytes += entry_size;
+        self.newer.insert(forward_query, (response, stored_at_s));
     }
 }
 

@@ -4,7 +4,9 @@
 //! network.
 //!
 //! ```text
-//!   hearth.internal.  www.hearth.internal.     all clients
+//!   name                                       visible to
+//!   hearth.internal. (the shared domain)       all clients
+//!   www.hearth.internal.                       all clients
 //!   web.a.hearth.internal.                     guests of tenant a, and clients that are not guests
 //!   db.a.hearth.internal. in network 7         guests in network 7
 //! ```
@@ -30,7 +32,8 @@ pub struct Guest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NameVisibility {
     Visible,
-    /// An empty non-terminal in a reverse zone. The names below it may belong to other tenants.
+    /// An empty non-terminal in a reverse zone. The name itself is hidden, but the guest may own an address
+    /// below it.
     EmptyReverseName,
     /// The name and its subtree are treated as nonexistent.
     Hidden,
@@ -72,38 +75,47 @@ impl Guest {
 
     /// Whether a name is below the apex of another tenant's zone.
     pub(crate) fn is_foreign(&self, name: &[u8]) -> bool {
-        let child = self.domain_child(name).filter(|child| child.len() < name.len());
-        child.is_some_and(|child| self.is_other_tenant(child))
+        self.domain_child(name).is_some_and(|child| {
+            let is_below_child = child.len() < name.len();
+            is_below_child && self.is_other_tenant(child)
+        })
     }
 
     /// Whether a name is the shared domain or one of its direct children.
     pub(crate) fn is_common(&self, name: &[u8]) -> bool {
-        self.domain_child(name)
-            .is_some_and(|child| child.len() == name.len())
-            || Some(name) == parent(self.zone.wire())
+        let is_shared_domain = Some(name) == parent(self.zone.wire());
+        let is_direct_child = self
+            .domain_child(name)
+            .is_some_and(|child| child.len() == name.len());
+        is_shared_domain || is_direct_child
     }
 
     /// Returns the visibility of a name to this guest. `name` must be lower case.
     pub(crate) fn visibility(&self, name: &[u8], node: Node<'_>) -> NameVisibility {
         let has_records = node.sets().next().is_some();
         if let Some(child) = self.domain_child(name) {
-            // A direct child of the shared domain belongs to no tenant if it has records of its own.
-            let is_below = child.len() < name.len();
-            return if self.is_other_tenant(child) && (is_below || !has_records) {
+            // A direct child of the shared domain that has records of its own, such as `www`, belongs to no
+            // tenant.
+            let is_shared_host = child.len() == name.len() && has_records;
+            return if self.is_other_tenant(child) && !is_shared_host {
                 NameVisibility::Hidden
             } else {
                 NameVisibility::Visible
             };
         }
-        if !name.ends_with(b"\x04arpa\0") {
+        let is_reverse_name = name.ends_with(b"\x04arpa\0");
+        if !is_reverse_name {
             return NameVisibility::Visible;
+        }
+        if !has_records {
+            return NameVisibility::EmptyReverseName;
         }
         // A reverse name is hidden if one of its PTR records points into another tenant's zone.
         let mut targets = node.set(Rtype::PTR).into_iter().flat_map(|set| set.rdatas());
-        match has_records {
-            false => NameVisibility::EmptyReverseName,
-            true if targets.any(|target| self.is_foreign(target)) => NameVisibility::Hidden,
-            true => NameVisibility::Visible,
+        if targets.any(|target| self.is_foreign(target)) {
+            NameVisibility::Hidden
+        } else {
+            NameVisibility::Visible
         }
     }
 }

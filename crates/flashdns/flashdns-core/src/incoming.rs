@@ -2,9 +2,10 @@
 //! changes to the local secondary zone.
 //!
 //! ```text
-//!   query ──> primary ── messages ──> InboundTransfer ── compared with snapshot ──> ZoneDelta ──> SecondaryTree::apply
+//!   query ──> primary ──> InboundTransfer ── compared with local zone ──> ZoneDelta ──> SecondaryTree::apply
 //! ```
-//! The caller verifies TSIG signatures first ([`crate::tsig::ReplyVerifier`]) and decides when to refresh a zone.
+//! The caller verifies TSIG signatures first ([`crate::tsig::ReplyVerifier`]) and decides when to refresh a
+//! zone.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -190,7 +191,7 @@ impl Timers {
         Self {
             refresh_s,
             retry_s,
-            // Allow for one refresh and one retry, or the zone would expire and return over and over.
+            // Allow for one refresh and one retry. Otherwise the zone would expire between every two checks.
             expire_s: timer(SoaField::Expire).max(refresh_s.saturating_add(retry_s)),
         }
     }
@@ -228,8 +229,8 @@ enum EditKind {
     Remove,
 }
 
-/// A record to add or remove. Its owner and RDATA are stored consecutively in [`InboundTransfer::bytes`], from
-/// offset `start`.
+/// A record to add or remove. Its owner and RDATA are stored consecutively in [`InboundTransfer::bytes`],
+/// from offset `start`.
 #[derive(Clone, Copy, Debug)]
 struct RecordEdit {
     kind: EditKind,
@@ -242,11 +243,13 @@ struct RecordEdit {
 
 impl RecordEdit {
     fn owner<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        &bytes[self.start as usize..][..self.owner_len.into()]
+        let start = self.start as usize;
+        &bytes[start..start + usize::from(self.owner_len)]
     }
 
     fn rdata<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        &bytes[self.start as usize + usize::from(self.owner_len)..][..self.rdata_len as usize]
+        let start = self.start as usize + usize::from(self.owner_len);
+        &bytes[start..start + self.rdata_len as usize]
     }
 }
 
@@ -257,6 +260,7 @@ pub struct InboundTransfer {
     id: [u8; 2],
     /// The local serial, if an incremental transfer was requested.
     local_serial: Option<u32>,
+    /// The zone's new SOA, which opens the transfer.
     soa: Option<Rr>,
     stage: Stage,
     is_full_transfer: bool,
@@ -300,7 +304,7 @@ impl InboundTransfer {
     }
 
     /// The primary's serial, from the SOA that opens the transfer.
-    fn serial(&self) -> Option<u32> {
+    fn primary_serial(&self) -> Option<u32> {
         self.soa
             .as_ref()
             .and_then(|soa| soa_field(&soa.rdata, SoaField::Serial))
@@ -308,50 +312,58 @@ impl InboundTransfer {
 
     /// Whether an IXFR was requested and the primary's serial is not newer than the local one.
     fn is_current(&self) -> bool {
-        let serials = self.local_serial.zip(self.serial());
-        serials.is_some_and(|(local, serial)| serial::compare(local, serial) != Some(Ordering::Less))
+        let serials = self.local_serial.zip(self.primary_serial());
+        serials.is_some_and(|(local, primary)| serial::compare(local, primary) != Some(Ordering::Less))
     }
 
-    /// Advances the [`Stage`] by one record. Only the zone's SOA has a serial here; all other records are data.
+    /// Advances the [`Stage`] by one record. The zone's SOA records delimit the parts of a transfer, and all
+    /// other records are data.
     fn push_record(&mut self, rr: Rr) -> Result<(), IncomingError> {
-        let is_soa = rr.rtype == Rtype::SOA && rr.owner == self.zone;
-        let serial = if is_soa {
-            soa_field(&rr.rdata, SoaField::Serial)
+        let is_zone_soa = rr.rtype == Rtype::SOA && rr.owner == self.zone;
+        self.stage = if is_zone_soa && let Some(serial) = soa_field(&rr.rdata, SoaField::Serial) {
+            self.push_soa(rr, serial)?
         } else {
-            None
-        };
-        let final_serial = self.serial();
-        self.stage = match (self.stage, serial) {
-            (Stage::Start, Some(_)) => {
-                self.soa = Some(rr);
-                Stage::AfterFirstSoa
-            }
-            // A second SOA with the local serial shows that the transfer is incremental.
-            (Stage::AfterFirstSoa, Some(_)) if serial == self.local_serial => Stage::Removing,
-            (Stage::AfterFirstSoa | Stage::Full, Some(_)) if serial == final_serial => {
-                self.is_full_transfer = true;
-                Stage::Done
-            }
-            (Stage::AfterFirstSoa | Stage::Full, None) => {
-                self.is_full_transfer = true;
-                self.push_edit(EditKind::Add, rr)?;
-                Stage::Full
-            }
-            (Stage::Removing, Some(to)) => Stage::Adding(to),
-            (Stage::Removing, None) => {
-                self.push_edit(EditKind::Remove, rr)?;
-                Stage::Removing
-            }
-            // After the additions, that version's SOA either ends the transfer or starts the next version.
-            (Stage::Adding(to), Some(_)) if serial == Some(to) && serial == final_serial => Stage::Done,
-            (Stage::Adding(to), Some(_)) if serial == Some(to) => Stage::Removing,
-            (Stage::Adding(to), None) => {
-                self.push_edit(EditKind::Add, rr)?;
-                Stage::Adding(to)
-            }
-            _ => return Err(IncomingError::Order),
+            self.push_data(rr)?
         };
         Ok(())
+    }
+
+    /// Handles an SOA of the zone with this serial, and returns the next stage.
+    fn push_soa(&mut self, soa: Rr, serial: u32) -> Result<Stage, IncomingError> {
+        let is_local_serial = self.local_serial == Some(serial);
+        let is_final_serial = self.primary_serial() == Some(serial);
+        match self.stage {
+            Stage::Start => {
+                self.soa = Some(soa);
+                Ok(Stage::AfterFirstSoa)
+            }
+            // A second SOA with the local serial shows that the transfer is incremental.
+            Stage::AfterFirstSoa if is_local_serial => Ok(Stage::Removing),
+            Stage::AfterFirstSoa | Stage::Full if is_final_serial => {
+                self.is_full_transfer = true;
+                Ok(Stage::Done)
+            }
+            Stage::Removing => Ok(Stage::Adding(serial)),
+            // After the additions, that version's SOA either ends the transfer or starts the next version.
+            Stage::Adding(version) if serial == version && is_final_serial => Ok(Stage::Done),
+            Stage::Adding(version) if serial == version => Ok(Stage::Removing),
+            _ => Err(IncomingError::Order),
+        }
+    }
+
+    /// Handles a record other than the zone's SOA, and returns the next stage.
+    fn push_data(&mut self, rr: Rr) -> Result<Stage, IncomingError> {
+        let (kind, next_stage) = match self.stage {
+            Stage::AfterFirstSoa | Stage::Full => {
+                self.is_full_transfer = true;
+                (EditKind::Add, Stage::Full)
+            }
+            Stage::Removing => (EditKind::Remove, self.stage),
+            Stage::Adding(_) => (EditKind::Add, self.stage),
+            Stage::Start | Stage::Done => return Err(IncomingError::Order),
+        };
+        self.push_edit(kind, rr)?;
+        Ok(next_stage)
     }
 
     fn push_edit(&mut self, kind: EditKind, rr: Rr) -> Result<(), IncomingError> {
@@ -398,6 +410,7 @@ impl InboundTransfer {
             let name =
                 DnsName::from_wire(name_edits[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
             let before = current_sets(snapshot, &name);
+            // A full transfer replaces the name's records, so its edits start from nothing.
             let base = if self.is_full_transfer {
                 &[]
             } else {
@@ -411,8 +424,10 @@ impl InboundTransfer {
         // A full transfer deletes the names that it does not contain.
         if self.is_full_transfer {
             for name in snapshot.names_within(&self.zone) {
-                let position = edits.binary_search_by_key(&name.wire(), |edit| edit.owner(&bytes));
-                if position.is_err() && !current_sets(snapshot, &name).is_empty() {
+                let is_in_transfer = edits
+                    .binary_search_by_key(&name.wire(), |edit| edit.owner(&bytes))
+                    .is_ok();
+                if !is_in_transfer && !current_sets(snapshot, &name).is_empty() {
                     changed.push(&name, &[]);
                 }
             }
@@ -443,7 +458,8 @@ fn current_sets(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     sets
 }
 
-/// Applies `edits` to a name's record sets and returns the result, sorted by type.
+/// Applies `edits` to a name's record sets and returns the result, sorted by type. `bytes` is the buffer that
+/// the edits point into.
 fn apply_edits(
     name: &DnsName,
     before: &[RrSet],
@@ -516,8 +532,8 @@ pub enum CatalogError {
     DuplicateMember(DnsName),
 }
 
-/// Returns the member zones of a catalog zone (RFC 9432, 4.1), each with its member node. If a zone's member
-/// node changes, it counts as a new zone of the same name.
+/// Returns the member zones of a catalog zone (RFC 9432, 4.1), each with its member node: the name whose PTR
+/// record lists the zone. If a zone's member node changes, the zone counts as a new zone of the same name.
 ///
 /// # Errors
 /// Any [`CatalogError`] makes the whole catalog unusable.
@@ -525,7 +541,8 @@ pub fn catalog_members(
     apex: &DnsName,
     catalog: &Snapshot,
 ) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
-    const VERSION: &[u8] = b"\x012";
+    // TXT RDATA with the one string "2", after its length byte.
+    const VERSION_2_TXT: &[u8] = b"\x012";
     let child_name = |label| apex.child(label).map_err(|_| CatalogError::Version);
     let version = child_name("version")?;
     let zones = child_name("zones")?;
@@ -533,8 +550,10 @@ pub fn catalog_members(
         let set = sets.iter().find(|set| set.rtype() == rtype);
         set.map(|set| set.rdatas().to_vec())
     };
-    let is_version_2 = |texts: Vec<Box<[u8]>>| matches!(texts.as_slice(), [only] if **only == *VERSION);
-    if !rdatas_of(&catalog.sets(&version), Rtype::TXT).is_some_and(is_version_2) {
+
+    let version_texts = rdatas_of(&catalog.sets(&version), Rtype::TXT).unwrap_or_default();
+    let is_version_2 = matches!(version_texts.as_slice(), [text] if **text == *VERSION_2_TXT);
+    if !is_version_2 {
         return Err(CatalogError::Version);
     }
 
@@ -591,7 +610,8 @@ mod tests {
             };
             apply_edits(&name, before, &[edit], rdata)
         };
-        // `F` and `f` are bytes of two different preferences. `M` and `m` are the same host name.
+        // Each RDATA is a two-byte preference and a host name. The bytes `F` and `f` make two different
+        // preferences, but `M` and `m` are the same host name.
         let remaining = remove(&mx(&[b"\0F\x01M\0", b"\0f\x01M\0"]), b"\0F\x01m\0").unwrap();
         assert_eq!(remaining, mx(&[b"\0f\x01M\0"]));
         assert_eq!(remove(&remaining, b"\0F\x01M\0"), Err(IncomingError::Diverged));

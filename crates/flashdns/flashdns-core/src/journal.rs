@@ -1,5 +1,7 @@
 //! A bounded log of record changes by revision, used for incremental transfers (RFC 1995).
 //!
+//! A revision is the store's 64-bit change counter. A serial here is a revision truncated to 32 bits.
+//!
 //! The journal returns the changes since a serial only if it has recorded every one of them in order.
 //! Otherwise the caller sends the whole zone.
 
@@ -75,17 +77,11 @@ fn difference<'a>(
         let has_same_type_and_ttl =
             |other: &&RrSet| other.rtype() == set.rtype() && other.ttl_s() == set.ttl_s();
         let other = others.iter().find(has_same_type_and_ttl);
-        let is_in_other = move |rdata: &[u8]| {
-            other.is_some_and(|other| {
-                other
-                    .rdatas()
-                    .binary_search_by(|other_rdata| (**other_rdata).cmp(rdata))
-                    .is_ok()
-            })
-        };
+        let other_rdatas = other.map(RrSet::rdatas).unwrap_or_default();
         set.rdatas()
             .iter()
-            .filter(move |rdata| !is_in_other(rdata))
+            // The RDATA of a set is sorted.
+            .filter(move |rdata| other_rdatas.binary_search(rdata).is_err())
             .map(|rdata| Rr {
                 owner: name.clone(),
                 rtype: set.rtype(),
@@ -127,7 +123,7 @@ impl Journal {
     /// Appends a step and evicts the oldest ones if a limit is exceeded. An empty step only advances the
     /// revision.
     pub fn push(&mut self, step: JournalStep) {
-        if self.start.is_none() {
+        if !self.is_running() {
             return;
         }
         assert!(step.revision >= self.last_revision, "revisions rise");
@@ -178,6 +174,7 @@ impl Journal {
 mod tests {
     use super::*;
 
+    /// Returns an A set with these last octets, as a list of one set.
     fn sets(addresses: &[u8], ttl_s: u32) -> Vec<RrSet> {
         let rdatas = addresses.iter().map(|last| Box::from([192, 0, 2, *last]));
         RrSet::new(Rtype::A, ttl_s, rdatas.collect())
@@ -207,6 +204,8 @@ mod tests {
     fn between_returns_steps_across_serial_wraparound() {
         let mut journal = Journal::default();
         assert!(journal.between(1, 1).is_none());
+
+        // The serial wraps around between the offsets 3 and 6 from `base`. The last step is empty.
         let base = i64::from(u32::MAX) - 3;
         journal.restart(Some(base));
         for offset in [2, 3, 6] {
@@ -221,6 +220,7 @@ mod tests {
         assert_eq!(revisions_between(0, 8), Some(vec![2, 3, 6]));
         assert_eq!(revisions_between(2, 6), Some(vec![3, 6]));
         assert_eq!(revisions_between(6, 8), Some(vec![]));
+        // The journal was not recording before `base`.
         assert_eq!(revisions_between(-1, 8), None);
     }
 

@@ -30,7 +30,8 @@ pub(crate) struct Lexer<'t> {
 const NO_BREAK_SPACE: &[u8] = "\u{a0}".as_bytes();
 /// Skipped at the start of any entry, because it can appear in the middle of concatenated files.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// The single token of an entry for a line that starts with `#` or `//`, which are not zone file comments.
+/// Lines that start with `#` or `//` are comments in other formats, but not in a zone file. Such a line
+/// becomes an entry with this one token, so that the parser can skip it with a note.
 pub(crate) const FOREIGN_COMMENT: &str = "#";
 
 impl<'t> Lexer<'t> {
@@ -55,33 +56,34 @@ impl<'t> Lexer<'t> {
         let mut start = self.offset;
         let mut line = self.line;
         let mut open_paren_offset = 0;
-        let mut depth = 0_usize;
+        let mut paren_depth = 0_usize;
         let mut tokens = Vec::new();
         while let Some(byte) = self.peek() {
             match byte {
                 b' ' | b'\t' | b'\r' | b'\x0c' => self.offset += 1,
                 b';' => self.skip_comment(),
-                b'\n' if depth == 0 && !tokens.is_empty() => break,
+                b'\n' if paren_depth == 0 && !tokens.is_empty() => break,
                 b'\n' => {
                     self.offset += 1;
                     self.line += 1;
-                    if depth == 0 {
+                    if paren_depth == 0 {
+                        // The line had no tokens, so the entry starts on the next line at the earliest.
                         start = self.offset;
                         line = self.line;
                     }
                 }
                 b'(' => {
-                    if depth == 0 {
+                    if paren_depth == 0 {
                         open_paren_offset = self.offset;
                     }
-                    depth += 1;
+                    paren_depth += 1;
                     self.offset += 1;
                 }
-                b')' if depth == 0 => {
+                b')' if paren_depth == 0 => {
                     return Err(OffsetError::new(self.offset, "there is no `(` for this `)`"));
                 }
                 b')' => {
-                    depth -= 1;
+                    paren_depth -= 1;
                     self.offset += 1;
                 }
                 b'"' => tokens.push(self.read_quoted()?),
@@ -109,18 +111,22 @@ impl<'t> Lexer<'t> {
                 ));
             }
         }
-        if depth > 0 {
+        if paren_depth > 0 {
             return Err(OffsetError::new(open_paren_offset, "this `(` is never closed"));
         }
+        if tokens.is_empty() {
+            return Ok(None);
+        }
+
         let entry_text = self.text.as_bytes().get(start..).unwrap_or(&[]);
-        let entry = Entry {
+        let is_indented = matches!(entry_text, [b' ' | b'\t', ..]) || entry_text.starts_with(NO_BREAK_SPACE);
+        Ok(Some(Entry {
+            tokens,
+            is_indented,
             start,
             end: self.offset,
             line,
-            is_indented: matches!(entry_text, [b' ' | b'\t', ..]) || entry_text.starts_with(NO_BREAK_SPACE),
-            tokens,
-        };
-        Ok((!entry.tokens.is_empty()).then_some(entry))
+        }))
     }
 
     fn skip_comment(&mut self) {
@@ -157,27 +163,25 @@ impl<'t> Lexer<'t> {
         })
     }
 
+    /// Reads an unquoted word, or a `key="value"` pair as in the parameters of an SVCB record.
     fn read_word(&mut self) -> Result<Token<'t>, OffsetError> {
         let start = self.offset;
         let mut bytes = Vec::new();
         let mut is_pair = false;
-        if ["“", "”", "„"]
+        let starts_with_typographic_quote = ["“", "”", "„"]
             .iter()
-            .any(|quote| self.rest().starts_with(quote.as_bytes()))
-        {
+            .any(|quote| self.rest().starts_with(quote.as_bytes()));
+        if starts_with_typographic_quote {
             return Err(OffsetError::new(
                 start,
                 "this is a typographic quotation mark; write `\"`",
             ));
         }
         while let Some(byte) = self.peek() {
-            let previous_byte = self
-                .offset
-                .checked_sub(1)
-                .and_then(|at| self.text.as_bytes().get(at));
+            let word_so_far = self.text.as_bytes().get(start..self.offset).unwrap_or(&[]);
             match byte {
                 b' ' | b'\t' | b'\r' | b'\n' | b';' | b'(' | b')' => break,
-                b'"' if self.offset > start && previous_byte == Some(&b'=') => {
+                b'"' if word_so_far.ends_with(b"=") => {
                     bytes.extend(self.read_quoted()?.bytes);
                     is_pair = true;
                     break;
@@ -207,6 +211,7 @@ impl<'t> Lexer<'t> {
                 bytes.push(value);
                 self.offset += 1 + escape_len;
             }
+            // All ASCII control characters except tab and line feed.
             0..=8 | 11..=31 | 127 => {
                 return Err(OffsetError::new(
                     self.offset,

@@ -9,7 +9,8 @@ const SEA_LEVEL_CM: i64 = 10_000_000;
 const SECOND: u32 = 1000;
 const MINUTE: u32 = 60 * SECOND;
 const DEGREE: u32 = 60 * MINUTE;
-/// Default size, horizontal precision and vertical precision: 1 m, 10 km and 10 m.
+/// The default extents, which are the size and the horizontal and vertical precision: 1 m, 10 km and 10 m.
+/// See [`encode_extent`] for the encoding.
 const DEFAULT_EXTENTS: [u8; 3] = [0x12, 0x16, 0x13];
 
 pub(crate) const HINT: &str = "write degrees, minutes, seconds and N or S, the same and E or W, and an altitude, \
@@ -47,45 +48,54 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
 }
 
 /// Parses `degrees [minutes [seconds]] {N|S}` (or `{E|W}`) and advances the token index past it.
-/// `signs` are the letters of the positive and the negative hemisphere.
+/// `hemispheres` are the letters of the positive and the negative hemisphere. The error is a token index.
 fn parse_angle(
     tokens: &[Token<'_>],
     index: &mut usize,
     max_degrees: u32,
-    signs: [&str; 2],
+    hemispheres: [&str; 2],
 ) -> Result<u32, usize> {
     let mut total = 0;
-    for (position, unit) in [DEGREE, MINUTE, SECOND].into_iter().enumerate() {
+    for unit in [DEGREE, MINUTE, SECOND] {
         let token = tokens.get(*index).ok_or(*index)?;
         // Minutes and seconds are optional, so a letter here is already the hemisphere.
-        if position > 0 && token.raw.starts_with(|first: char| first.is_ascii_alphabetic()) {
+        if unit != DEGREE && token.raw.starts_with(|first: char| first.is_ascii_alphabetic()) {
             break;
         }
-        let value = if unit == SECOND {
-            let thousandths = parse_fixed_point(token.raw, 3).ok_or(*index)?;
-            u32::try_from(thousandths)
-                .ok()
-                .filter(|value| *value < MINUTE)
-                .ok_or(*index)?
-        } else {
-            let limit = if position == 0 { max_degrees } else { 59 };
-            let whole = parse_fixed_point(token.raw, 0).and_then(|value| u32::try_from(value).ok());
-            whole.filter(|value| *value <= limit).ok_or(*index)? * unit
+        let value = match unit {
+            DEGREE => parse_whole_number(token.raw, max_degrees).map(|degrees| degrees * DEGREE),
+            MINUTE => parse_whole_number(token.raw, 59).map(|minutes| minutes * MINUTE),
+            _ => parse_seconds(token.raw),
         };
-        total += value;
+        total += value.ok_or(*index)?;
         *index += 1;
     }
     if total > max_degrees * DEGREE {
         return Err(*index - 1);
     }
-    let sign = tokens.get(*index).ok_or(*index)?;
-    let angle = match signs.map(|word| word.eq_ignore_ascii_case(sign.raw)) {
-        [true, _] => ZERO_ANGLE + total,
-        [_, true] => ZERO_ANGLE - total,
-        _ => return Err(*index),
+
+    let [positive, negative] = hemispheres;
+    let hemisphere = tokens.get(*index).ok_or(*index)?;
+    let angle = if hemisphere.raw.eq_ignore_ascii_case(positive) {
+        ZERO_ANGLE + total
+    } else if hemisphere.raw.eq_ignore_ascii_case(negative) {
+        ZERO_ANGLE - total
+    } else {
+        return Err(*index);
     };
     *index += 1;
     Ok(angle)
+}
+
+fn parse_whole_number(text: &str, max: u32) -> Option<u32> {
+    let number = u32::try_from(parse_fixed_point(text, 0)?).ok()?;
+    (number <= max).then_some(number)
+}
+
+/// Parses less than 60 arc seconds into thousandths of an arc second.
+fn parse_seconds(text: &str) -> Option<u32> {
+    let thousandths = u32::try_from(parse_fixed_point(text, 3)?).ok()?;
+    (thousandths < MINUTE).then_some(thousandths)
 }
 
 /// Parses a decimal with at most `places` fractional digits, and returns it multiplied by `10^places`.
@@ -95,6 +105,7 @@ fn parse_fixed_point(text: &str, places: usize) -> Option<u64> {
     if !is_digits || fraction.len() > places || whole.len() > 10 || text.ends_with('.') {
         return None;
     }
+    // Pad the fraction with zeros to `places` digits, and leave out the point.
     format!("{whole}{fraction:0<places$}").parse().ok()
 }
 
@@ -105,10 +116,12 @@ fn parse_centimetres(text: &str) -> Option<i64> {
         Some(rest) => (-1, rest),
         None => (1, text),
     };
-    Some(sign * i64::try_from(parse_fixed_point(text, 2)?).ok()?)
+    let centimetres = i64::try_from(parse_fixed_point(text, 2)?).ok()?;
+    Some(sign * centimetres)
 }
 
-/// Encodes centimetres as a one-digit mantissa and a power of ten. Rounds down, as other servers do.
+/// Encodes centimetres as a one-digit mantissa in the high four bits and a power of ten in the low four bits.
+/// Rounds down, as other servers do.
 fn encode_extent(centimetres: i64) -> Option<u8> {
     let mut mantissa = u64::try_from(centimetres).ok()?;
     let mut power = 0_u8;
@@ -116,43 +129,46 @@ fn encode_extent(centimetres: i64) -> Option<u8> {
         mantissa /= 10;
         power += 1;
     }
-    (power <= 9).then_some(u8::try_from(mantissa).ok()? << 4 | power)
+    if power > 9 {
+        return None;
+    }
+    let mantissa = u8::try_from(mantissa).ok()?;
+    Some((mantissa << 4) | power)
 }
 
 /// Formats LOC RDATA. Returns `None` if the version is not 0 or a value has no presentation format.
 pub(crate) fn format_rdata(rdata: &[u8]) -> Option<String> {
-    let (&[0, size, horizontal, vertical], rest) = rdata.split_first_chunk::<4>()? else {
-        return None;
-    };
-    let mut numbers = [0_u32; 3];
-    if rest.len() != 12 {
+    let (&[version, size, horizontal, vertical], rest) = rdata.split_first_chunk::<4>()?;
+    if version != 0 || rest.len() != 12 {
         return None;
     }
+    let mut numbers = [0_u32; 3];
     for (number, bytes) in numbers.iter_mut().zip(rest.chunks_exact(4)) {
         *number = u32::from_be_bytes(bytes.try_into().ok()?);
     }
     let [latitude, longitude, altitude] = numbers;
+
     let mut text = format_angle(latitude, 90, ["N", "S"])?;
     text += " ";
     text += &format_angle(longitude, 180, ["E", "W"])?;
-    let altitude = i64::from(altitude) - SEA_LEVEL_CM;
-    let sign = if altitude < 0 { "-" } else { "" };
-    let altitude = altitude.unsigned_abs();
-    text += &format!(" {sign}{}.{:02}m", altitude / 100, altitude % 100);
+    let altitude_cm = i64::from(altitude) - SEA_LEVEL_CM;
+    let sign = if altitude_cm < 0 { "-" } else { "" };
+    let distance_cm = altitude_cm.unsigned_abs();
+    text += &format!(" {sign}{}.{:02}m", distance_cm / 100, distance_cm % 100);
     for extent in [size, horizontal, vertical] {
         let mantissa = u64::from(extent >> 4);
         let power = u32::from(extent & 0xf);
         if mantissa > 9 || power > 9 || (mantissa == 0 && power > 0) {
             return None;
         }
-        let value = mantissa * 10_u64.pow(power);
-        text += &format!(" {}.{:02}m", value / 100, value % 100);
+        let extent_cm = mantissa * 10_u64.pow(power);
+        text += &format!(" {}.{:02}m", extent_cm / 100, extent_cm % 100);
     }
     Some(text)
 }
 
 fn format_angle(angle: u32, max_degrees: u32, [positive, negative]: [&str; 2]) -> Option<String> {
-    let (sign, total) = if angle >= ZERO_ANGLE {
+    let (hemisphere, total) = if angle >= ZERO_ANGLE {
         (positive, angle - ZERO_ANGLE)
     } else {
         (negative, ZERO_ANGLE - angle)
@@ -164,7 +180,7 @@ fn format_angle(angle: u32, max_degrees: u32, [positive, negative]: [&str; 2]) -
     let minutes = total % DEGREE / MINUTE;
     let rest = total % MINUTE;
     Some(format!(
-        "{degrees} {minutes} {}.{:03} {sign}",
+        "{degrees} {minutes} {}.{:03} {hemisphere}",
         rest / SECOND,
         rest % SECOND
     ))

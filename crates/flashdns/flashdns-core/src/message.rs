@@ -11,8 +11,11 @@ use crate::{
 pub(crate) const HEADER_LEN: usize = 12;
 /// Length of an OPT record without options.
 const OPT_LENGTH: usize = 11;
+/// Length of the code and length fields that start an EDNS option.
+const OPTION_HEADER_LEN: usize = 4;
+const COOKIE_OPTION_CODE: u16 = 10;
 /// Length of a cookie option with a client and a server cookie.
-const COOKIE_OPTION_LEN: usize = 4 + CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN;
+const COOKIE_OPTION_LEN: usize = OPTION_HEADER_LEN + CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN;
 const CLASS_IN: u16 = 1;
 
 // Positions in the header (RFC 1035, 4.1.1).
@@ -28,6 +31,9 @@ const COMPACT_OK: u8 = 0x40;
 /// Only names that start before this offset become compression targets. A pointer has 14 bits, and must be
 /// able to reach every label of a 255-byte name.
 const COMPRESSION_OFFSET_LIMIT: u16 = 0x3f00;
+
+/// The two high bits that mark a compression pointer.
+const POINTER_MARKER: u16 = 0xc000;
 
 /// A compression pointer to the question's name, which follows the header.
 pub(crate) const QUESTION_NAME_POINTER: [u8; 2] = [0xc0, HEADER_LEN as u8];
@@ -114,20 +120,21 @@ pub(crate) struct Question<'q> {
 /// Parses the ID and flags. Returns `None` if the message is shorter than a header.
 pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
     let header: &[u8; HEADER_LEN] = query.first_chunk()?;
-    Some((
-        [header[0], header[1]],
-        Flags(u16::from_be_bytes([header[2], header[3]])),
-    ))
+    let id = [header[0], header[1]];
+    let flags = Flags(u16::from_be_bytes([header[2], header[3]]));
+    Some((id, flags))
 }
 
-/// Parses the question and EDNS of a standard query. If the query is malformed, the error has the question if
-/// that could be parsed.
+/// Parses the question and EDNS of a standard query.
+///
+/// For a malformed query, the error holds the question if that much could be parsed, so that the FORMERR
+/// reply can repeat it.
 pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Option<Question<'_>>> {
     let count = |offset| u16_at(query, offset).unwrap_or(0);
     let questions = count(QUESTION_COUNT_OFFSET);
-    let answers = count(Section::Answer as usize);
-    let authorities = count(Section::Authority as usize);
-    let additional = count(Section::Additional as usize);
+    let answers = count(Section::Answer.count_offset());
+    let authorities = count(Section::Authority.count_offset());
+    let additional = count(Section::Additional.count_offset());
     if questions != 1 {
         // RFC 9619: a query has exactly one question.
         return Err(None);
@@ -157,66 +164,67 @@ pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Opt
 /// name precedes it.
 pub(crate) fn question(query: &[u8]) -> Option<(Question<'_>, usize)> {
     let rest = query.get(HEADER_LEN..)?;
-    let length = name::wire_len(rest)?;
-    let raw = rest.get(..length + 4)?;
+    let name_len = name::wire_len(rest)?;
+    // The name is followed by the type and the class, of two bytes each.
+    let raw = rest.get(..name_len + 4)?;
     let question = Question {
-        name: raw.get(..length)?,
-        rtype: Rtype(u16_at(raw, length)?),
-        class: u16_at(raw, length + 2)?,
+        name: raw.get(..name_len)?,
+        rtype: Rtype(u16_at(raw, name_len)?),
+        class: u16_at(raw, name_len + 2)?,
         raw,
     };
     Some((question, HEADER_LEN + raw.len()))
 }
 
 /// Parses one additional record. Returns its EDNS parameters if it is an OPT, and the offset after it.
+/// Returns `None` if the record is malformed.
 fn additional_record(query: &[u8], offset: usize) -> Option<(Option<Edns<'_>>, usize)> {
-    let is_root = *query.get(offset)? == 0;
+    let is_owner_root = *query.get(offset)? == 0;
     let fields_offset = skip_name(query, offset)?;
     let rtype = Rtype(u16_at(query, fields_offset)?);
-
-    // An OPT record has the UDP size in its class field, and the version and flags in its TTL field.
-    let udp_size = u16_at(query, fields_offset + 2)?;
-    let &[_, version, flags, _] = query
-        .get(fields_offset + 4..fields_offset + RDATA_LENGTH_OFFSET)?
-        .first_chunk()?;
+    let rdata_len = u16_at(query, fields_offset + RDATA_LENGTH_OFFSET)?;
     let rdata_offset = fields_offset + RECORD_FIELDS_LEN;
-    let end = rdata_offset + usize::from(u16_at(query, fields_offset + RDATA_LENGTH_OFFSET)?);
+    let end = rdata_offset + usize::from(rdata_len);
     let rdata = query.get(rdata_offset..end)?;
     if rtype != Rtype::OPT {
         return Some((None, end));
     }
-    // RFC 6891, 6.1.2: the owner must be the root, and the RDATA consists of options. Only the cookie option
-    // is used.
-    if !is_root {
+
+    // RFC 6891, 6.1.2: the owner of an OPT record must be the root. The class field holds the UDP size, the
+    // TTL field holds the version and flags, and the RDATA consists of options.
+    if !is_owner_root {
         return None;
     }
-    let cookie = cookie(rdata)?;
-    Some((
-        Some(Edns {
-            udp_size,
-            version,
-            dnssec_ok: flags & DNSSEC_OK != 0,
-            compact_ok: flags & COMPACT_OK != 0,
-            cookie,
-        }),
-        end,
-    ))
+    let udp_size = u16_at(query, fields_offset + 2)?;
+    let ttl_field = query.get(fields_offset + 4..fields_offset + RDATA_LENGTH_OFFSET)?;
+    let &[_extended_rcode, version, flags, _] = ttl_field.first_chunk()?;
+    let edns = Edns {
+        udp_size,
+        version,
+        dnssec_ok: flags & DNSSEC_OK != 0,
+        compact_ok: flags & COMPACT_OK != 0,
+        cookie: find_cookie(rdata).ok()?,
+    };
+    Some((Some(edns), end))
 }
 
-/// Returns the first cookie option, if any. The outer `None` means that the options or the cookie are
-/// malformed.
-fn cookie(mut rdata: &[u8]) -> Option<Option<CookieOption<'_>>> {
-    const COOKIE: u16 = 10;
+/// Error: the options of an OPT record, or its cookie, cannot be parsed.
+struct MalformedOption;
+
+/// Returns the first cookie option, if any. All other options are skipped.
+fn find_cookie(mut options: &[u8]) -> Result<Option<CookieOption<'_>>, MalformedOption> {
     let mut first_cookie = None;
-    while !rdata.is_empty() {
-        let length = usize::from(u16_at(rdata, 2)?);
-        let data = rdata.get(4..4 + length)?;
-        if u16_at(rdata, 0) == Some(COOKIE) && first_cookie.is_none() {
-            first_cookie = Some(CookieOption::read(data)?);
+    while !options.is_empty() {
+        let code = u16_at(options, 0).ok_or(MalformedOption)?;
+        let data_len = u16_at(options, 2).ok_or(MalformedOption)?;
+        let end = OPTION_HEADER_LEN + usize::from(data_len);
+        let data = options.get(OPTION_HEADER_LEN..end).ok_or(MalformedOption)?;
+        if code == COOKIE_OPTION_CODE && first_cookie.is_none() {
+            first_cookie = Some(CookieOption::read(data).ok_or(MalformedOption)?);
         }
-        rdata = rdata.get(4 + length..)?;
+        options = options.get(end..).ok_or(MalformedOption)?;
     }
-    Some(first_cookie)
+    Ok(first_cookie)
 }
 
 /// Returns the offset after a name. A compression pointer ends the name and is not followed.
@@ -225,7 +233,10 @@ pub(crate) fn skip_name(query: &[u8], mut offset: usize) -> Option<usize> {
         match *query.get(offset)? {
             0 => return Some(offset + 1),
             length @ 1..=63 => offset += 1 + usize::from(length),
-            0xc0.. => return query.get(offset + 1).map(|_| offset + 2),
+            0xc0.. => {
+                let pointer_end = offset + 2;
+                return (pointer_end <= query.len()).then_some(pointer_end);
+            }
             _ => return None,
         }
     }
@@ -237,6 +248,13 @@ pub(crate) enum Section {
     Answer = 6,
     Authority = 8,
     Additional = 10,
+}
+
+impl Section {
+    /// The offset of the section's record count in the header.
+    fn count_offset(self) -> usize {
+        self as usize
+    }
 }
 
 /// Error: the records do not fit into the reply. None of them was written.
@@ -279,7 +297,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         out.clear();
         out.extend(id);
         out.extend((Flags::QR | (flags.0 & Flags::ECHOED)).to_be_bytes());
-        out.extend([0; 8]);
+        out.extend([0; 8]); // The counts of the four sections
         let limit = limit - if edns.is_some() { OPT_LENGTH } else { 0 };
         let mut writer = Self {
             out,
@@ -320,6 +338,7 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.patch(FLAGS_OFFSET, |word| (word & !0xf) | (rcode & 0xf));
     }
 
+    /// Changes the 16-bit word at `offset` in the reply.
     fn patch(&mut self, offset: usize, change: impl FnOnce(u16) -> u16) {
         if let Some(word) = self.out.get_mut(offset..offset + 2) {
             let old = u16::from_be_bytes([word[0], word[1]]);
@@ -356,6 +375,8 @@ impl<'o, 'a> Writer<'o, 'a> {
     }
 
     /// Writes one record whose RDATA has no compressible names. Writes nothing if it does not fit.
+    ///
+    /// Unlike in [`Self::put`], the RDATA is never remembered for compression, so it may be a temporary.
     pub(crate) fn put_opaque(
         &mut self,
         section: Section,
@@ -369,6 +390,7 @@ impl<'o, 'a> Writer<'o, 'a> {
             "data without compressed names"
         );
         let mark = self.mark();
+        // Write the record with empty RDATA first, so that its length field is the last two bytes.
         self.put(section, owner, rtype, ttl_s, &[])?;
         let length = match u16::try_from(rdata.len()) {
             Ok(length) if self.out.len() + rdata.len() <= self.limit => length,
@@ -377,9 +399,8 @@ impl<'o, 'a> Writer<'o, 'a> {
                 return Err(MessageFull);
             }
         };
-        // The record was written with empty RDATA, so its length field is the last two bytes.
-        let offset = self.out.len() - 2;
-        self.patch(offset, |_| length);
+        let length_offset = self.out.len() - 2;
+        self.patch(length_offset, |_| length);
         self.out.extend_from_slice(rdata);
         Ok(())
     }
@@ -411,11 +432,11 @@ impl<'o, 'a> Writer<'o, 'a> {
         let saved_name_count = self.name_count;
         for (written, rdata) in set.rdatas().enumerate() {
             if self.put(section, owner, set.rtype, set.ttl_s, rdata).is_err() {
+                // Remove the records of this set that were already written.
                 self.out.truncate(start_len);
                 self.name_count = saved_name_count;
-                self.patch(section as usize, |word| {
-                    word.wrapping_sub(u16::try_from(written).unwrap_or(u16::MAX))
-                });
+                let written = u16::try_from(written).unwrap_or(u16::MAX);
+                self.patch(section.count_offset(), |count| count.wrapping_sub(written));
                 return Err(MessageFull);
             }
         }
@@ -449,25 +470,27 @@ impl<'o, 'a> Writer<'o, 'a> {
             }
         };
         self.patch(length_at, |_| length);
-        self.add_to_count(section as usize, 1);
+        self.add_to_count(section.count_offset(), 1);
         Ok(())
     }
 
+    /// Writes RDATA. In the types that allow compression, the RDATA is a prefix of fixed length, then names,
+    /// and then any other fields.
     fn put_rdata(&mut self, rtype: Rtype, rdata: &'a [u8]) {
         let mut rest = rdata;
         if let Some((prefix_len, name_count)) = compressible_names(rtype)
-            && let Some((prefix, mut names_left)) = rdata.split_at_checked(prefix_len)
+            && let Some((prefix, after_prefix)) = rdata.split_at_checked(prefix_len)
         {
             self.out.extend_from_slice(prefix);
+            rest = after_prefix;
             for _ in 0..name_count {
-                let Some(length) = name::wire_len(names_left) else {
+                let Some(length) = name::wire_len(rest) else {
                     break;
                 };
-                let (name, remaining) = names_left.split_at(length);
+                let (name, after_name) = rest.split_at(length);
                 self.put_name(name);
-                names_left = remaining;
+                rest = after_name;
             }
-            rest = names_left;
         }
         self.out.extend_from_slice(rest);
     }
@@ -477,21 +500,25 @@ impl<'o, 'a> Writer<'o, 'a> {
     fn put_name(&mut self, name: &'a [u8]) {
         let start = self.out.len();
         let mut suffix = name;
+        // Copy labels until the rest of the name is already in the reply, or only the root's zero byte is
+        // left.
         while suffix.len() > 1 {
             if let Some(offset) = self.find_suffix(suffix) {
-                self.out.extend((0xc000 | offset).to_be_bytes());
+                self.out.extend((POINTER_MARKER | offset).to_be_bytes());
                 break;
             }
-            let label = 1 + usize::from(suffix.first().copied().unwrap_or(0));
-            let Some((head, rest)) = suffix.split_at_checked(label) else {
+            let label_len = 1 + usize::from(suffix.first().copied().unwrap_or(0));
+            let Some((label, rest)) = suffix.split_at_checked(label_len) else {
                 break;
             };
-            self.out.extend_from_slice(head);
+            self.out.extend_from_slice(label);
             suffix = rest;
         }
-        if suffix.len() <= 1 {
+        let has_reached_root = suffix.len() <= 1;
+        if has_reached_root {
             self.out.push(0);
         }
+
         let has_written_labels = suffix.len() < name.len();
         if let Ok(start) = u16::try_from(start)
             && start < COMPRESSION_OFFSET_LIMIT
@@ -511,16 +538,17 @@ impl<'o, 'a> Writer<'o, 'a> {
 
     /// Returns the offset at which a name suffix already occurs in the reply.
     fn find_suffix(&self, suffix: &[u8]) -> Option<u16> {
-        self.names
-            .iter()
-            .take(self.name_count)
-            .find_map(|&(offset, written_name)| {
-                let skip = written_name.len().checked_sub(suffix.len())?;
-                let is_match = written_name.get(skip..)?.eq_ignore_ascii_case(suffix)
-                    && starts_label(written_name, skip);
-                let skip = u16::try_from(skip).ok()?;
-                is_match.then(|| offset + skip)
-            })
+        for &(name_offset, written_name) in self.names.iter().take(self.name_count) {
+            let Some(prefix_len) = written_name.len().checked_sub(suffix.len()) else {
+                continue;
+            };
+            let is_match = written_name[prefix_len..].eq_ignore_ascii_case(suffix)
+                && starts_label(written_name, prefix_len);
+            if is_match && let Ok(prefix_len) = u16::try_from(prefix_len) {
+                return Some(name_offset + prefix_len);
+            }
+        }
+        None
     }
 
     pub(crate) fn clear_flag(&mut self, flag: u16) {
@@ -547,27 +575,28 @@ impl<'o, 'a> Writer<'o, 'a> {
     /// Appends the OPT record, for which `new` and `with_cookie` have reserved space.
     fn put_opt(&mut self, edns: Edns<'_>, rcode: u16) {
         let [.., size_high, size_low] = MAX_UDP_REPLY.to_be_bytes();
-        let extended = (rcode >> 4).to_be_bytes()[1];
+        let [_, extended_rcode] = (rcode >> 4).to_be_bytes();
         let flags = if edns.dnssec_ok { DNSSEC_OK } else { 0 };
-        let cookie = self.cookie.zip(edns.cookie);
-        let length = if cookie.is_some() {
+        let cookies = self.cookie.zip(edns.cookie);
+        let rdata_len = if cookies.is_some() {
             COOKIE_OPTION_LEN as u8
         } else {
             0
         };
 
-        // Root owner, type OPT, UDP payload size, extended response code, version 0, flags and RDATA
-        // length.
-        self.out
-            .extend([0, 0, 41, size_high, size_low, extended, 0, flags, 0, 0, length]);
-        if let Some((server, cookie_option)) = cookie {
-            // Option code 10 (COOKIE) and the length of the option.
-            let option_len = (CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN) as u8;
-            self.out.extend([0, 10, 0, option_len]);
-            self.out.extend_from_slice(cookie_option.client);
-            self.out.extend_from_slice(&server);
+        self.out.push(0); // The owner, which is the root
+        self.out.extend([0, 41]); // TYPE
+        self.out.extend([size_high, size_low]); // UDP payload size
+        self.out.extend([extended_rcode, 0, flags, 0]); // The version is 0
+        self.out.extend([0, rdata_len]);
+        if let Some((server_cookie, client_option)) = cookies {
+            let data_len = (CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN) as u16;
+            self.out.extend(COOKIE_OPTION_CODE.to_be_bytes());
+            self.out.extend(data_len.to_be_bytes());
+            self.out.extend_from_slice(client_option.client);
+            self.out.extend_from_slice(&server_cookie);
         }
-        self.add_to_count(Section::Additional as usize, 1);
+        self.add_to_count(Section::Additional.count_offset(), 1);
     }
 }
 
@@ -599,7 +628,7 @@ pub(crate) fn write_empty_reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
 pub(crate) fn write_truncated(query: &[u8], out: &mut Vec<u8>) {
     write_empty_reply(query, rcode::NOERROR, out);
     if let Some(flags) = out.get_mut(FLAGS_OFFSET) {
-        let [tc, _] = Flags::TC.to_be_bytes();
-        *flags |= tc;
+        let [tc_bit, _] = Flags::TC.to_be_bytes();
+        *flags |= tc_bit;
     }
 }

@@ -105,7 +105,10 @@ impl DnsName {
         let mut rest: &[u8] = &self.0;
         std::iter::from_fn(move || {
             let length = usize::from(*rest.first()?);
-            let label = rest.get(1..=length).filter(|label| !label.is_empty())?;
+            if length == 0 {
+                return None;
+            }
+            let label = rest.get(1..=length)?;
             rest = rest.get(1 + length..)?;
             Some(label)
         })
@@ -153,9 +156,10 @@ pub(crate) fn parent(wire: &[u8]) -> Option<&[u8]> {
 /// Returns the "next closer" name (RFC 5155, 1.3): the ancestor of `name` that is one label longer than the
 /// closest encloser, which starts at byte offset `encloser`.
 pub(crate) fn next_closer(name: &[u8], encloser: usize) -> &[u8] {
+    let encloser_len = name.len() - encloser;
     let ancestors = std::iter::successors(Some(name), |name| parent(name));
-    let below = ancestors.take_while(|ancestor| ancestor.len() > name.len() - encloser);
-    below.last().unwrap_or(name)
+    let below_encloser = ancestors.take_while(|ancestor| ancestor.len() > encloser_len);
+    below_encloser.last().unwrap_or(name)
 }
 
 fn push_label(wire: &mut Vec<u8>, label: &[u8]) {
@@ -193,10 +197,10 @@ pub(crate) fn parse_to_wire(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameEr
         // Read one label. Its length byte is filled in afterwards.
         let start = wire.len();
         wire.push(0);
-        let is_relative = loop {
+        let ends_with_dot = loop {
             match bytes.next() {
-                None => break true,
-                Some(b'.') => break false,
+                None => break false,
+                Some(b'.') => break true,
                 Some(b'\\') => wire.push(unescape(&mut bytes)?),
                 Some(other) => wire.push(other),
             }
@@ -209,8 +213,10 @@ pub(crate) fn parse_to_wire(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameEr
         if wire.len() >= MAX_NAME {
             return Err(NameError::LongName);
         }
-        if bytes.len() == 0 {
-            wire.extend_from_slice(if is_relative { origin } else { &[0] });
+        let is_last_label = bytes.len() == 0;
+        if is_last_label {
+            let root: &[u8] = &[0];
+            wire.extend_from_slice(if ends_with_dot { root } else { origin });
             break;
         }
     }
@@ -224,7 +230,9 @@ pub(crate) fn parse_to_wire(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameEr
 pub(crate) fn to_text(wire: &[u8]) -> String {
     let mut text = String::new();
     let mut rest = wire;
-    while let Some((&length, after_length)) = rest.split_first().filter(|(length, _)| **length > 0) {
+    while let Some((&length, after_length)) = rest.split_first()
+        && length > 0
+    {
         let Some((label, next)) = after_length.split_at_checked(length.into()) else {
             break;
         };
@@ -243,6 +251,7 @@ pub(crate) fn to_text(wire: &[u8]) -> String {
     text
 }
 
+/// Decodes the part of an escape after the backslash: one character, or a byte as three decimal digits.
 fn unescape(bytes: &mut std::str::Bytes<'_>) -> Result<u8, NameError> {
     let first = bytes.next().ok_or(NameError::BadEscape)?;
     if !first.is_ascii_digit() {

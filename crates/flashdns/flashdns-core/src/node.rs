@@ -5,14 +5,27 @@
 //!   name's length u8 | flags u8 | record sets u16 | children u32 | name | set*
 //!   set:  type u16 | time to live u32 | records u16 | bytes u16 | (length u16 | data)*
 //! ```
-//! Numbers are big-endian. A row is self-delimiting, so a shard stores rows back to back.
+//! Numbers are big-endian. A row is self-delimiting, so rows can be stored back to back.
 
 use crate::rr::{RrSet, Rtype};
 
 const ROW_HEADER_LEN: usize = 8;
 const SET_HEADER_LEN: usize = 10;
+/// Size of the length field in front of each record's RDATA.
+const RDATA_PREFIX_LEN: usize = 2;
+
+// Offsets in the header of a row.
+const FLAGS_OFFSET: usize = 1;
 const SET_COUNT_OFFSET: usize = 2;
 const CHILDREN_OFFSET: usize = 4;
+
+// Offsets in the header of a set.
+const TYPE_OFFSET: usize = 0;
+const TTL_OFFSET: usize = 2;
+const RECORD_COUNT_OFFSET: usize = 6;
+const DATA_LEN_OFFSET: usize = 8;
+
+// The flags of a row.
 const HAS_SOA: u8 = 1;
 const HAS_NS: u8 = 2;
 const HAS_DNAME: u8 = 4;
@@ -66,29 +79,36 @@ pub(crate) fn write(out: &mut Vec<u8>, name: &[u8], children: u32, sets: &[RrSet
     out.extend(children.to_be_bytes());
     out.extend_from_slice(name);
     for set in sets {
-        // RrSet's limit of 60000 bytes keeps all three numbers below 2^16.
-        let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX);
-        let bytes: usize = set.rdatas().iter().map(|rdata| rdata.len() + 2).sum();
+        // A record set has at most 60 000 bytes, so its record count and its lengths fit into 16 bits.
+        let to_u16 = |number: usize| u16::try_from(number).unwrap_or(u16::MAX);
+        let data_len = set_data_len(set);
         assert!(
-            u16::try_from(bytes).is_ok(),
+            u16::try_from(data_len).is_ok(),
             "a record set is larger than its limit"
         );
         out.extend(set.rtype().0.to_be_bytes());
         out.extend(set.ttl_s().to_be_bytes());
-        out.extend(length(set.rdatas().len()).to_be_bytes());
-        out.extend(length(bytes).to_be_bytes());
+        out.extend(to_u16(set.rdatas().len()).to_be_bytes());
+        out.extend(to_u16(data_len).to_be_bytes());
         for rdata in set.rdatas() {
-            out.extend(length(rdata.len()).to_be_bytes());
+            out.extend(to_u16(rdata.len()).to_be_bytes());
             out.extend_from_slice(rdata);
         }
     }
     true
 }
 
+/// Returns the encoded length of a set without its header.
+fn set_data_len(set: &RrSet) -> usize {
+    set.rdatas()
+        .iter()
+        .map(|rdata| RDATA_PREFIX_LEN + rdata.len())
+        .sum()
+}
+
 /// Returns an upper bound on the number of bytes that [`write`] appends.
 pub(crate) fn size(name: &[u8], sets: &[RrSet]) -> usize {
-    let set_size =
-        |set: &RrSet| SET_HEADER_LEN + set.rdatas().iter().map(|rdata| rdata.len() + 2).sum::<usize>();
+    let set_size = |set: &RrSet| SET_HEADER_LEN + set_data_len(set);
     ROW_HEADER_LEN + name.len() + sets.iter().map(set_size).sum::<usize>()
 }
 
@@ -130,7 +150,7 @@ impl<'a> Node<'a> {
     }
 
     fn has(self, flag: u8) -> bool {
-        self.0.get(1).is_some_and(|flags| flags & flag != 0)
+        self.0.get(FLAGS_OFFSET).is_some_and(|flags| flags & flag != 0)
     }
 
     /// Whether this name is a zone apex.
@@ -200,13 +220,13 @@ impl<'a> Iterator for Sets<'a> {
     fn next(&mut self) -> Option<Set<'a>> {
         self.remaining = self.remaining.checked_sub(1)?;
         let (header, tail) = self.rest.split_at_checked(SET_HEADER_LEN)?;
-        let bytes = usize::from(u16_at(header, 8)?);
-        let (data, rest) = tail.split_at_checked(bytes)?;
+        let data_len = usize::from(u16_at(header, DATA_LEN_OFFSET)?);
+        let (data, rest) = tail.split_at_checked(data_len)?;
         self.rest = rest;
         Some(Set {
-            rtype: Rtype(u16_at(header, 0)?),
-            ttl_s: u32_at(header, 2)?,
-            record_count: u16_at(header, 6)?,
+            rtype: Rtype(u16_at(header, TYPE_OFFSET)?),
+            ttl_s: u32_at(header, TTL_OFFSET)?,
+            record_count: u16_at(header, RECORD_COUNT_OFFSET)?,
             data,
         })
     }
@@ -218,7 +238,7 @@ impl<'a> Set<'a> {
         let mut rest = self.data;
         std::iter::from_fn(move || {
             let length = usize::from(u16_at(rest, 0)?);
-            let (rdata, tail) = rest.get(2..)?.split_at_checked(length)?;
+            let (rdata, tail) = rest.get(RDATA_PREFIX_LEN..)?.split_at_checked(length)?;
             rest = tail;
             Some(rdata)
         })
@@ -226,6 +246,7 @@ impl<'a> Set<'a> {
 
     /// Returns the approximate size of the set in a reply, in bytes.
     pub(crate) fn approx_wire_size(self) -> usize {
+        // `data` has each record's length and RDATA. A reply adds a compressed owner, type, class and TTL.
         self.data.len() + 10 * usize::from(self.record_count)
     }
 
@@ -249,12 +270,13 @@ mod tests {
         let mut row = Vec::new();
         assert!(write(&mut row, b"\x01x\0", 7, &sets));
         assert_eq!(row.len(), size(b"\x01x\0", &sets));
-        row.extend(b"what stands behind");
+        let trailing_bytes = b"what stands behind";
+        row.extend(trailing_bytes);
         set_children(&mut row, 9);
         let node = Node::from_row(&row);
         assert_eq!(node.name(), &b"\x01x\0"[..]);
         assert_eq!(node.children(), 9);
-        assert_eq!(node.len(), row.len() - 18);
+        assert_eq!(node.len(), row.len() - trailing_bytes.len());
         assert!(node.has_ns());
         assert!(!node.is_apex());
         assert!(!node.has_dname());

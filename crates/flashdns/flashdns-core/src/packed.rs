@@ -1,4 +1,4 @@
-//! Packed encodings of names and their records, as concatenated rows of the name tree.
+//! Packed encodings of names and their records. Each name is one row, in the format of [`crate::node`].
 //!
 //! A secondary zone is stored on disk in this form, with the apex first. Loading it takes a fraction of the
 //! time and memory of a zone transfer.
@@ -32,13 +32,18 @@ impl NameRows {
 
     /// Appends a name. `sets` must have at most one set per type.
     pub(crate) fn push(&mut self, name: &DnsName, sets: &[RrSet]) {
-        let fits = node::write(&mut self.0, name.wire(), 0, sets);
+        let child_count = 0;
+        let fits = node::write(&mut self.0, name.wire(), child_count, sets);
+        // There are no more sets than 16-bit types, so their number fits into the row's header.
         assert!(fits, "a row counts as many sets as there are types");
     }
 
     /// Iterates over the names in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (DnsName, Vec<RrSet>)> {
-        node::rows(&self.0).filter_map(|row| Some((DnsName::from_wire(row.name()).ok()?, row.to_sets())))
+        node::rows(&self.0).filter_map(|row| {
+            let name = DnsName::from_wire(row.name()).ok()?;
+            Some((name, row.to_sets()))
+        })
     }
 }
 
@@ -78,15 +83,14 @@ impl ZoneRows {
     #[must_use]
     pub fn from_snapshot(snapshot: &Snapshot, apex: &DnsName) -> Option<Self> {
         let apex_node = snapshot.node(apex.wire())?;
-        let is_below = |node: &Node<'_>| {
+        let has_records_below_apex = |node: &Node<'_>| {
             let name = node.name();
-            let start = name.len().saturating_sub(apex.wire().len());
-            start > 0
-                && name.ends_with(apex.wire())
-                && starts_label(name, start)
-                && node.sets().next().is_some()
+            let apex_offset = name.len().saturating_sub(apex.wire().len());
+            let is_below_apex =
+                apex_offset > 0 && name.ends_with(apex.wire()) && starts_label(name, apex_offset);
+            is_below_apex && node.sets().next().is_some()
         };
-        let rows = || std::iter::once(apex_node).chain(snapshot.nodes().filter(is_below));
+        let rows = || std::iter::once(apex_node).chain(snapshot.nodes().filter(has_records_below_apex));
         let mut bytes = Vec::with_capacity(rows().map(Node::len).sum());
         for node in rows() {
             bytes.extend_from_slice(node.row());
@@ -97,7 +101,8 @@ impl ZoneRows {
     /// Wraps bytes that [`ZoneRows::bytes`] returned. Returns `None` if the first row has no SOA.
     #[must_use]
     pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
-        let soa = node::rows(&bytes).next()?.set(Rtype::SOA)?.to_owned()?;
+        let apex_row = node::rows(&bytes).next()?;
+        let soa = apex_row.set(Rtype::SOA)?.to_owned()?;
         Some(Self { soa, bytes })
     }
 

@@ -16,8 +16,8 @@ use crate::{
 const MIN_NAMES: usize = 4096;
 
 impl Snapshot {
-    /// Loads the memory that the first [`PREFETCH_BATCH_SIZE`] queries will need into the CPU cache. It has no effect on
-    /// the responses.
+    /// Loads the memory that the first [`PREFETCH_BATCH_SIZE`] queries will need into the CPU cache. It has
+    /// no effect on the responses.
     pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
         let mut queries = queries.peekable();
         let Some(first) = queries.next() else {
@@ -28,8 +28,8 @@ impl Snapshot {
             return;
         }
 
-        // The clients are not known here, so assume ones that are neither a tenant's VM nor recursive. A wrong
-        // guess only wastes a prefetch.
+        // The clients are not known here. Assume that they are not VMs of a tenant and do not use this server
+        // as their resolver. A wrong guess only wastes a prefetch.
         let guest = None;
         let is_recursive = false;
         let viewer = Viewer::new(guest, is_recursive);
@@ -46,6 +46,8 @@ impl Snapshot {
             };
             name.copy_from_slice(question.name);
             name.make_ascii_lowercase();
+
+            // A primary or secondary zone has a tree of its own. All other names are in this tree.
             let zone = self
                 .primaries
                 .as_ref()
@@ -56,7 +58,8 @@ impl Snapshot {
             }
         }
 
-        // The XOR and `black_box` only keep the compiler from removing the loads.
+        // Load all slots, and then all records. The XOR and `black_box` only keep the compiler from removing
+        // the loads.
         let locations = || locations.iter().flatten();
         black_box(locations().fold(0, |sum, (shard, tag)| sum ^ shard.touch_slot(*tag)));
         black_box(locations().fold(0, |sum, (shard, tag)| sum ^ shard.touch_row(*tag)));

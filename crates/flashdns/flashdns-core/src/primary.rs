@@ -1,7 +1,9 @@
 //! The index of zones that have their own tree, and the choice of the tree that answers a query.
 //!
-//! Each primary and secondary zone has its own tree, so zones nest without mixing their records, and zones of the same name can
-//! exist for different tenants. The cluster's built-in zones share the main tree.
+//! Each primary and secondary zone has its own tree, so zones nest without mixing their records, and zones of
+//! the same name can exist for different tenants. "Primary" in the names below covers both kinds. The
+//! cluster's built-in zones share the main tree, which is the `Snapshot` that holds this index.
+//!
 //! A guest is a tenant's VM that sends a query.
 
 use std::sync::Arc;
@@ -30,13 +32,14 @@ pub enum Audience {
 #[derive(Debug)]
 pub struct Primary {
     pub apex: DnsName,
-    /// The [`Guest::zone`] of the owner's guests.
+    /// The tenant that owns the zone, identified by the name that its guests have in [`Guest::zone`].
     pub owner: DnsName,
     /// Which other clients see the zone.
     pub audience: Audience,
     pub tree: Snapshot,
 }
 
+/// Maps an apex in wire form to all zones of that name.
 type ByApex = imbl::GenericHashMap<
     Arc<[u8]>,
     Arc<[Arc<Primary>]>,
@@ -48,7 +51,8 @@ type ByApex = imbl::GenericHashMap<
 #[derive(Clone, Debug)]
 pub struct Primaries {
     by_apex: ByApex,
-    /// The lengths that apex names have had. A lookup skips suffixes of other lengths without hashing them.
+    /// The length of every apex that was ever added. A lookup skips suffixes of other lengths without hashing
+    /// them.
     lengths: NameLengthSet,
 }
 
@@ -71,10 +75,12 @@ pub(crate) struct Viewer<'a> {
 
 impl<'a> Viewer<'a> {
     pub(crate) fn new(guest: Option<&'a Guest>, is_recursive: bool) -> Self {
-        let audience = match (guest, is_recursive) {
-            (Some(_), _) => Audience::Everyone,
-            (None, true) => Audience::Recursive,
-            (None, false) => Audience::Direct,
+        let audience = if guest.is_some() {
+            Audience::Everyone
+        } else if is_recursive {
+            Audience::Recursive
+        } else {
+            Audience::Direct
         };
         Self { guest, audience }
     }
@@ -102,8 +108,10 @@ impl Primaries {
     /// Returns the closest visible zone at or above a lower-case name.
     pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
         suffixes(name)
-            .filter(|apex| self.lengths.may_contain(apex))
-            .find_map(|apex| self.by_apex.get(apex)?.iter().find(|zone| viewer.can_see(zone)))
+            .filter(|suffix| self.lengths.may_contain(suffix))
+            .filter_map(|suffix| self.by_apex.get(suffix))
+            .flat_map(|zones| zones.iter())
+            .find(|zone| viewer.can_see(zone))
             .map(Arc::as_ref)
     }
 }
@@ -125,15 +133,15 @@ impl Snapshot {
     /// Whether a client that uses this server as its resolver gets `name` from a primary zone.
     #[must_use]
     pub fn resolves_in_primary(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
-        let is_ds = false;
+        let is_ds_query = false;
         let is_recursive = true;
-        self.primary_for(name.wire(), is_ds, Viewer::new(guest, is_recursive))
+        self.primary_for(name.wire(), is_ds_query, Viewer::new(guest, is_recursive))
             .is_some()
     }
 
     /// Returns the primary zone that answers for a name, or `None` if the main tree does. A DS record belongs
     /// to the parent zone, if that is served here (RFC 4035, 3.1.4.1).
-    pub(crate) fn primary_for(&self, name: &[u8], is_ds: bool, viewer: Viewer<'_>) -> Option<&Primary> {
+    pub(crate) fn primary_for(&self, name: &[u8], is_ds_query: bool, viewer: Viewer<'_>) -> Option<&Primary> {
         let primaries = self.primaries.as_deref()?;
         let mut buffer = [0; MAX_NAME];
         let lower = buffer.get_mut(..name.len())?;
@@ -141,30 +149,27 @@ impl Snapshot {
         lower.make_ascii_lowercase();
         let lower = &*lower;
 
-        // Whether a zone of the main tree contains `name`. Of two such zones, the longer apex is the closer one.
-        let has_main_apex = |name: &[u8], min_apex_len: usize| {
-            suffixes(name)
-                .take_while(|apex| apex.len() >= min_apex_len)
-                .any(|apex| self.has_apex(apex))
-        };
-        let is_served = |name: &[u8]| primaries.closest(name, viewer).is_some() || has_main_apex(name, 0);
+        // A DS query is looked up by the parent name, if some zone here serves that name.
+        let is_served =
+            |name: &[u8]| primaries.closest(name, viewer).is_some() || self.has_apex_at_or_above(name, 0);
         let lookup_name = match parent(lower) {
-            Some(parent_name) if is_ds && is_served(parent_name) => parent_name,
+            Some(parent_name) if is_ds_query && is_served(parent_name) => parent_name,
             _ => lower,
         };
         let primary = primaries.closest(lookup_name, viewer)?;
 
-        // A closer zone in the main tree wins. So does one with the same apex, unless the primary zone is
-        // private.
+        // A built-in zone wins if it is closer to the name, that is, if its apex is longer. With the same
+        // apex, the built-in zone also wins, unless the primary zone is private to its owner.
         let apex_len = primary.apex.wire().len();
-        let min_main_apex_len = if primary.audience == Audience::Owner {
+        let min_built_in_apex_len = if primary.audience == Audience::Owner {
             apex_len + 1
         } else {
             apex_len
         };
-        if has_main_apex(lookup_name, min_main_apex_len) {
+        if self.has_apex_at_or_above(lookup_name, min_built_in_apex_len) {
             return None;
         }
+
         // The names of a guest's private network are in the main tree, and override every zone.
         if let Some(guest) = viewer.guest
             && self.private_node(guest.network, lower).is_some()
@@ -172,5 +177,12 @@ impl Snapshot {
             return None;
         }
         Some(primary)
+    }
+
+    /// Whether `name` is in a zone of this tree whose apex has at least `min_apex_len` bytes.
+    fn has_apex_at_or_above(&self, name: &[u8], min_apex_len: usize) -> bool {
+        suffixes(name)
+            .take_while(|suffix| suffix.len() >= min_apex_len)
+            .any(|suffix| self.has_apex(suffix))
     }
 }

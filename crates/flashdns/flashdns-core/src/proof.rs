@@ -1,7 +1,9 @@
 //! The DNSSEC parts of a response: signatures and proofs of nonexistence.
 //!
-//! A step is the lookup of one name in a CNAME chain. A denial chain is a zone's complete list of NSEC or NSEC3
-//! records. Where none is available, the proof is generated and signed for each query.
+//! A step is the lookup of one name in a CNAME chain. A denial chain is a zone's complete list of NSEC or
+//! NSEC3 records. If a zone has no denial chain to serve, the proof is generated and signed for each query.
+//!
+//! An ALIAS is a pseudo-record that is served as the A and AAAA records of its target.
 
 use super::answer::{AnswerError, ChainStep, Responder};
 use crate::{
@@ -51,6 +53,7 @@ pub(crate) enum ZonePosition {
 /// Returns the NSEC types of a name as seen from the zone that answers. `denied` is excluded from the types
 /// that an ALIAS implies.
 fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
+    // `parent_side` means that the parent zone answers a DS query for the apex of its child.
     let position = if step.parent_side || step.walk.cut.is_some() {
         ZonePosition::Cut
     } else if node.ptr_eq(step.zone) {
@@ -111,7 +114,10 @@ impl<'a> Responder<'_, 'a> {
 
     /// Whether the zone uses compact denial, which proves a nonexistent name as a name without types.
     pub(crate) fn denies_compactly(&self, step: &ChainStep<'a>) -> bool {
-        matches!(self.signature_source(step), Some(Signing::Online(zone)) if *zone.denial() == Denial::Compact)
+        match self.signature_source(step) {
+            Some(Signing::Online(zone)) => *zone.denial() == Denial::Compact,
+            Some(Signing::Stored(_)) | None => false,
+        }
     }
 
     /// Whether the query needs DNSSEC records that the zone cannot produce now.
@@ -181,7 +187,8 @@ impl<'a> Responder<'_, 'a> {
         let Some(rdata) = set.rdatas().next() else {
             return Ok(());
         };
-        // Guests see a constant serial, because the real one would reveal other tenants' activity.
+        // The VMs of tenants (guests) see a constant serial, because the real serial would reveal other
+        // tenants' activity.
         let serial = match self.guest {
             Some(_) => 1,
             None => self.snapshot.serial_at(step.zone.name()),
@@ -195,17 +202,20 @@ impl<'a> Responder<'_, 'a> {
             Some(Signing::Stored(_)) => return self.put_stored_signatures(section, owner, Rtype::SOA, ttl_s),
             Some(Signing::Online(zone)) => zone,
         };
-        let mut data = rdata.to_vec();
-        // The serial is the first of the five 32-bit numbers at the end of the RDATA.
-        let serial_offset = data.len().saturating_sub(SOA_NUMBERS_LEN);
-        if let Some(field) = data.get_mut(serial_offset..serial_offset + 4) {
+
+        // The signature must cover the SOA as it is served. The serial is the first of the five 32-bit
+        // numbers at the end of the RDATA.
+        let mut served_rdata = rdata.to_vec();
+        let serial_offset = served_rdata.len().saturating_sub(SOA_NUMBERS_LEN);
+        if let Some(field) = served_rdata.get_mut(serial_offset..serial_offset + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
         }
-        if let Some(node) = self.precomputed_for_soa(zone, set.ttl_s, &data) {
+        // The signature is made for the stored TTL, `set.ttl_s`, even if the reply has another TTL.
+        if let Some(node) = self.precomputed_for_soa(zone, set.ttl_s, &served_rdata) {
             return self.put_signatures_of(section, owner, node, Rtype::SOA, ttl_s);
         }
-        let data = std::iter::once(&data[..]);
-        let signatures = zone.signatures(owner, Rtype::SOA, set.ttl_s, data, self.now_s)?;
+        let rdatas = std::iter::once(&served_rdata[..]);
+        let signatures = zone.signatures(owner, Rtype::SOA, set.ttl_s, rdatas, self.now_s)?;
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
@@ -248,14 +258,21 @@ impl<'a> Responder<'_, 'a> {
         let Some(signing) = self.signature_source(step) else {
             return Ok(());
         };
-        // The precomputed chain is not used for an ALIAS, because it lists the types that the target had when
-        // it was last resolved.
-        let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
-        let zone = match (signing, self.denial_chain(signing)) {
-            (Signing::Stored(chain), _) => return self.put_chain_denial((chain, self.snapshot), step),
-            (Signing::Online(_), Some(links)) if !has_alias => return self.put_chain_denial(links, step),
-            (Signing::Online(zone), _) => zone,
+        let zone = match signing {
+            Signing::Stored(chain) => return self.put_chain_denial((chain, self.snapshot), step),
+            Signing::Online(zone) => zone,
         };
+
+        // The precomputed chain is not used for an ALIAS, because the chain lists the address types that the
+        // target had when it was last resolved.
+        let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
+        if let Some(chain) = self.denial_chain(signing)
+            && !has_alias
+        {
+            return self.put_chain_denial(chain, step);
+        }
+
+        // Generate the proof for this query.
         let types = match node {
             Some(node) => nsec_types_for_step(step, node, self.question.rtype),
             None if *zone.denial() != Denial::Compact => return self.put_covering_proof(step, zone),
@@ -266,6 +283,7 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Writes the DS set of a zone cut, or the proof that there is none, which makes the delegation insecure.
+    /// The name of the cut starts at byte `owner_offset` of the step's name.
     pub(crate) fn put_ds_or_denial(
         &mut self,
         step: &ChainStep<'a>,
@@ -292,8 +310,8 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    /// Answers NSEC and RRSIG queries, whose records are generated by signing. Returns `None` for other
-    /// queries.
+    /// Answers NSEC and RRSIG queries, whose records are generated by signing. Returns `None` if there is
+    /// nothing to generate, so that the caller answers the query from the stored records.
     pub(crate) fn answer_dnssec_query(
         &mut self,
         step: &ChainStep<'a>,
@@ -302,7 +320,8 @@ impl<'a> Responder<'_, 'a> {
         let zone = self.signed_zone(step)?;
         match self.question.rtype {
             Rtype::NSEC if !matches!(zone.denial(), Denial::Nsec3(_)) => {
-                let types = nsec_types_for_step(step, node, Rtype::NSEC);
+                let denied_type = Rtype::NSEC; // Keeps both address types of an ALIAS
+                let types = nsec_types_for_step(step, node, denied_type);
                 Some(self.put_nsec(Section::Answer, step, WHOLE_NAME, types, zone))
             }
             // As with ANY, return the signatures of only one set (RFC 8482, 4.1).

@@ -61,6 +61,30 @@ pub(crate) struct RdataSyntaxError {
     pub(crate) reason: String,
 }
 
+impl RdataSyntaxError {
+    /// Reports that the token at `index` does not fit, or that it is missing if `token` is `None`.
+    fn unexpected(token: Option<&Token<'_>>, index: usize, hint: &str) -> Self {
+        match token {
+            Some(token) => Self {
+                token: Some(index),
+                reason: format!("unexpected `{:.40}`: {hint}", token.raw),
+            },
+            None => Self {
+                token: None,
+                reason: hint.to_owned(),
+            },
+        }
+    }
+}
+
+/// The reason why one field cannot be parsed.
+enum FieldError {
+    /// The token does not have the field's syntax. The caller reports this with the type's hint.
+    Unexpected,
+    /// An error with a more specific message than the type's hint.
+    Specific(String),
+}
+
 /// The syntax of one RDATA field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Field {
@@ -288,32 +312,28 @@ pub(crate) fn parse(
         token: Some(0),
         reason,
     };
-    let wire = match (tokens, field_layout(rtype)) {
-        (
-            [
-                Token {
-                    raw: "\\#",
-                    is_quoted: false,
-                    ..
-                },
-                length,
-                hex @ ..,
-            ],
-            _,
-        ) => parse_generic(length, hex).ok_or_else(|| error_at_start(GENERIC_SYNTAX_HINT.to_owned()))?,
-        (tokens, _) if rtype == LOC => loc::parse(tokens).map_err(|at| RdataSyntaxError {
-            token: (at < tokens.len()).then_some(at),
-            reason: match tokens.get(at) {
-                Some(token) => format!("unexpected `{:.40}`: {}", token.raw, loc::HINT),
-                None => loc::HINT.to_owned(),
-            },
-        })?,
-        (tokens, Some((fields, hint))) => parse_fields(fields, hint, tokens, names)?,
-        (_, None) => return Err(error_at_start(GENERIC_SYNTAX_HINT.to_owned())),
+    let wire = if let [marker, length, hex @ ..] = tokens
+        && is_generic_marker(marker)
+    {
+        parse_generic(length, hex).ok_or_else(|| error_at_start(GENERIC_SYNTAX_HINT.to_owned()))?
+    } else if rtype == LOC {
+        loc::parse(tokens)
+            .map_err(|index| RdataSyntaxError::unexpected(tokens.get(index), index, loc::HINT))?
+    } else if let Some((fields, hint)) = field_layout(rtype) {
+        parse_fields(fields, hint, tokens, names)?
+    } else {
+        return Err(error_at_start(GENERIC_SYNTAX_HINT.to_owned()));
     };
-    // This also validates RDATA that was given in the generic hexadecimal format.
-    RrSet::new(rtype, 0, vec![wire.clone().into()]).map_err(|error| error_at_start(error.to_string()))?;
+
+    // Building a set validates the RDATA, which matters most for the generic format.
+    let ttl_s = 0;
+    RrSet::new(rtype, ttl_s, vec![wire.clone().into()]).map_err(|error| error_at_start(error.to_string()))?;
     Ok(wire)
+}
+
+/// Whether a token is the `\#` that starts the generic format.
+fn is_generic_marker(token: &Token<'_>) -> bool {
+    token.raw == "\\#" && !token.is_quoted
 }
 
 /// Parses the generic format of RFC 3597: a length followed by hexadecimal digits.
@@ -340,14 +360,14 @@ fn decode_hex(digits: &[u8]) -> Option<Vec<u8>> {
             .to_digit(16)
             .and_then(|value| u8::try_from(value).ok())
     };
-    let pair = |pair: &[u8]| match pair {
+    let decode_pair = |pair: &[u8]| match pair {
         [high, low] => Some(value(*high)? << 4 | value(*low)?),
         _ => None,
     };
-    digits.chunks(2).map(pair).collect()
+    digits.chunks(2).map(decode_pair).collect()
 }
 
-/// Parses `tokens` as the given sequence of fields.
+/// Parses `tokens` as the given sequence of fields. Each field consumes tokens from the front of `tokens`.
 fn parse_fields(
     fields: &[Field],
     hint: &str,
@@ -355,54 +375,50 @@ fn parse_fields(
     names: NameSyntax<'_>,
 ) -> Result<Vec<u8>, RdataSyntaxError> {
     let mut wire = Vec::new();
-    let count = tokens.len();
+    let token_count = tokens.len();
     for field in fields {
-        let token_index = count - tokens.len();
+        let token_index = token_count - tokens.len();
+        let unexpected = |token: Option<&Token<'_>>| RdataSyntaxError::unexpected(token, token_index, hint);
+
+        // The parameters are always the last field, and take all remaining tokens.
         if *field == Params {
-            let params =
-                svcb::parse(std::mem::take(&mut tokens)).map_err(|(at, reason)| RdataSyntaxError {
-                    token: Some(token_index + at),
-                    reason,
-                })?;
+            let params = svcb::parse(tokens).map_err(|(index, reason)| RdataSyntaxError {
+                token: Some(token_index + index),
+                reason,
+            })?;
             wire.extend(params);
-            break;
+            return Ok(wire);
         }
         if let Other(special) = field {
             let first = tokens.first();
-            special
-                .parse(&mut tokens, names, &mut wire)
-                .ok_or_else(|| RdataSyntaxError {
-                    token: first.is_some().then_some(token_index),
-                    reason: match first {
-                        Some(first) => format!("unexpected `{:.40}`: {hint}", first.raw),
-                        None => hint.to_owned(),
-                    },
-                })?;
+            if special.parse(&mut tokens, names, &mut wire).is_none() {
+                return Err(unexpected(first));
+            }
             continue;
         }
-        let Some((first, remaining)) = tokens.split_first() else {
-            return Err(RdataSyntaxError {
-                token: None,
-                reason: hint.to_owned(),
-            });
+
+        let Some(first) = tokens.first() else {
+            return Err(unexpected(None));
         };
-        let field_tokens: &[Token<'_>] = match field {
-            Texts | Hex | Base64 => std::mem::take(&mut tokens),
-            _ => {
-                tokens = remaining;
-                std::slice::from_ref(first)
-            }
+        let field_token_count = match field {
+            Texts | Hex | Base64 => tokens.len(),
+            _ => 1,
         };
-        put_field(*field, first, field_tokens, names, &mut wire).map_err(|reason| RdataSyntaxError {
-            token: Some(token_index),
-            reason: reason.unwrap_or_else(|| format!("unexpected `{:.40}`: {hint}", first.raw)),
+        let (field_tokens, remaining) = tokens.split_at(field_token_count);
+        tokens = remaining;
+        put_field(*field, first, field_tokens, names, &mut wire).map_err(|error| match error {
+            FieldError::Unexpected => unexpected(Some(first)),
+            FieldError::Specific(reason) => RdataSyntaxError {
+                token: Some(token_index),
+                reason,
+            },
         })?;
     }
     if tokens.is_empty() {
         return Ok(wire);
     }
     Err(RdataSyntaxError {
-        token: Some(count - tokens.len()),
+        token: Some(token_count - tokens.len()),
         reason: format!("too many fields for this type: {hint}"),
     })
 }
@@ -413,49 +429,55 @@ fn parse_decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
     if is_digits { text.parse().ok() } else { None }
 }
 
-/// Parses one field and appends it to `wire`. The error has a message if there is a more specific one than
-/// the type's hint.
+/// Parses one field and appends it to `wire`. `first` is the first of `field_tokens`, and for most fields the
+/// only one.
 fn put_field(
     field: Field,
     first: &Token<'_>,
     field_tokens: &[Token<'_>],
     names: NameSyntax<'_>,
     wire: &mut Vec<u8>,
-) -> Result<(), Option<String>> {
+) -> Result<(), FieldError> {
+    use FieldError::{Specific, Unexpected};
+
     if field_tokens.iter().any(|token| token.is_pair) {
-        return Err(Some("there is no space before an opening quote".to_owned()));
+        return Err(Specific("there is no space before an opening quote".to_owned()));
     }
     match field {
-        Name => wire.extend(names.read(first)?),
-        U8 => wire.push(parse_decimal(first.raw).ok_or(None)?),
-        U16 => wire.extend(parse_decimal::<u16>(first.raw).ok_or(None)?.to_be_bytes()),
-        U32 => wire.extend(parse_decimal::<u32>(first.raw).ok_or(None)?.to_be_bytes()),
-        Period => wire.extend(parse_duration(first.raw).ok_or(None)?.to_be_bytes()),
-        V4 => wire.extend(first.raw.parse::<Ipv4Addr>().map_err(|_| None)?.octets()),
-        V6 => wire.extend(first.raw.parse::<Ipv6Addr>().map_err(|_| None)?.octets()),
-        Tag if first.raw.is_empty() || !first.raw.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
-            return Err(None);
-        }
+        Name => wire.extend(names.read(first).map_err(Specific)?),
+        U8 => wire.push(parse_decimal(first.raw).ok_or(Unexpected)?),
+        U16 => wire.extend(parse_decimal::<u16>(first.raw).ok_or(Unexpected)?.to_be_bytes()),
+        U32 => wire.extend(parse_decimal::<u32>(first.raw).ok_or(Unexpected)?.to_be_bytes()),
+        Period => wire.extend(parse_duration(first.raw).ok_or(Unexpected)?.to_be_bytes()),
+        V4 => wire.extend(first.raw.parse::<Ipv4Addr>().map_err(|_| Unexpected)?.octets()),
+        V6 => wire.extend(first.raw.parse::<Ipv6Addr>().map_err(|_| Unexpected)?.octets()),
+        Tag if !is_valid_tag(first.raw.as_bytes()) => return Err(Unexpected),
         Text | Tag => {
-            put_string(&first.bytes, wire).ok_or_else(|| "a string has at most 255 bytes".to_owned())?
+            let too_long = || Specific("a string has at most 255 bytes".to_owned());
+            put_string(&first.bytes, wire).ok_or_else(too_long)?;
         }
         Texts => {
             for token in field_tokens {
+                // An empty string has no chunks, but still needs its length byte.
                 if token.bytes.is_empty() {
                     wire.push(0);
                 }
                 for string in token.bytes.chunks(u8::MAX.into()) {
-                    put_string(string, wire).ok_or(None)?;
+                    put_string(string, wire).ok_or(Unexpected)?;
                 }
             }
         }
         Rest => wire.extend(&first.bytes),
-        Hex => wire.extend(parse_hex_tokens(field_tokens).ok_or(None)?),
+        Hex => wire.extend(parse_hex_tokens(field_tokens).ok_or(Unexpected)?),
+        Base64 => wire.extend(decode_base64(&concat_tokens(field_tokens)).ok_or(Unexpected)?),
         // These are handled by `parse_fields`.
         Params | Other(_) => {}
-        Base64 => wire.extend(decode_base64(&concat_tokens(field_tokens)).ok_or(None)?),
     }
     Ok(())
+}
+
+fn is_valid_tag(tag: &[u8]) -> bool {
+    !tag.is_empty() && tag.iter().all(u8::is_ascii_alphanumeric)
 }
 
 /// Appends `bytes` with a length prefix. Returns `None` if there are more than 255.
@@ -467,15 +489,19 @@ fn put_string(bytes: &[u8], wire: &mut Vec<u8>) -> Option<()> {
 
 /// Parses a duration in seconds: a plain number, or numbers with the units `w d h m s`, as in `1h30m`.
 pub(crate) fn parse_duration(text: &str) -> Option<u32> {
-    let mut total = 0_u32;
+    if text.is_empty() {
+        return None;
+    }
+    let mut total_s = 0_u32;
+    // The digits that have been read since the last unit.
     let mut number = None;
     for byte in text.bytes() {
-        let unit = match byte.to_ascii_lowercase() {
-            digit @ b'0'..=b'9' => {
-                let value: u32 = number.unwrap_or(0);
-                number = Some(value.checked_mul(10)?.checked_add(u32::from(digit - b'0'))?);
-                continue;
-            }
+        if byte.is_ascii_digit() {
+            let value: u32 = number.unwrap_or(0);
+            number = Some(value.checked_mul(10)?.checked_add(u32::from(byte - b'0'))?);
+            continue;
+        }
+        let unit_s = match byte.to_ascii_lowercase() {
             b's' => 1,
             b'm' => 60,
             b'h' => 3600,
@@ -483,24 +509,25 @@ pub(crate) fn parse_duration(text: &str) -> Option<u32> {
             b'w' => 604_800,
             _ => return None,
         };
-        total = total.checked_add(number.take()?.checked_mul(unit)?)?;
+        let count: u32 = number.take()?;
+        total_s = total_s.checked_add(count.checked_mul(unit_s)?)?;
     }
-    match number {
-        Some(seconds) => total.checked_add(seconds),
-        None => (!text.is_empty()).then_some(total),
-    }
+    // A final number without a unit is in seconds.
+    total_s.checked_add(number.unwrap_or(0))
 }
 
 const BASE64_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 pub(crate) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() / 4 * 3);
-    let groups = text.chunks(4).len();
+    let group_count = text.len().div_ceil(4);
     for (index, group) in text.chunks(4).enumerate() {
         let padding = group.iter().rev().take_while(|byte| **byte == b'=').count();
-        if group.len() != 4 || padding > 2 || (padding > 0 && index + 1 < groups) {
+        let is_last_group = index + 1 == group_count;
+        if group.len() != 4 || padding > 2 || (padding > 0 && !is_last_group) {
             return None;
         }
+        // Four digits of six bits make three bytes. Each padding character stands for one missing byte.
         let mut value = 0_u32;
         for byte in group.iter().take(4 - padding) {
             let digit = BASE64_ALPHABET.iter().position(|letter| letter == byte)?;
@@ -515,6 +542,8 @@ pub(crate) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
 pub(crate) fn encode_base64(bytes: &[u8]) -> String {
     let mut text = String::new();
     for group in bytes.chunks(3) {
+        // Three bytes make four digits of six bits. A shorter group is filled with zeros, and its unused
+        // digits become `=`.
         let mut value = 0_u32;
         for at in 0..3 {
             value = value << 8 | u32::from(group.get(at).copied().unwrap_or(0));
@@ -586,8 +615,7 @@ fn format_field(field: Field, bytes: &[u8]) -> Option<String> {
         V6 => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string(),
         Tag => {
             let tag = bytes.get(1..)?;
-            let is_tag = !tag.is_empty() && tag.iter().all(u8::is_ascii_alphanumeric);
-            if !is_tag {
+            if !is_valid_tag(tag) {
                 return None;
             }
             String::from_utf8_lossy(tag).into_owned()

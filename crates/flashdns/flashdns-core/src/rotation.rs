@@ -6,10 +6,12 @@ use crate::{
     wire::{Reader, u16_at},
 };
 
-/// Rotates the A or AAAA set in a response's answer section by `offset()` records. Call it before signing with TSIG.
+/// Rotates the A or AAAA set in a response's answer section by `offset()` records. Call this before signing
+/// with TSIG.
 pub fn rotate_addresses(response: &mut [u8], offset: impl FnOnce() -> usize) {
     if let Some(run) = find_addresses(response) {
-        let records = &mut response[run.start..][..run.record_len * run.count];
+        let end = run.start + run.record_len * run.count;
+        let records = &mut response[run.start..end];
         let moved_records = offset() % run.count;
         records.rotate_left(moved_records * run.record_len);
     }
@@ -32,9 +34,13 @@ fn find_addresses(response: &[u8]) -> Option<AddressRun> {
     // Skip leading records, such as CNAMEs, while at least two records remain.
     for remaining in (2..=answers).rev() {
         let fields_offset = message::skip_name(response, start)?;
+        let rtype = Rtype(u16_at(response, fields_offset)?);
+        let rdata_len = u16_at(response, fields_offset + RDATA_LENGTH_OFFSET)?;
+        // The header is everything before the RDATA: owner, type, class, TTL and length.
         let header = response.get(start..fields_offset + RECORD_FIELDS_LEN)?;
-        let record_len = header.len() + usize::from(u16_at(response, fields_offset + RDATA_LENGTH_OFFSET)?);
-        if matches!(Rtype(u16_at(response, fields_offset)?), Rtype::A | Rtype::AAAA) {
+        let record_len = header.len() + usize::from(rdata_len);
+        if matches!(rtype, Rtype::A | Rtype::AAAA) {
+            // The other records of the set have the same header, and therefore the same length.
             let records = response[start..].chunks_exact(record_len).take(remaining);
             let count = records.take_while(|record| record.starts_with(header)).count();
             return (count > 1).then_some(AddressRun {

@@ -11,6 +11,11 @@ pub(crate) const RDATA_LENGTH_OFFSET: usize = 8;
 /// Length of the five 32-bit numbers that end SOA RDATA: serial, refresh, retry, expire and minimum.
 pub(crate) const SOA_NUMBERS_LEN: usize = 20;
 
+/// Offset of the host name in MX RDATA, after the preference.
+const MX_NAME_OFFSET: usize = 2;
+/// Offset of the target in SRV RDATA, after the priority, weight and port.
+const SRV_NAME_OFFSET: usize = 6;
+
 // Offsets in RRSIG RDATA (RFC 4034, 3.1).
 pub(crate) const RRSIG_ORIGINAL_TTL_OFFSET: usize = 4;
 pub(crate) const RRSIG_EXPIRATION_OFFSET: usize = 8;
@@ -173,18 +178,18 @@ impl RrSet {
     }
 }
 
-/// Whether two records of a type have the same data: domain names in it compare without regard to case, and all other fields
-/// exactly (RFC 2136, 1.1.1 and 1.1.2; RFC 4343, 3).
+/// Whether two records of a type have the same data. Domain names in the data compare without regard to case,
+/// and all other fields exactly (RFC 2136, 1.1.1 and 1.1.2; RFC 4343, 3).
 #[must_use]
 pub fn same_record(rtype: Rtype, a: &[u8], b: &[u8]) -> bool {
-    // The first comparison is a fast path that avoids allocating the keys.
+    // The first comparison rejects most pairs without allocating the keys.
     a.eq_ignore_ascii_case(b) && comparison_key(rtype, a) == comparison_key(rtype, b)
 }
 
 /// Returns the RDATA with its domain names in lower case.
 pub(crate) fn comparison_key(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
-    // DNSSEC's canonical form covers a fixed list of types. These newer types have their name at the same
-    // offset as an older type.
+    // DNSSEC's canonical form converts names to lower case only for a fixed list of older types. A newer type
+    // is therefore passed as an older type that has its name at the same offset.
     let layout = match rtype {
         Rtype::ALIAS => Rtype::CNAME,
         Rtype::SVCB | Rtype::HTTPS => Rtype::MX,
@@ -205,7 +210,7 @@ pub(crate) fn compressible_names(rtype: Rtype) -> Option<(usize, usize)> {
     match rtype {
         Rtype::NS | Rtype::CNAME | Rtype::PTR => Some((0, 1)),
         Rtype::SOA => Some((0, 2)),
-        Rtype::MX => Some((2, 1)),
+        Rtype::MX => Some((MX_NAME_OFFSET, 1)),
         _ => None,
     }
 }
@@ -214,8 +219,8 @@ pub(crate) fn compressible_names(rtype: Rtype) -> Option<(usize, usize)> {
 pub(crate) fn additional_target(rtype: Rtype, rdata: &[u8]) -> Option<&[u8]> {
     match rtype {
         Rtype::NS => Some(rdata),
-        Rtype::MX => rdata.get(2..),
-        Rtype::SRV => rdata.get(6..),
+        Rtype::MX => rdata.get(MX_NAME_OFFSET..),
+        Rtype::SRV => rdata.get(SRV_NAME_OFFSET..),
         _ => None,
     }
 }
@@ -227,12 +232,14 @@ fn is_well_formed(rtype: Rtype, rdata: &[u8]) -> bool {
         Rtype::A => rdata.len() == 4,
         Rtype::AAAA => rdata.len() == 16,
         Rtype::NS | Rtype::CNAME | Rtype::DNAME | Rtype::PTR | Rtype::ALIAS => is_exactly_one_name(rdata),
-        Rtype::MX => rdata.get(2..).is_some_and(is_exactly_one_name),
-        Rtype::SRV => rdata.get(6..).is_some_and(is_exactly_one_name),
+        Rtype::MX => rdata.get(MX_NAME_OFFSET..).is_some_and(is_exactly_one_name),
+        Rtype::SRV => rdata.get(SRV_NAME_OFFSET..).is_some_and(is_exactly_one_name),
         Rtype::SOA => {
-            let mname = name::wire_len(rdata).unwrap_or(rdata.len());
-            let rname = rdata.get(mname..).and_then(name::wire_len);
-            rname.is_some_and(|rname| mname + rname + SOA_NUMBERS_LEN == rdata.len())
+            let Some(mname_len) = name::wire_len(rdata) else {
+                return false;
+            };
+            let rname_len = rdata.get(mname_len..).and_then(name::wire_len);
+            rname_len.is_some_and(|rname_len| mname_len + rname_len + SOA_NUMBERS_LEN == rdata.len())
         }
         Rtype::TXT => is_string_sequence(rdata),
         _ => rdata.len() <= usize::from(u16::MAX),
@@ -298,7 +305,8 @@ mod tests {
         );
     }
 
-    /// Where a pair differs in a numeric field, the two bytes are an ASCII letter in upper and lower case.
+    /// The two values of each pair differ only in the case of ASCII letters. In a numeric field, such a
+    /// letter is just a byte of the number.
     #[test]
     fn only_names_compare_without_case() {
         // Each row has a type, two RDATA values, and whether they are the same record.
@@ -355,6 +363,7 @@ mod tests {
                 is_same,
                 "{rtype:?} {a:?}"
             );
+            // A set keeps the first of two duplicates, and sorts distinct records.
             let expected: &[Box<[u8]>] = if is_same {
                 &[b.into()]
             } else {

@@ -61,6 +61,7 @@ struct TokenBucket {
 pub struct Limiter {
     limits: Limits,
     buckets: Vec<TokenBucket>,
+    /// The random key of the hash that assigns networks to buckets.
     key: u64,
 }
 
@@ -98,6 +99,7 @@ impl Limiter {
     /// Counts a reply and decides whether to send it. `now_ms` may wrap around.
     pub fn count(&mut self, client: IpAddr, kind: ReplyClass, now_ms: u32) -> Verdict {
         let network = network_id(client);
+        // Any distinct numbers will do. They only give each class its own bucket.
         let class_id = match kind {
             ReplyClass::Answer => 3,
             ReplyClass::NxDomain => 1,
@@ -178,32 +180,37 @@ mod tests {
     #[test]
     fn replies_are_limited_per_network_and_class() {
         let mut limiter = limiter();
+        // A full bucket holds two seconds' worth, or 20 replies. Every second reply after those slips.
         let counts = count_verdicts(&mut limiter, "192.0.2.1", ReplyClass::NxDomain, u32::MAX, 100);
         assert_eq!(counts, [20, 40, 40]);
-        // Another address in the same network shares the budget. The clock has wrapped around.
-        assert_eq!(
-            count_verdicts(&mut limiter, "192.0.2.200", ReplyClass::NxDomain, 499, 100),
-            [5, 47, 48]
+
+        // Another address in the same network shares the budget. The clock has wrapped around and advanced by
+        // 500 ms, which refills 5 replies.
+        let now_ms = 499;
+        let counts = count_verdicts(&mut limiter, "192.0.2.200", ReplyClass::NxDomain, now_ms, 100);
+        assert_eq!(counts, [5, 47, 48]);
+
+        // Another class and another network each have a full bucket.
+        let counts = count_verdicts(&mut limiter, "192.0.2.200", ReplyClass::Error, now_ms, 20);
+        assert_eq!(counts, [20, 0, 0]);
+        let counts = count_verdicts(&mut limiter, "192.0.3.1", ReplyClass::NxDomain, now_ms, 20);
+        assert_eq!(counts, [20, 0, 0]);
+
+        // Two IPv6 addresses in the same /56 share a bucket.
+        let [sent, ..] = count_verdicts(&mut limiter, "2001:db8::1", ReplyClass::Answer, now_ms, 30);
+        assert_eq!(sent, 20);
+        let [sent, ..] = count_verdicts(&mut limiter, "2001:db8::ffff:1", ReplyClass::Answer, now_ms, 30);
+        assert_eq!(sent, 0);
+
+        // A long pause refills a bucket only to its capacity.
+        let much_later_ms = 1 << 30;
+        let [sent, ..] = count_verdicts(
+            &mut limiter,
+            "192.0.2.1",
+            ReplyClass::NxDomain,
+            much_later_ms,
+            100,
         );
-        assert_eq!(
-            count_verdicts(&mut limiter, "192.0.2.200", ReplyClass::Error, 499, 20),
-            [20, 0, 0]
-        );
-        assert_eq!(
-            count_verdicts(&mut limiter, "192.0.3.1", ReplyClass::NxDomain, 499, 20),
-            [20, 0, 0]
-        );
-        assert_eq!(
-            count_verdicts(&mut limiter, "2001:db8::1", ReplyClass::Answer, 499, 30)[0],
-            20
-        );
-        assert_eq!(
-            count_verdicts(&mut limiter, "2001:db8::ffff:1", ReplyClass::Answer, 499, 30)[0],
-            0
-        );
-        assert_eq!(
-            count_verdicts(&mut limiter, "192.0.2.1", ReplyClass::NxDomain, 1 << 30, 100)[0],
-            20
-        );
+        assert_eq!(sent, 20);
     }
 }

@@ -19,15 +19,16 @@ use crate::{
 };
 
 /// Maximum number of transfers whose changes are retained.
-const MAX_DELTAS: usize = 256;
+const MAX_HISTORY_ENTRIES: usize = 256;
 /// The retained changes may use as much memory as the zone itself, plus this many bytes.
-const DELTA_SLACK_BYTES: usize = 16 << 10;
+const HISTORY_SLACK_BYTES: usize = 16 << 10;
 
-/// The changes of one transfer. The primary's intermediate serials are unknown here, so an IXFR can start
-/// only at `from`.
+/// The records that one inbound transfer removed and added. The primary's intermediate serials are unknown
+/// here, so an outbound IXFR can start only at the serial `from`.
 #[derive(Clone, Debug)]
-struct Delta {
+struct HistoryEntry {
     from: u32,
+    /// Estimated memory use.
     bytes: usize,
     step: Arc<JournalStep>,
 }
@@ -35,9 +36,12 @@ struct Delta {
 /// One version of a secondary zone. Versions share what has not changed.
 #[derive(Clone, Debug)]
 pub struct SecondaryTree {
+    /// The zone as queries see it. `Primary` is the type of every zone with its own tree, secondaries
+    /// included.
     served: Arc<Primary>,
     soa: Option<RrSet>,
-    deltas: VecDeque<Delta>,
+    /// The most recent transfers, oldest first.
+    history: VecDeque<HistoryEntry>,
 }
 
 impl SecondaryTree {
@@ -45,7 +49,9 @@ impl SecondaryTree {
     /// from a parent zone.
     #[must_use]
     pub fn empty(apex: &DnsName) -> Self {
-        Self::new(apex, Snapshot::small(), None, None, VecDeque::new())
+        let chain = None;
+        let soa = None;
+        Self::new(apex, Snapshot::small(), chain, soa, VecDeque::new())
     }
 
     /// Restores a zone from its saved rows.
@@ -59,17 +65,19 @@ impl SecondaryTree {
         Self::new(apex, tree, chain, Some(saved.soa().clone()), VecDeque::new())
     }
 
+    /// `chain` is the index of the zone's NSEC or NSEC3 records, if the primary signs the zone.
     fn new(
         apex: &DnsName,
         mut tree: Snapshot,
         chain: Option<Chain>,
         soa: Option<RrSet>,
-        deltas: VecDeque<Delta>,
+        history: VecDeque<HistoryEntry>,
     ) -> Self {
         tree.serial = soa.as_ref().and_then(serial::of_soa).unwrap_or(0);
-        let chain = chain.map(|chain| (apex.wire().into(), Arc::new(chain)));
-        tree.presigned = Arc::new(chain.into_iter().collect());
-        // Queries find every zone that has its own tree as a `Primary`. The root as owner means no tenant.
+        // `presigned` maps each signed apex to its chain. This tree has only one zone.
+        let chain_entry = chain.map(|chain| (apex.wire().into(), Arc::new(chain)));
+        tree.presigned = Arc::new(chain_entry.into_iter().collect());
+        // The root as owner means that no tenant owns the zone.
         let served = Primary {
             apex: apex.clone(),
             owner: DnsName::root(),
@@ -79,7 +87,7 @@ impl SecondaryTree {
         Self {
             served: Arc::new(served),
             soa,
-            deltas,
+            history,
         }
     }
 
@@ -88,51 +96,58 @@ impl SecondaryTree {
     pub fn apply(&self, transfer: &ZoneDelta) -> Self {
         let apex = &self.served.apex;
         let mut tree = self.tree().clone();
-        // `merge_records` drops a stored SOA and records that conflict with a CNAME. The apex gets the new SOA.
+        // `merge_records` adds sets to its first argument, but drops any SOA among them and records that
+        // conflict with a CNAME. The new SOA is therefore passed as the first argument for the apex.
         for (name, sets) in transfer.names.iter() {
             tree.put(&name, &merge_records(Vec::new(), &sets));
         }
-        tree.put(apex, &merge_records(vec![transfer.soa.clone()], &tree.sets(apex)));
+        let apex_sets = merge_records(vec![transfer.soa.clone()], &tree.sets(apex));
+        tree.put(apex, &apex_sets);
 
-        let deltas = match self.delta(transfer, &tree) {
-            Some(newest) => self.retained_deltas(&newest, tree.bytes() + DELTA_SLACK_BYTES),
-            // Without this transfer's delta, the older ones no longer lead to the current serial.
+        let history = match self.history_entry(transfer, &tree) {
+            Some(newest) => self.retained_history(&newest, tree.bytes() + HISTORY_SLACK_BYTES),
+            // Without an entry for this transfer, the older entries no longer lead to the current serial.
             None => VecDeque::new(),
         };
 
         // If the primary signs the zone, keep the index of its NSEC or NSEC3 records up to date.
-        let chain = match tree.presigned.get(apex.wire()) {
-            Some(chain) => chain.updated(
-                &tree,
-                apex.wire(),
-                node::rows(transfer.names.bytes()).map(Node::name),
-            ),
+        let changed_names = node::rows(transfer.names.bytes()).map(Node::name);
+        let chain = match self.tree().presigned.get(apex.wire()) {
+            Some(previous_chain) => previous_chain.updated(&tree, apex.wire(), changed_names),
             None => Chain::from_tree(&tree, apex.wire()),
         };
-        Self::new(apex, tree, chain, Some(transfer.soa.clone()), deltas)
+        Self::new(apex, tree, chain, Some(transfer.soa.clone()), history)
     }
 
-    /// Returns the most recent deltas, ending with `newest`, that fit into `budget_bytes`.
-    fn retained_deltas(&self, newest: &Delta, mut budget_bytes: usize) -> VecDeque<Delta> {
-        let mut deltas = VecDeque::new();
-        for delta in self.deltas.iter().chain([newest]).rev().take(MAX_DELTAS) {
-            let Some(remaining) = budget_bytes.checked_sub(delta.bytes) else {
+    /// Returns the most recent entries, ending with `newest`, that fit into `budget_bytes`.
+    fn retained_history(&self, newest: &HistoryEntry, mut budget_bytes: usize) -> VecDeque<HistoryEntry> {
+        let mut history = VecDeque::new();
+        for entry in self
+            .history
+            .iter()
+            .chain([newest])
+            .rev()
+            .take(MAX_HISTORY_ENTRIES)
+        {
+            let Some(remaining) = budget_bytes.checked_sub(entry.bytes) else {
                 break;
             };
             budget_bytes = remaining;
-            deltas.push_front(delta.clone());
+            history.push_front(entry.clone());
         }
-        deltas
+        history
     }
 
     /// Returns the changes of a transfer. Returns `None` if there are too many, if the serial has not
     /// increased, or if other SOA fields changed, which a journal step cannot express.
-    fn delta(&self, transfer: &ZoneDelta, after: &Snapshot) -> Option<Delta> {
+    fn history_entry(&self, transfer: &ZoneDelta, after: &Snapshot) -> Option<HistoryEntry> {
         let from = self.serial()?;
         let to = serial::of_soa(&transfer.soa)?;
-        if !serial::is_newer(to, from) || serial::with_serial(self.soa()?, to) != transfer.soa {
+        let has_same_other_fields = serial::with_serial(self.soa()?, to) == transfer.soa;
+        if !serial::is_newer(to, from) || !has_same_other_fields {
             return None;
         }
+
         let mut step = JournalStep {
             revision: to.into(),
             ..JournalStep::default()
@@ -150,13 +165,13 @@ impl SecondaryTree {
 
         let mut bytes = size_of::<JournalStep>();
         for rr in step.removed.iter_mut().chain(&mut step.added) {
-            // Restore the RRSIG's own TTL from the Original TTL field of its RDATA.
+            // `comparable_sets` has zeroed the TTL of each RRSIG. Restore it from the RDATA.
             if rr.rtype == Rtype::RRSIG {
                 rr.ttl_s = u32_at(&rr.rdata, RRSIG_ORIGINAL_TTL_OFFSET)?;
             }
             bytes += size_of_val(rr) + rr.owner.wire().len() + rr.rdata.len();
         }
-        Some(Delta {
+        Some(HistoryEntry {
             from,
             bytes,
             step: Arc::new(step),
@@ -183,24 +198,26 @@ impl SecondaryTree {
     /// Returns `None` if the zone is [empty](Self::empty).
     #[must_use]
     pub fn serial(&self) -> Option<u32> {
-        self.soa().map(|_| self.tree().serial())
+        self.soa.is_some().then(|| self.tree().serial())
     }
 
     /// Returns the changes since `serial`, if they are retained.
     #[must_use]
     pub fn steps_since(&self, serial: u32) -> Option<Vec<Arc<JournalStep>>> {
-        let first = self.deltas.iter().rposition(|delta| delta.from == serial)?;
+        let first = self.history.iter().rposition(|entry| entry.from == serial)?;
         Some(
-            self.deltas
+            self.history
                 .range(first..)
-                .map(|delta| delta.step.clone())
+                .map(|entry| entry.step.clone())
                 .collect(),
         )
     }
 }
 
-/// Returns a name's sets for comparison, without the SOA. The TTL of the RRSIG set is zeroed: all of a name's
-/// signatures are stored as one set, and each has its own TTL in its RDATA.
+/// Returns a name's sets for comparison, without the SOA.
+///
+/// All signatures of a name are stored as one set, although each has its own TTL, which is also in its RDATA.
+/// The TTL of that set is zeroed, so that it cannot make unchanged signatures compare as different.
 fn comparable_sets(tree: &Snapshot, name: &DnsName) -> Vec<RrSet> {
     let normalize = |set: RrSet| match set.rtype() {
         Rtype::SOA => None,

@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use crate::rr::{RrSet, Rtype, SOA_NUMBERS_LEN};
 
-/// Returns the serial for a Chainfire revision: its low 32 bits. Revisions increase in small steps, so
-/// successive serials increase in the sense of RFC 1982.
+/// Returns the serial for a revision of the cluster's store (Chainfire): its low 32 bits. Revisions increase
+/// in small steps, so successive serials increase in the sense of RFC 1982.
 #[must_use]
 pub fn from_revision(revision: u64) -> u32 {
     let [.., a, b, c, d] = revision.to_be_bytes();
@@ -61,7 +61,8 @@ pub fn with_serial(soa: &RrSet, serial: u32) -> RrSet {
     }
     let try_replace = || {
         let mut rdata = soa.rdatas().first()?.clone();
-        rdata.last_chunk_mut::<SOA_NUMBERS_LEN>()?[..4].copy_from_slice(&serial.to_be_bytes());
+        let numbers = rdata.last_chunk_mut::<SOA_NUMBERS_LEN>()?;
+        numbers[..4].copy_from_slice(&serial.to_be_bytes());
         RrSet::new(Rtype::SOA, soa.ttl_s(), vec![rdata]).ok()
     };
     try_replace().unwrap_or_else(|| soa.clone())

@@ -1,6 +1,7 @@
 //! An ordered index of a zone's NSEC or NSEC3 records. Clones share unchanged parts.
 //!
-//! Each record names the next, so they form a circular chain. A link is the index entry for one record.
+//! Each record names the next, so they form a circular chain. A link is the index entry for one record. The
+//! records themselves stay in the tree, which maps names to their records. All names are in wire format.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use imbl::OrdMap;
 use super::{canonical, nsec3};
 use crate::{name::parent, node::Node, rr::Rtype, tree::Snapshot};
 
-/// A position in a chain: the sort key of an owner name without the zone's apex. Most comparisons are decided
-/// by `head` alone.
+/// The sort key of a link. With NSEC, this is the canonical sort key of the owner name without the zone's
+/// apex. With NSEC3, it is the hashed label. The key is split so that `head` decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     /// The first 16 bytes, padded with zeros. The padding is unambiguous, because no label's key starts with
@@ -43,7 +44,7 @@ impl Position {
     }
 }
 
-/// Maps each position in the chain to the name whose row in the tree holds the NSEC or NSEC3 record.
+/// Maps each position in the chain to the name under which the tree stores the NSEC or NSEC3 record.
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
     /// The NSEC3 parameters, or `None` if the zone uses NSEC.
@@ -51,6 +52,14 @@ pub(crate) struct Chain {
     /// Length of the apex's sort key, which is a prefix of every name's key and is left out of positions.
     apex_key_length: usize,
     links: OrdMap<Position, Arc<[u8]>>,
+}
+
+/// The link that matches or covers a name.
+pub(crate) struct FoundLink<'a> {
+    pub(crate) position: &'a Position,
+    /// The name under which the tree stores the link's record.
+    pub(crate) name: &'a [u8],
+    pub(crate) is_exact_match: bool,
 }
 
 /// A denial chain and the tree that holds its records.
@@ -65,16 +74,18 @@ impl Chain {
         }
     }
 
-    /// Creates an empty chain with the parameters of a presigned zone. Returns `None` if the zone is not
-    /// signed.
+    /// Creates an empty chain with the parameters of a zone that was signed by its primary. Returns `None` if
+    /// the zone is not signed.
     fn empty_for(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
         let apex_node = tree.node(apex)?;
-        apex_node.set(Rtype::RRSIG)?;
-        let params = apex_node.set(Rtype::NSEC3PARAM);
-        Some(Self::new(
-            apex,
-            params.and_then(|set| set.rdatas().find_map(nsec3::Params::read)),
-        ))
+        let is_signed = apex_node.set(Rtype::RRSIG).is_some();
+        if !is_signed {
+            return None;
+        }
+        let params = apex_node
+            .set(Rtype::NSEC3PARAM)
+            .and_then(|set| set.rdatas().find_map(nsec3::Params::read));
+        Some(Self::new(apex, params))
     }
 
     /// Indexes the tree of a secondary zone. Returns `None` if the zone is not signed.
@@ -102,16 +113,19 @@ impl Chain {
     /// others.
     fn index<'n>(mut self, tree: &Snapshot, apex: &[u8], names: impl Iterator<Item = &'n [u8]>) -> Self {
         for name in names.filter(|name| name.ends_with(apex)) {
-            let set = tree.node(name).and_then(|node| node.set(self.rtype()));
+            let records = tree.node(name).and_then(|node| node.set(self.rtype()));
+            let is_hash_below_apex = name.first() == Some(&nsec3::LABEL_LEN) && parent(name) == Some(apex);
             if self.nsec3.is_none() {
-                self.set(self.position(name), set.is_some().then_some(name));
-            } else if name.first() == Some(&nsec3::LABEL_LEN) && parent(name) == Some(apex) {
-                // The name is a hash directly below the apex, as the owner of an NSEC3 record is.
-                // While a primary changes its parameters, the zone has two chains.
-                let is_in_this_chain =
-                    set.is_some_and(|set| set.rdatas().any(|rdata| nsec3::Params::read(rdata) == self.nsec3));
+                let link_name = records.is_some().then_some(name);
+                self.set(self.position(name), link_name);
+            } else if is_hash_below_apex {
+                // While a primary changes its parameters, the zone has two NSEC3 chains. Only the records
+                // with this chain's parameters count.
+                let is_in_this_chain = records
+                    .is_some_and(|set| set.rdatas().any(|rdata| nsec3::Params::read(rdata) == self.nsec3));
+                let link_name = is_in_this_chain.then_some(name);
                 let hashed_label = &name[1..=usize::from(nsec3::LABEL_LEN)];
-                self.set(Position::new(hashed_label), is_in_this_chain.then_some(name));
+                self.set(Position::new(hashed_label), link_name);
             }
         }
         self
@@ -128,11 +142,11 @@ impl Chain {
     /// Returns the position of a lower-case name of the zone.
     pub(crate) fn position(&self, name: &[u8]) -> Position {
         match &self.nsec3 {
-            None => Position::new(
-                canonical::sort_key(name)
-                    .get(self.apex_key_length..)
-                    .unwrap_or(&[]),
-            ),
+            None => {
+                let key = canonical::sort_key(name);
+                let key_below_apex = key.get(self.apex_key_length..).unwrap_or(&[]);
+                Position::new(key_below_apex)
+            }
             Some(params) => {
                 let [_length_byte, hashed_label @ ..] = nsec3::label(&params.hash(name));
                 Position::new(&hashed_label)
@@ -148,15 +162,17 @@ impl Chain {
         }
     }
 
-    /// Finds the link that matches or covers a name. The boolean is true for an exact match. The last link
-    /// also covers names that sort before the first.
-    pub(crate) fn find(&self, name: &[u8]) -> Option<(&Position, &[u8], bool)> {
+    /// Finds the link that matches or covers a name. The last link also covers names that sort before the
+    /// first.
+    pub(crate) fn find(&self, name: &[u8]) -> Option<FoundLink<'_>> {
         let position = self.position(name);
-        let (link_position, name) = self
-            .links
-            .get_prev(&position)
-            .or_else(|| self.links.iter().next_back())?;
-        Some((link_position, name, *link_position == position))
+        let at_or_before = self.links.get_prev(&position);
+        let (link_position, link_name) = at_or_before.or_else(|| self.links.iter().next_back())?;
+        Some(FoundLink {
+            position: link_position,
+            name: link_name,
+            is_exact_match: *link_position == position,
+        })
     }
 
     /// Returns the name of the link before `position`, wrapping around at the start.

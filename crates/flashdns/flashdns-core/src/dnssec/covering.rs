@@ -1,5 +1,8 @@
 //! NXDOMAIN proofs that are generated per query: minimally covering NSEC records (RFC 4470) and their NSEC3
 //! counterpart (RFC 7129, appendix B). They need no ordered index of the zone, and they reveal no other name.
+//!
+//! A `ChainStep` is the lookup of one name: the query name, or a later name in its CNAME chain. Its `apex`
+//! and `walk.encloser` are byte offsets into that name, which is in wire format.
 
 use super::{Denial, Zone, denial, nsec3};
 use crate::{
@@ -19,8 +22,9 @@ fn previous_label(label: &[u8], max_len: usize) -> Vec<u8> {
         // A label that ends in a zero byte directly follows the same label without that byte.
         None | Some(0) => {}
         Some(last) => {
-            // Skip the upper-case letters, which sort as their lower-case forms.
+            // Decrement the last byte, skipping the upper-case letters, which sort as their lower-case forms.
             previous.push(if last == b'[' { b'@' } else { last - 1 });
+            // The greatest label with this start continues with as many 0xff bytes as fit.
             previous.resize(max_len.min(MAX_LABEL), u8::MAX);
         }
     }
@@ -42,8 +46,8 @@ impl<'a> Responder<'_, 'a> {
         step: &ChainStep<'a>,
         zone: &Zone,
     ) -> Result<(), AnswerError> {
-        let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
         // The closest encloser is the longest ancestor that exists. The next closer name is one label longer.
+        let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
         let closer = next_closer(step.lower(), step.walk.encloser);
         let wildcard = [b"\x01*", encloser].concat();
         let missing_names: &[&[u8]] = if wildcard == closer {
@@ -64,7 +68,8 @@ impl<'a> Responder<'_, 'a> {
         self.put_matching_nsec3(step, encloser, types, params, zone)?;
         for name in missing_names {
             let hash = params.hash(name);
-            let data = params.record(&nsec3::successor(hash), &mut Vec::new());
+            let no_types = &mut Vec::new();
+            let data = params.record(&nsec3::successor(hash), no_types);
             let label = nsec3::label(&nsec3::predecessor(hash));
             self.put_signed_denial_record(step, &label, step.apex, Rtype::NSEC3, &data, zone)?;
         }
@@ -86,21 +91,26 @@ impl<'a> Responder<'_, 'a> {
         self.put_signed_denial_record(step, &nsec3::label(&hash), step.apex, Rtype::NSEC3, &data, zone)
     }
 
-    /// Returns the NSEC types of any lower-case name in the zone.
+    /// Returns the types for the NSEC record of a lower-case name in the zone, which need not exist.
     fn types_of(&self, step: &ChainStep<'a>, name: &[u8]) -> Vec<u16> {
         let Some(node) = self.snapshot.walk_as(self.guest, name).exact else {
             return vec![Rtype::RRSIG.0, Rtype::NSEC.0];
         };
-        let position = match (node.ptr_eq(step.zone), node.has_ns()) {
-            (true, _) => ZonePosition::Apex,
-            (false, true) => ZonePosition::Cut,
-            (false, false) => ZonePosition::Inside,
+        let position = if node.ptr_eq(step.zone) {
+            ZonePosition::Apex
+        } else if node.has_ns() {
+            ZonePosition::Cut
+        } else {
+            ZonePosition::Inside
         };
-        // Passing NSEC as the denied type keeps both address types of an ALIAS.
-        nsec_types(node, position, Rtype::NSEC)
+        // An ALIAS counts as A and AAAA, except for the type whose absence is being proved. No type is denied
+        // here, so NSEC serves as a placeholder that excludes neither.
+        let denied_type = Rtype::NSEC;
+        nsec_types(node, position, denied_type)
     }
 
-    /// Writes an NSEC record that covers a missing child of the closest encloser, and everything below that child.
+    /// Writes an NSEC record that covers a missing child of the closest encloser, and everything below that
+    /// child.
     fn put_covering_nsec(
         &mut self,
         step: &ChainStep<'a>,
@@ -109,8 +119,13 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<(), AnswerError> {
         let encloser = parent(name).unwrap_or(&[0]);
         let label = name.get(1..name.len() - encloser.len()).unwrap_or(&[]);
-        let mut prefix = with_length(&previous_label(label, MAX_NAME - encloser.len() - 1));
+
+        // The record starts at the preceding sibling of `name`, or at the encloser if there can be no such
+        // sibling. `prefix` holds the labels that the record's owner has in front of the encloser.
+        let max_label_len = MAX_NAME - encloser.len() - 1;
+        let mut prefix = with_length(&previous_label(label, max_label_len));
         let mut owner = [&prefix[..], encloser].concat();
+
         // If the preceding sibling has descendants, the record must start after them, or it would deny their
         // existence.
         let sibling = self.snapshot.walk_as(self.guest, &owner).exact;
@@ -119,9 +134,11 @@ impl<'a> Responder<'_, 'a> {
         if !prefix.is_empty() && has_descendants_in_zone {
             // Start at the sibling's last possible child, whose label is all 0xff.
             let max_len = (MAX_NAME - owner.len()).saturating_sub(1);
-            prefix = [with_length(&vec![u8::MAX; max_len.min(MAX_LABEL)]), prefix].concat();
+            let last_child_label = vec![u8::MAX; max_len.min(MAX_LABEL)];
+            prefix = [with_length(&last_child_label), prefix].concat();
             owner = [&prefix[..], encloser].concat();
         }
+
         let next = denial::successor_of_subtree(name, zone.apex().wire());
         let data = denial::nsec_rdata(&next, &mut self.types_of(step, &owner));
         self.put_signed_denial_record(step, &prefix, step.walk.encloser, Rtype::NSEC, &data, zone)
@@ -142,8 +159,9 @@ impl<'a> Responder<'_, 'a> {
         let ttl_s = self.denial_ttl(step);
         let owner = [prefix, suffix].concat();
         let signatures = zone.signatures(&owner, rtype, ttl_s, std::iter::once(data), self.now_s)?;
-        let signatures = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));
-        for (rtype, data) in std::iter::once((rtype, data)).chain(signatures) {
+        let record = std::iter::once((rtype, data));
+        let rrsigs = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));
+        for (rtype, data) in record.chain(rrsigs) {
             self.writer
                 .put_prefixed(Section::Authority, prefix, suffix, rtype, ttl_s, data)?;
         }

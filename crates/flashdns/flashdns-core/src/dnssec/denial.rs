@@ -15,8 +15,9 @@ use crate::{
 /// This is normally its child `\000`. If that would be too long, `owner` can have no descendants, and the
 /// successor is the first name after its subtree (the inverse of RFC 4471, 3.1.2 and 3.2.2).
 pub(crate) fn successor(owner: &[u8], apex: &[u8]) -> Vec<u8> {
-    if owner.len() + 2 <= MAX_NAME {
-        return [b"\x01\0", owner].concat();
+    let first_label = b"\x01\0";
+    if owner.len() + first_label.len() <= MAX_NAME {
+        return [first_label, owner].concat();
     }
     successor_of_subtree(owner, apex)
 }
@@ -24,6 +25,7 @@ pub(crate) fn successor(owner: &[u8], apex: &[u8]) -> Vec<u8> {
 /// Returns the first possible name after `owner` and all of its descendants. Wraps around to `apex` if there
 /// is none.
 pub(crate) fn successor_of_subtree(owner: &[u8], apex: &[u8]) -> Vec<u8> {
+    // Look for the next sibling of the name. If there can be none, continue with the parent.
     let mut current = owner;
     while current.len() > apex.len() {
         let Some(parent_name) = name::parent(current) else {
@@ -40,14 +42,15 @@ pub(crate) fn successor_of_subtree(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     apex.to_vec()
 }
 
-/// Returns the label of at most `max_len` bytes that immediately follows `label` in canonical order, if there is
-/// one.
+/// Returns the label of at most `max_len` bytes that immediately follows `label` in canonical order, if there
+/// is one.
 fn next_label(label: &[u8], max_len: usize) -> Option<Vec<u8>> {
     let mut next = label.to_vec();
     if next.len() < max_len.min(MAX_LABEL) {
         next.push(0);
         return Some(next);
     }
+    // The label cannot grow, so increment it like a counter. Trailing bytes that would overflow are dropped.
     while let Some(last) = next.pop() {
         let last = match last {
             255 => continue,
@@ -83,8 +86,8 @@ pub(crate) fn nsec_rdata(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
             }
             length = low / 8 + 1;
         }
-        let [_, window] = window.to_be_bytes();
-        data.extend([window, length]);
+        let [_, window_number] = window.to_be_bytes();
+        data.extend([window_number, length]);
         data.extend(bits.iter().take(usize::from(length)));
         rest = later_types;
     }
@@ -97,11 +100,14 @@ pub(crate) fn is_signer_generated(rtype: Rtype) -> bool {
     matches!(rtype, Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3)
 }
 
-/// Converts the types of a name's NSEC record into those of its NSEC3 record. The NSEC3 record has a
-/// different owner, so an empty non-terminal or an unsigned delegation has no RRSIG.
+/// Converts the types of a name's NSEC record into those of its NSEC3 record.
+///
+/// An NSEC record is stored at the name itself, so the name always has an RRSIG. An NSEC3 record is stored
+/// elsewhere, so the name has an RRSIG only if it has signed data. The NS set of a delegation is not signed.
 pub(crate) fn convert_to_nsec3_types(types: &mut Vec<u16>) {
     types.retain(|rtype| !is_signer_generated(Rtype(*rtype)));
-    if types.iter().any(|rtype| *rtype != Rtype::NS.0) {
+    let has_signed_data = types.iter().any(|rtype| *rtype != Rtype::NS.0);
+    if has_signed_data {
         types.push(Rtype::RRSIG.0);
     }
 }
@@ -109,7 +115,8 @@ pub(crate) fn convert_to_nsec3_types(types: &mut Vec<u16>) {
 /// Returns how long a denial may be cached: the lower of the SOA's TTL and its MINIMUM field (RFC 2308, 5;
 /// RFC 9077).
 pub(crate) fn negative_ttl(ttl_s: u32, soa: &[u8]) -> u32 {
-    ttl_s.min(soa.last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes)))
+    let minimum_s = soa.last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+    ttl_s.min(minimum_s)
 }
 
 #[cfg(test)]
@@ -143,6 +150,7 @@ mod tests {
     fn successor_is_a_valid_name_that_sorts_later() {
         let apex = b"\0";
         assert_eq!(successor(b"\x01a\0", apex), b"\x01\0\x01a\0");
+        // Names of 253 to 255 bytes, around the length at which a child no longer fits.
         for name in [
             long_name(b"a", 250),
             long_name(b"a", 251),
@@ -158,7 +166,8 @@ mod tests {
             assert_eq!(order(&name, &next), Ordering::Less);
             assert_eq!(next.to_ascii_lowercase(), next);
         }
-        // The successor of the last possible name of a zone wraps around to the apex.
+        // Build the last possible name of the zone, whose labels are all 0xff. Its successor may wrap around
+        // to the apex.
         let apex = b"\x02zz\0";
         let mut last = Vec::new();
         for label in [63, 63, 63, 57] {

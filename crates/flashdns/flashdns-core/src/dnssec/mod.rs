@@ -1,11 +1,11 @@
 //! DNSSEC signing (RFC 4033 to 4035): the signed zones, their keys, and the creation of signatures.
 //!
-//! ```text
-//!   Snapshot ── zones ──> Zone (its keys; without usable keys, queries that need signatures fail)
-//!   record set ── canonical form ── data ── Signer::sign ──> RRSIG
-//! ```
+//! A [`Zone`] holds the keys of one zone. To sign a record set, it encodes the set in canonical form, passes
+//! the bytes to each key's [`Signer`], and builds RRSIG records from the results.
+//!
 //! A zone's signatures are computed in advance and cached (see `crate::render` and `precomputed`). Records
-//! that depend on the query, such as a compact denial, and records that have just changed are signed online.
+//! that depend on the query, such as a compact denial, and records that have just changed are signed online,
+//! that is, while the query is answered.
 //!
 //! This module has no access to private keys, which are behind [`Signer`], or to a clock. Key lifetimes are
 //! handled in [`roll`].
@@ -37,17 +37,20 @@ use crate::{
 pub const ALGORITHM: u8 = 13;
 /// Length of a signature of that algorithm, in bytes.
 pub const SIGNATURE_LEN: usize = 64;
-/// How often an online signature, and a share of the precomputed ones, is renewed, in seconds.
+/// The interval at which signatures are renewed, in seconds. Each period renews all online signatures, but
+/// only a part of the precomputed signatures.
 pub const RESIGN_PERIOD_S: u64 = 86_400;
 /// Minimum remaining validity of a served signature, in seconds.
 pub const MIN_REMAINING_VALIDITY_S: u64 = 7 * 86_400;
 /// Minimum backdating of a signature's inception, in seconds, for validators whose clock is behind.
 pub const INCEPTION_OFFSET_S: u64 = 3600;
-/// Longest time for which a validator may cache a signature, in seconds. Resolvers cap TTLs at seven days
-/// (RFC 8767, 4).
+/// Maximum remaining validity of an online signature, in seconds. It also bounds how long a validator caches
+/// any other signature, because resolvers cap TTLs at seven days (RFC 8767, 4).
 pub const VALIDITY_S: u64 = MIN_REMAINING_VALIDITY_S + RESIGN_PERIOD_S;
 /// Time to live of DNSKEY, CDS and CDNSKEY, in seconds.
 pub const KEY_TTL_S: u32 = 3600;
+/// Length of the fields of an RRSIG that precede the signer's name, in bytes.
+const RRSIG_FIXED_FIELDS_LEN: usize = 18;
 
 /// Creates signatures with one private key.
 pub trait Signer: fmt::Debug + Send + Sync {
@@ -114,8 +117,8 @@ pub struct Zone {
 pub(crate) struct Unsignable;
 
 impl Zone {
-    /// Creates a zone that is signed with `keys`, which were created at `keys_created_s`. `cds` selects the CDS and
-    /// CDNSKEY records.
+    /// Creates a zone that is signed with `keys`, which were created at `keys_created_s`. `cds` selects the
+    /// CDS and CDNSKEY records.
     ///
     /// # Errors
     /// Fails if there is no key.
@@ -259,7 +262,8 @@ impl Zone {
             }
 
             // The signature covers the other fields of the RRSIG, followed by the set (RFC 4034, 3.1.8.1).
-            let mut rrsig = Vec::with_capacity(18 + self.apex.wire().len() + SIGNATURE_LEN);
+            let mut rrsig =
+                Vec::with_capacity(RRSIG_FIXED_FIELDS_LEN + self.apex.wire().len() + SIGNATURE_LEN);
             rrsig.extend(rtype.0.to_be_bytes());
             rrsig.extend([keys::algorithm(&key.dnskey), canonical::label_count(owner)]);
             rrsig.extend(ttl_s.to_be_bytes());
@@ -301,8 +305,8 @@ fn validity_window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
     };
     let hash = stable_hash(owner.iter().chain(&rtype.0.to_be_bytes()));
     let stagger_s = hash % RESIGN_PERIOD_S;
-    let age_s = now_s.wrapping_add(stagger_s) % RESIGN_PERIOD_S;
-    let start_s = now_s.saturating_sub(age_s);
+    let time_in_period_s = now_s.wrapping_add(stagger_s) % RESIGN_PERIOD_S;
+    let start_s = now_s.saturating_sub(time_in_period_s);
     (
         low_32_bits(start_s.saturating_sub(INCEPTION_OFFSET_S)),
         low_32_bits(start_s.saturating_add(VALIDITY_S)),
@@ -331,7 +335,8 @@ mod tests {
                 );
                 assert!(expiration >= now_s + MIN_REMAINING_VALIDITY_S && expiration <= now_s + VALIDITY_S);
             }
-            expirations.insert(validity_window(&owner, Rtype::A, 1_800_000_000).1);
+            let (_, expiration) = validity_window(&owner, Rtype::A, 1_800_000_000);
+            expirations.insert(expiration);
         }
         assert!(
             expirations.len() > 90,

@@ -28,7 +28,10 @@ impl Params {
     /// bytes.
     #[must_use]
     pub fn new(iterations: u16, salt: &[u8]) -> Option<Self> {
-        (iterations <= MAX_ITERATIONS && salt.len() <= 255).then(|| Self {
+        if iterations > MAX_ITERATIONS || salt.len() > 255 {
+            return None;
+        }
+        Some(Self {
             iterations,
             salt: salt.into(),
         })
@@ -37,13 +40,12 @@ impl Params {
     /// Parses the parameters at the start of NSEC3 or NSEC3PARAM RDATA.
     #[must_use]
     pub fn read(rdata: &[u8]) -> Option<Self> {
-        let [SHA1, _flags, high, low, length, rest @ ..] = rdata else {
+        let [SHA1, _flags, iterations_high, iterations_low, salt_len, rest @ ..] = rdata else {
             return None;
         };
-        Self::new(
-            u16::from_be_bytes([*high, *low]),
-            rest.get(..usize::from(*length))?,
-        )
+        let iterations = u16::from_be_bytes([*iterations_high, *iterations_low]);
+        let salt = rest.get(..usize::from(*salt_len))?;
+        Self::new(iterations, salt)
     }
 
     /// The number of additional hash iterations.
@@ -61,8 +63,9 @@ impl Params {
     /// Builds the RDATA of the zone's NSEC3PARAM record.
     pub(crate) fn rdata(&self) -> Vec<u8> {
         let [high, low] = self.iterations.to_be_bytes();
-        let length = u8::try_from(self.salt.len()).unwrap_or(u8::MAX);
-        [&[SHA1, 0, high, low, length][..], &self.salt].concat()
+        let salt_len = u8::try_from(self.salt.len()).unwrap_or(u8::MAX);
+        let flags = 0;
+        [&[SHA1, flags, high, low, salt_len][..], &self.salt].concat()
     }
 
     /// Hashes a lower-case name.
@@ -78,7 +81,9 @@ impl Params {
 
     /// Builds the RDATA of an NSEC3 record.
     pub(crate) fn record(&self, next: &Hash, types: &mut Vec<u16>) -> Vec<u8> {
-        denial::nsec_rdata(&[&self.rdata()[..], &[HASH_LEN], next].concat(), types)
+        // As in an NSEC record, the type bitmap comes last. These fields take the place of the next name.
+        let fields = [&self.rdata()[..], &[HASH_LEN], next].concat();
+        denial::nsec_rdata(&fields, types)
     }
 }
 
@@ -91,7 +96,8 @@ pub(crate) fn label(hash: &Hash) -> [u8; 33] {
     for (digits, bytes) in label[1..].chunks_mut(8).zip(hash.chunks(5)) {
         let bits = bytes.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
         for (index, digit) in digits.iter_mut().enumerate() {
-            *digit = BASE32_HEX[(bits >> (35 - 5 * index) & 31) as usize];
+            let shift = 35 - 5 * index;
+            *digit = BASE32_HEX[(bits >> shift & 31) as usize];
         }
     }
     label

@@ -1,7 +1,10 @@
 //! Looks up the signatures that were computed in advance (see `render`).
 //!
 //! They may lag behind the zone, so a signature is used only if it covers exactly the records in the
-//! response. Everything else is signed online. A row is the packed form of one name's records (see `node`).
+//! response. Everything else is signed online, while the query is answered.
+//!
+//! A row is the packed form of one name's records, and a `Node` is a view of a row. The lookups here return
+//! the row that holds the signatures, or `None` if the caller must sign online.
 
 use super::{
     INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, Zone, chain::ChainWithTree, presigned::signatures_of,
@@ -54,13 +57,15 @@ impl<'a> Responder<'_, 'a> {
         // `from_revision` only truncates a number to that width.
         let min_expiration = serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S);
         let max_inception = serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2));
-        let is_valid =
-            serial::is_newer(expiration, min_expiration) && serial::is_newer(max_inception, inception);
-        if is_valid && is_same(node.set(rtype)?) {
-            Some(node)
-        } else {
-            None
+        let lasts_long_enough = serial::is_newer(expiration, min_expiration);
+        // The margin is for validators whose clock is behind.
+        let starts_early_enough = serial::is_newer(max_inception, inception);
+        if !lasts_long_enough || !starts_early_enough {
+            return None;
         }
+
+        let signed_set = node.set(rtype)?;
+        is_same(signed_set).then_some(node)
     }
 
     /// Returns the precomputed row with the signatures of a set that `owner` has directly or through a
@@ -72,18 +77,24 @@ impl<'a> Responder<'_, 'a> {
         owner: &'a [u8],
         set: Set<'a>,
     ) -> Option<Node<'a>> {
-        let mut lower = [0; MAX_NAME];
-        let lower = lower.get_mut(..owner.len())?;
+        let mut buffer = [0; MAX_NAME];
+        let lower = buffer.get_mut(..owner.len())?;
         lower.copy_from_slice(owner);
         lower.make_ascii_lowercase();
         if let Some(node) = self.find_precomputed(zone, lower, set.rtype, |signed| signed == set) {
             return Some(node);
         }
-        // A wildcard's signature can be used only together with a proof that the name itself does not exist.
+
+        // The set may come from a wildcard. A wildcard's signature can be used only together with a proof
+        // that the name itself does not exist, and that proof comes from the chain.
         if self.denial_chain(Signing::Online(zone)).is_none() || section != Section::Answer {
             return None;
         }
-        let step = self.lookup(owner).filter(|step| step.walk.exact.is_none())?;
+        let step = self.lookup(owner)?;
+        let name_exists = step.walk.exact.is_some();
+        if name_exists {
+            return None;
+        }
         let wildcard = self.wildcard(&step)?;
         let node = self.find_precomputed(zone, wildcard.name(), set.rtype, |signed| signed == set)?;
         // `prove_expansions` writes that proof later.

@@ -1,5 +1,9 @@
 //! Writes stored RRSIG, NSEC and NSEC3 records into responses (RFC 4035, 3.1; RFC 5155, 7.2). They come from
 //! the primary of a secondary zone, or from the precomputed chain of a zone that is signed here.
+//!
+//! The chain is the ordered index of a zone's NSEC or NSEC3 records. A `ChainStep` is unrelated to it: it is
+//! the lookup of the query name, or of a later name in a CNAME chain. Its `apex` and `walk.encloser` are byte
+//! offsets into that name.
 
 use super::chain::ChainWithTree;
 use crate::{
@@ -16,7 +20,8 @@ pub(crate) fn signatures_of(node: Node<'_>, rtype: Rtype) -> impl Iterator<Item 
     rrsigs.filter(move |rdata| rdata.starts_with(&rtype.0.to_be_bytes()))
 }
 
-/// Whether a name exists only as the owner of an NSEC3 record. Queries do not see such names (RFC 5155, 7.2.8).
+/// Whether a name exists only as the owner of an NSEC3 record. Queries do not see such names (RFC 5155,
+/// 7.2.8).
 pub(crate) fn is_hashed_owner(node: Node<'_>) -> bool {
     node.children() == 0
         && node.set(Rtype::NSEC3).is_some()
@@ -71,28 +76,32 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<(), AnswerError> {
         let (chain, tree) = chain_with_tree;
         let rtype = chain.rtype();
-        let Some((position, row, _)) = chain.find(name) else {
+        let Some(link) = chain.find(name) else {
             return Ok(());
         };
-        let Some(node) = tree.node(row) else {
+        let Some(node) = tree.node(link.name) else {
             return Ok(());
         };
         let Some(set) = node.set(rtype) else {
             return Ok(());
         };
-        if self.proved.iter().any(|written| written.ptr_eq(node)) {
+        let is_already_written = self.proved.iter().any(|written| written.ptr_eq(node));
+        if is_already_written {
             return Ok(());
         }
         self.proved.push(node);
+
         if chain.nsec3.is_none() {
             self.writer.put_set(Section::Authority, node.name(), set)?;
             return self.put_signatures_of(Section::Authority, node.name(), node, rtype, set.ttl_s);
         }
 
-        // A precomputed NSEC3 record is stored under the original name, so its owner is built from the hash.
-        let label = position.label();
+        // A precomputed NSEC3 record is stored under the unhashed name. The owner is therefore not taken from
+        // the node, but built from the hash and the apex.
+        let label = link.position.label();
+        let records = set.rdatas().map(|data| (rtype, data));
         let signatures = signatures_of(node, rtype).map(|data| (Rtype::RRSIG, data));
-        for (rtype, data) in set.rdatas().map(|data| (rtype, data)).chain(signatures) {
+        for (rtype, data) in records.chain(signatures) {
             self.writer.put_prefixed(
                 Section::Authority,
                 &label,
@@ -105,8 +114,10 @@ impl<'a> Responder<'_, 'a> {
         Ok(())
     }
 
-    /// Proves which types a lower-case name has, or that it does not exist. With NSEC3, this is a closest
-    /// encloser proof, and the encloser is returned.
+    /// Proves which types a lower-case name has, or that it does not exist.
+    ///
+    /// With NSEC3, this is a closest encloser proof, and the encloser is returned. Returns `None` with NSEC,
+    /// or if no ancestor has an NSEC3 record.
     pub(crate) fn prove_name<'n>(
         &mut self,
         chain_with_tree: ChainWithTree<'a>,
@@ -118,18 +129,17 @@ impl<'a> Responder<'_, 'a> {
             self.put_chain_record(chain_with_tree, step, name)?;
             return Ok(None);
         }
+
+        // The closest encloser is the name itself or its nearest ancestor that has an NSEC3 record.
         let apex = step.zone.name();
         let encloser = std::iter::successors(Some(name), |name| parent(name))
             .take_while(|ancestor| ancestor.len() >= apex.len())
-            .find(|ancestor| chain.find(ancestor).is_some_and(|(.., matches)| matches));
+            .find(|ancestor| chain.find(ancestor).is_some_and(|link| link.is_exact_match));
         let Some(encloser) = encloser else { return Ok(None) };
         self.put_chain_record(chain_with_tree, step, encloser)?;
         if encloser.len() < name.len() {
-            self.put_chain_record(
-                chain_with_tree,
-                step,
-                next_closer(name, name.len() - encloser.len()),
-            )?;
+            let closer = next_closer(name, name.len() - encloser.len());
+            self.put_chain_record(chain_with_tree, step, closer)?;
         }
         Ok(Some(encloser))
     }
@@ -140,13 +150,15 @@ impl<'a> Responder<'_, 'a> {
         chain_with_tree: ChainWithTree<'a>,
         step: &ChainStep<'a>,
     ) -> Result<(), AnswerError> {
-        let encloser = self.prove_name(chain_with_tree, step, step.lower())?;
+        let proven_encloser = self.prove_name(chain_with_tree, step, step.lower())?;
         if step.walk.exact.is_some() {
             return Ok(());
         }
         // For a missing name, also prove that no wildcard has the queried records.
-        let encloser = encloser.unwrap_or_else(|| step.lower().get(step.walk.encloser..).unwrap_or(&[0]));
-        self.put_chain_record(chain_with_tree, step, &[b"\x01*", encloser].concat())
+        let encloser_in_tree = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
+        let encloser = proven_encloser.unwrap_or(encloser_in_tree);
+        let wildcard = [b"\x01*", encloser].concat();
+        self.put_chain_record(chain_with_tree, step, &wildcard)
     }
 
     /// Proves that the names answered from a wildcard do not exist themselves. Call this after the answer
@@ -154,16 +166,14 @@ impl<'a> Responder<'_, 'a> {
     pub(crate) fn prove_expansions(&mut self) -> Result<(), AnswerError> {
         while let Some(name) = self.expanded.pop() {
             let Some(step) = self.lookup(name) else { continue };
-            if let Some(chain_with_tree) = self
-                .signature_source(&step)
-                .and_then(|signing| self.denial_chain(signing))
-            {
-                self.put_chain_record(
-                    chain_with_tree,
-                    &step,
-                    next_closer(step.lower(), step.walk.encloser),
-                )?;
-            }
+            let Some(signing) = self.signature_source(&step) else {
+                continue;
+            };
+            let Some(chain_with_tree) = self.denial_chain(signing) else {
+                continue;
+            };
+            let closer = next_closer(step.lower(), step.walk.encloser);
+            self.put_chain_record(chain_with_tree, &step, closer)?;
         }
         Ok(())
     }

@@ -178,21 +178,21 @@ impl Keys {
     /// is a KSK, tags are unique, and the keys of an algorithm rollover exist.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let is_active_zsk = |key: &&Key| key.role == Role::Zsk && key.phase == Phase::Active;
-        let has_unique_tag = |key: &Key| self.keys.iter().filter(|other| other.tag == key.tag).count() == 1;
-        let has_valid_phase = |key: &Key| key.role == Role::Ksk || key.phase != Phase::Ready;
-        let mut rollover_tags = self
-            .algorithm
-            .iter()
-            .flat_map(|rollover| [rollover.ksk, rollover.zsk, rollover.old_signer]);
-        self.keys.iter().filter(is_active_zsk).count() <= 1
-            && rollover_tags.all(|tag| self.keys.iter().any(|key| key.tag == tag))
-            && self.data_signer().is_some()
-            && self.keys.iter().any(|key| key.role == Role::Ksk)
-            && self
-                .keys
-                .iter()
-                .all(|key| has_unique_tag(key) && has_valid_phase(key))
+        let active_zsk_count = self.keys.iter().filter(|key| Self::signs_data(key)).count();
+        let has_ksk = self.keys.iter().any(|key| key.role == Role::Ksk);
+        let has_ready_zsk = self.find_key(Role::Zsk, Phase::Ready).is_some();
+        let count_with_tag = |tag: u16| self.keys.iter().filter(|key| key.tag == tag).count();
+        let has_unique_tags = self.keys.iter().all(|key| count_with_tag(key.tag) == 1);
+        let has_rollover_keys = self.algorithm.as_ref().is_none_or(|rollover| {
+            let tags = [rollover.ksk, rollover.zsk, rollover.old_signer];
+            tags.iter().all(|tag| count_with_tag(*tag) > 0)
+        });
+        self.data_signer().is_some()
+            && active_zsk_count <= 1
+            && !has_ready_zsk
+            && has_ksk
+            && has_unique_tags
+            && has_rollover_keys
     }
 
     /// Whether a key is an active ZSK.
@@ -201,7 +201,8 @@ impl Keys {
         key.role == Role::Zsk && key.phase == Phase::Active
     }
 
-    /// Tag of the key that signs the zone's data. Without an active ZSK, an active KSK does so as a combined signing key.
+    /// Tag of the key that signs the zone's data. Without an active ZSK, an active KSK does so as a combined
+    /// signing key.
     #[must_use]
     pub fn data_signer(&self) -> Option<u16> {
         let zsk = self.keys.iter().find(|key| Self::signs_data(key));
@@ -228,30 +229,39 @@ impl Keys {
     /// Returns the time at which a published KSK becomes ready, in Unix seconds.
     #[must_use]
     pub fn ready_s(&self, key: &Key, timing: &Timing) -> u64 {
-        let is_first = !self
+        let has_other_ksk = self
             .keys
             .iter()
             .any(|other| other.role == Role::Ksk && other.tag != key.tag);
-        let cache_wait_s = if is_first { timing.initial_wait_s } else { 0 };
-        // During an algorithm rollover, the wait starts only when the key is actually published.
+        // Resolvers may have cached the previous DNSKEY set or, before a zone's first KSK, unsigned answers.
+        let cache_wait_s = if has_other_ksk {
+            u64::from(KEY_TTL_S)
+        } else {
+            timing.initial_wait_s.max(u64::from(KEY_TTL_S))
+        };
+        // An algorithm rollover holds back the new DNSKEY until its next stage, although the key is already
+        // in the Published phase. The wait then starts with that stage.
         let published_s = match self.next_stage(timing) {
             Some((_, due_s)) if !self.is_published(key) => due_s,
             _ => key.since_s,
         };
         published_s
-            .saturating_add(cache_wait_s.max(u64::from(KEY_TTL_S)))
+            .saturating_add(cache_wait_s)
             .saturating_add(timing.propagation_s)
     }
 
     /// Returns the step that is due now, if any. More steps may be due after it is applied.
     #[must_use]
     pub fn next(&self, now_s: u64, timing: &Timing) -> Option<Step> {
+        // Every wait is extended by the time that a change takes to reach all servers.
         let has_elapsed = |since_s: u64, wait_s: u64| {
             since_s
                 .saturating_add(wait_s)
                 .saturating_add(timing.propagation_s)
                 <= now_s
         };
+
+        // Unsigning and an algorithm rollover each suspend all other steps.
         match self.unsigning {
             Some(Unsigning::Requested) => return None,
             Some(Unsigning::DsRemoved { since_s }) => {
@@ -260,12 +270,12 @@ impl Keys {
             None => {}
         }
         if self.algorithm.is_some() {
-            return self
-                .next_stage(timing)
-                .filter(|(_, due_s)| *due_s <= now_s)
-                .map(|(step, _)| step);
+            let (step, due_s) = self.next_stage(timing)?;
+            return (due_s <= now_s).then_some(step);
         }
-        // Without a ZSK, the KSK also signed the data, and validators may have those signatures cached.
+
+        // A retired KSK stays while its DS may be cached. Without a ZSK, the KSK also signed the data, so it
+        // must outlast those signatures too.
         let ksk_retention_s = match self.find_key(Role::Zsk, Phase::Active) {
             Some(_) => timing.ds_ttl_s,
             None => timing.ds_ttl_s.max(VALIDITY_S),
@@ -303,6 +313,7 @@ impl Keys {
     /// Applies a step from [`Keys::next`]. The caller handles [`Step::Unsign`] itself. For [`Step::Make`],
     /// `new_tag` is the tag of the new key.
     pub fn apply(&mut self, step: Step, new_tag: Option<u16>, now_s: u64) {
+        // Moves keys of `role` to another phase: the key with `only_tag`, or all of them if that is `None`.
         let mut transition = |role: Role, from: Phase, to: Phase, only_tag: Option<u16>| {
             for key in &mut self.keys {
                 if key.role == role && key.phase == from && only_tag.is_none_or(|tag| tag == key.tag) {
@@ -376,13 +387,11 @@ impl Keys {
             _ => return Err(RollError::NoKey(tag)),
         }
         for key in self.keys.iter_mut().filter(|key| key.role == Role::Ksk) {
-            let phase = match (key.tag == tag, key.phase) {
-                (true, _) => Phase::Active,
-                (false, Phase::Active) => Phase::Retired,
-                (false, phase) => phase,
-            };
-            if key.phase != phase {
-                key.phase = phase;
+            if key.tag == tag {
+                key.phase = Phase::Active;
+                key.since_s = now_s;
+            } else if key.phase == Phase::Active {
+                key.phase = Phase::Retired;
                 key.since_s = now_s;
             }
         }

@@ -21,6 +21,7 @@ fn a_reply_matches_its_query_in_every_field() {
     let mut reply = sample_query().to_message(ID);
     reply[2] |= 0x80; // The response flag.
     assert!(UpstreamResponse::read(&sample_query(), ID, &reply).is_ok());
+    // Changing any one field of that reply makes it unusable.
     for (field, offset, flipped_bits, expected) in [
         ("ID", 1, 1, UpstreamResponseError::Mismatched),
         ("response flag", 2, 0x80, UpstreamResponseError::Mismatched),
@@ -43,17 +44,28 @@ fn a_reply_matches_its_query_in_every_field() {
 #[test]
 fn a_cached_answer_serves_only_its_tenant_and_only_until_it_expires() {
     let tenant_query = |tenant: &str| sample_query().for_tenant(Some(&name(tenant)));
+    let own_query = tenant_query("p.");
     let mut cache = Cache::new(1 << 20);
-    cache.store(tenant_query("p."), Arc::new(UpstreamResponse::failure()), 0);
+    let stored_at_s = 0;
+    cache.store(
+        own_query.clone(),
+        Arc::new(UpstreamResponse::failure()),
+        stored_at_s,
+    );
+
+    // Another tenant, a client without a tenant and a query with the CD bit all miss the entry.
     let unvalidated = ForwardQuery {
         checking_disabled: true,
-        ..tenant_query("p.")
+        ..own_query.clone()
     };
     for other in [tenant_query("q."), sample_query(), unvalidated] {
-        assert!(cache.find(&other, 0).is_none(), "{other:?}");
+        assert!(cache.find(&other, stored_at_s).is_none(), "{other:?}");
     }
-    let expires_s = u64::from(FAILURE_TTL_S);
-    assert!(cache.find(&tenant_query("p."), expires_s - 1).is_some());
-    assert!(cache.find(&tenant_query("p."), expires_s).is_none());
-    assert_eq!(tenant_query("p.").with_name(name("b.")).tenant, Some(name("p.")));
+
+    let expires_s = stored_at_s + u64::from(FAILURE_TTL_S);
+    assert!(cache.find(&own_query, expires_s - 1).is_some());
+    assert!(cache.find(&own_query, expires_s).is_none());
+
+    // A follow-up query for another name stays with the tenant.
+    assert_eq!(own_query.with_name(name("b.")).tenant, Some(name("p.")));
 }

@@ -21,6 +21,7 @@ fn record(serial: u32) -> Rr {
         DATA => (Rtype::A, vec![192, 0, 2, 1]),
         _ => (
             Rtype::SOA,
+            // The root for both names, then the serial and four timers of zero.
             [&[0, 0][..], &serial.to_be_bytes(), &[0; 16]].concat(),
         ),
     };
@@ -77,7 +78,10 @@ fn reply_to_another_query_is_rejected() {
         message
     };
     let receive = |message: &[u8]| InboundTransfer::new(zone(), ID, Query::Axfr).push_message(message);
+
+    // A matching reply is accepted. It has no records, so the transfer is not complete yet.
     assert_eq!(receive(&reply(&zone(), ID)), Ok(false));
+
     let other_zone = reply(&"other.".parse().unwrap(), ID);
     let other_id = reply(&zone(), [4, 3]);
     let not_a_response = encode_query(&zone(), ID, Query::Axfr);
@@ -88,6 +92,7 @@ fn reply_to_another_query_is_rejected() {
 
 #[test]
 fn the_removal_of_an_unknown_record_fails_the_transfer() {
+    // Version 6 adds the record, so version 7 can remove it. Version 5 is empty, so version 6 cannot.
     assert_eq!(transfer_modifies_zone(&[7, 5, 6, DATA, 6, DATA, 7, 7]), Ok(true));
     assert_eq!(
         transfer_modifies_zone(&[6, 5, DATA, 6, 6]),
@@ -102,10 +107,13 @@ fn out_of_zone_records_are_not_imported() {
         ..record(serial)
     };
     let mut incoming = InboundTransfer::new(zone(), ID, Query::Axfr);
+    // Another zone's SOA cannot open the transfer.
     assert_eq!(
         incoming.push_record(record_at("other.", 7)),
         Err(IncomingError::Order)
     );
+
+    // In a valid transfer, the record outside the zone is dropped.
     for rr in [
         record(7),
         record_at("www.example.", DATA),
@@ -128,29 +136,29 @@ fn serial_is_accepted_only_from_an_authoritative_answer_for_the_zone() {
     const IN: u8 = 1;
     const CHAOS: u8 = 3;
 
-    let serial = |flags: u16, owner: &str, class: u8| {
+    let parse_reply = |flags: u16, owner: &str, class: u8| {
         let mut message = encode_query(&zone(), ID, Query::Soa);
         message[2..4].copy_from_slice(&flags.to_be_bytes());
 
         // Append one answer: type SOA, the class, a TTL of 60 and 22 bytes of RDATA.
-        message[7] = 1;
+        message[7] = 1; // The low byte of the answer count.
         message.extend_from_slice(owner.parse::<DnsName>().unwrap().wire());
         message.extend([0, 6, 0, class, 0, 0, 0, 60, 0, 22]);
         message.extend_from_slice(&record(7).rdata);
         parse_soa_reply(&zone(), ID, &message)
     };
-    assert_eq!(serial(AUTHORITATIVE_RESPONSE, "example.", IN), Ok(7));
-    assert_eq!(serial(RESPONSE, "example.", IN), Err(IncomingError::NoZone));
+    assert_eq!(parse_reply(AUTHORITATIVE_RESPONSE, "example.", IN), Ok(7));
+    assert_eq!(parse_reply(RESPONSE, "example.", IN), Err(IncomingError::NoZone));
     assert_eq!(
-        serial(AUTHORITATIVE_RESPONSE, "other.", IN),
+        parse_reply(AUTHORITATIVE_RESPONSE, "other.", IN),
         Err(IncomingError::NoZone)
     );
     assert_eq!(
-        serial(AUTHORITATIVE_RESPONSE, "example.", CHAOS),
+        parse_reply(AUTHORITATIVE_RESPONSE, "example.", CHAOS),
         Err(IncomingError::Malformed)
     );
     assert_eq!(
-        serial(AUTHORITATIVE_RESPONSE | REFUSED, "example.", IN),
+        parse_reply(AUTHORITATIVE_RESPONSE | REFUSED, "example.", IN),
         Err(IncomingError::Refused(REFUSED))
     );
 }

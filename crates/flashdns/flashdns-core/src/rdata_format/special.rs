@@ -1,4 +1,7 @@
 //! Parsers and formatters for RDATA fields that only one or a few record types have.
+//!
+//! Parsers take words from the front of their input, and formatters take bytes from the front of theirs. All
+//! return `None` if the input is invalid or ends too early.
 
 use std::{
     collections::BTreeMap,
@@ -134,7 +137,8 @@ fn take_string<'d>(data: &mut &'d [u8]) -> Option<&'d [u8]> {
 }
 
 fn format_name(data: &mut &[u8]) -> Option<String> {
-    Some(name::to_text(take_bytes(data, name::wire_len(data)?)?))
+    let length = name::wire_len(data)?;
+    take_bytes(data, length).map(name::to_text)
 }
 
 impl Special {
@@ -152,23 +156,25 @@ impl Special {
             Self::DigestType => wire.push(parse_code(DIGEST_TYPES, next_word(words)?)?),
             Self::Scheme => wire.push(parse_code(SCHEMES, next_word(words)?)?),
             Self::CertificateType => {
-                wire.extend(parse_code::<u16>(CERTIFICATE_TYPES, next_word(words)?)?.to_be_bytes())
+                let certificate_type: u16 = parse_code(CERTIFICATE_TYPES, next_word(words)?)?;
+                wire.extend(certificate_type.to_be_bytes());
             }
             Self::Type => wire.extend(parse_type_code(next_word(words)?)?.to_be_bytes()),
             Self::Time => wire.extend(parse_time(next_word(words)?)?.to_be_bytes()),
             Self::Bitmap => parse_type_bitmap(take_rest(words), wire)?,
             Self::NxtBitmap => wire.extend(parse_bitmap(take_rest(words), &parse_type_code)?),
             Self::Services => {
-                wire.push(parse_code(PROTOCOLS, next_word(words)?)?);
-                wire.extend(parse_bitmap(take_rest(words), &|word| {
-                    parse_code(SERVICES, word)
-                })?);
+                let protocol = parse_code(PROTOCOLS, next_word(words)?)?;
+                wire.push(protocol);
+                let ports = parse_bitmap(take_rest(words), &|word| parse_code(SERVICES, word))?;
+                wire.extend(ports);
             }
             Self::Salt => match next_word(words)? {
                 "-" => wire.push(0),
                 salt => put_string(&decode_hex(salt.as_bytes())?, wire)?,
             },
             Self::HashedName => put_string(&decode_base32_hex(next_word(words)?)?, wire)?,
+            // A lone `-` stands for no data, so it is consumed and nothing is written.
             Self::DoaData if matches!(**words, [Token { raw: "-", .. }]) => *words = &[],
             Self::OptionalBase64 | Self::DoaData => {
                 wire.extend(decode_base64(&concat_tokens(take_rest(words)))?)
@@ -178,27 +184,30 @@ impl Special {
                     put_string(&text.bytes, wire)?;
                 }
             }
-            Self::Eui48 => wire.extend(parse_groups(next_word(words)?, '-', 6, 2)?),
-            Self::Eui64 => wire.extend(parse_groups(next_word(words)?, '-', 8, 2)?),
-            Self::Locator => wire.extend(parse_groups(next_word(words)?, ':', 4, 4)?),
+            Self::Eui48 => wire.extend(EUI48_GROUPS.parse(next_word(words)?)?),
+            Self::Eui64 => wire.extend(EUI64_GROUPS.parse(next_word(words)?)?),
+            Self::Locator => wire.extend(LOCATOR_GROUPS.parse(next_word(words)?)?),
             Self::Nsap => {
                 let digits = next_word(words)?.to_ascii_lowercase().replace('.', "");
                 wire.extend(decode_hex(digits.strip_prefix("0x")?.as_bytes())?);
             }
             Self::Atma => parse_atma(&next_word(words)?.replace('.', ""), wire)?,
-            Self::Prefixes => take_rest(words)
-                .iter()
-                .try_for_each(|token| parse_prefix(token.raw, wire))?,
+            Self::Prefixes => {
+                for token in take_rest(words) {
+                    parse_prefix(token.raw, wire)?;
+                }
+            }
             Self::Gateway => {
-                let kind = parse_decimal(next_word(words)?)?;
-                wire.extend([kind, parse_decimal(next_word(words)?)?]);
+                let kind: u8 = parse_decimal(next_word(words)?)?;
+                let algorithm: u8 = parse_decimal(next_word(words)?)?;
+                wire.extend([kind, algorithm]);
                 parse_gateway(kind, next_token(words)?, names, wire)?;
             }
             Self::AmtRelay => {
-                let optional = parse_decimal::<u8>(next_word(words)?).filter(|bit| *bit <= 1)?;
-                let kind = parse_decimal(next_word(words)?)?;
-                wire.push(optional << 7 | kind);
-                // BIND omits the `.` of type 0.
+                let d_bit = parse_decimal::<u8>(next_word(words)?).filter(|bit| *bit <= 1)?;
+                let kind: u8 = parse_decimal(next_word(words)?)?;
+                wire.push(d_bit << 7 | kind);
+                // A missing relay is written as `.`, but BIND leaves that word out.
                 if kind != GATEWAY_NONE || !words.is_empty() {
                     parse_gateway(kind, next_token(words)?, names, wire)?;
                 }
@@ -213,23 +222,25 @@ impl Special {
     /// bytes.
     pub(super) fn format(self, data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
         use std::mem::take as take_rest;
-        let rtype = |number| text::format_type(Rtype(number));
+        let type_name = |code| text::format_type(Rtype(code));
         match self {
             Self::Algorithm | Self::DigestType | Self::Scheme => words.push(take_byte(data)?.to_string()),
             Self::CertificateType => words.push(u16::from_be_bytes(take_array(data)?).to_string()),
-            Self::Type => words.push(rtype(u16::from_be_bytes(take_array(data)?))),
+            Self::Type => words.push(type_name(u16::from_be_bytes(take_array(data)?))),
             Self::Time => {
-                let time = OffsetDateTime::from_unix_timestamp(u32::from_be_bytes(take_array(data)?).into());
-                words.push(time.ok()?.format(TIME_FORMAT).ok()?);
+                let unix_s = u32::from_be_bytes(take_array(data)?);
+                let time = OffsetDateTime::from_unix_timestamp(unix_s.into()).ok()?;
+                words.push(time.format(TIME_FORMAT).ok()?);
             }
             Self::Bitmap => {
                 while let Some(window) = take_byte(data) {
-                    words.extend(
-                        set_bit_indices(take_string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)),
-                    );
+                    let bits = take_string(data)?;
+                    for bit in set_bit_indices(bits) {
+                        words.push(type_name(u16::from(window) << 8 | bit));
+                    }
                 }
             }
-            Self::NxtBitmap => words.extend(set_bit_indices(take_rest(data)).map(rtype)),
+            Self::NxtBitmap => words.extend(set_bit_indices(take_rest(data)).map(type_name)),
             Self::Services => {
                 words.push(take_byte(data)?.to_string());
                 words.extend(set_bit_indices(take_rest(data)).map(|port| port.to_string()));
@@ -243,10 +254,9 @@ impl Special {
             Self::OptionalBase64 | Self::OptionalText if data.is_empty() => {}
             Self::OptionalBase64 | Self::DoaData => words.push(encode_base64(take_rest(data))),
             Self::OptionalText => words.push(quoted(take_string(data)?)),
-            Self::Eui48 | Self::Eui64 => {
-                words.push(Vec::from_iter(take_rest(data).chunks(1).map(encode_hex)).join("-"))
-            }
-            Self::Locator => words.push(Vec::from_iter(take_rest(data).chunks(2).map(encode_hex)).join(":")),
+            Self::Eui48 => words.push(EUI48_GROUPS.format(take_rest(data))),
+            Self::Eui64 => words.push(EUI64_GROUPS.format(take_rest(data))),
+            Self::Locator => words.push(LOCATOR_GROUPS.format(take_rest(data))),
             Self::Nsap => words.push(format!("0x{}", encode_hex(take_rest(data)))),
             Self::Atma => words.push(match take_byte(data)? {
                 AESA_FORMAT => encode_hex(take_rest(data)),
@@ -267,13 +277,9 @@ impl Special {
             }
             Self::AmtRelay => {
                 let packed = take_byte(data)?;
-                let optional = packed >> 7;
+                let d_bit = packed >> 7;
                 let kind = packed & 0x7f;
-                words.extend([
-                    optional.to_string(),
-                    kind.to_string(),
-                    format_gateway(kind, data)?,
-                ]);
+                words.extend([d_bit.to_string(), kind.to_string(), format_gateway(kind, data)?]);
             }
             Self::Hip => format_hip(data, words)?,
             Self::A6 => format_a6(data, words)?,
@@ -322,6 +328,7 @@ fn encode_base32_hex(bytes: &[u8]) -> Option<String> {
         .collect()
 }
 
+/// Parses a signature time, which is either a date and time in UTC or a number of Unix seconds.
 fn parse_time(word: &str) -> Option<u32> {
     if word.len() != "YYYYMMDDHHmmSS".len() {
         return parse_decimal(word);
@@ -330,7 +337,7 @@ fn parse_time(word: &str) -> Option<u32> {
         .ok()?
         .assume_utc()
         .unix_timestamp();
-    // Serial number arithmetic (RFC 4034, 3.1.5).
+    // The time wraps around at 32 bits (RFC 4034, 3.1.5).
     u32::try_from(seconds.rem_euclid(1 << 32)).ok()
 }
 
@@ -340,10 +347,11 @@ fn set_bit(bits: &mut Vec<u8>, bit: u16) {
     bits[index] |= 0x80 >> (bit % 8);
 }
 
-fn parse_bitmap(words: Words<'_, '_>, number: &dyn Fn(&str) -> Option<u16>) -> Option<Vec<u8>> {
+/// Builds a bitmap with one bit set for each word. `parse_index` returns the index of a word's bit.
+fn parse_bitmap(words: Words<'_, '_>, parse_index: &dyn Fn(&str) -> Option<u16>) -> Option<Vec<u8>> {
     let mut bits = Vec::new();
     for token in words {
-        set_bit(&mut bits, number(token.raw)?);
+        set_bit(&mut bits, parse_index(token.raw)?);
     }
     Some(bits)
 }
@@ -358,32 +366,67 @@ fn set_bit_indices(bits: &[u8]) -> impl Iterator<Item = u16> {
         .filter_map(|(is_set, bit)| is_set.then_some(bit))
 }
 
-/// Regroups digits of `from` bits into digits of `to` bits; the second result holds the remaining bits, padded.
-fn regroup(digits: &[u8], from: u32, to: u32) -> (Vec<u8>, Option<u8>) {
+/// Regroups digits of `from_bits` bits into digits of `to_bits` bits. Returns the complete digits and, if
+/// bits are left over, a last digit that is padded with zeros.
+fn regroup(digits: &[u8], from_bits: u32, to_bits: u32) -> (Vec<u8>, Option<u8>) {
+    let lowest_digit = |value: u32| (value & ((1 << to_bits) - 1)).to_le_bytes()[0];
     let mut regrouped = Vec::new();
-    let mut pending = 0_u32;
-    let mut bits = 0;
-    let low = |value: u32| (value & ((1 << to) - 1)).to_le_bytes()[0];
+    // The lowest `pending_bits` bits of `buffer` have been read but not written yet.
+    let mut buffer = 0_u32;
+    let mut pending_bits = 0;
     for digit in digits {
-        pending = pending << from | u32::from(*digit);
-        bits += from;
-        while bits >= to {
-            bits -= to;
-            regrouped.push(low(pending >> bits));
+        buffer = buffer << from_bits | u32::from(*digit);
+        pending_bits += from_bits;
+        while pending_bits >= to_bits {
+            pending_bits -= to_bits;
+            regrouped.push(lowest_digit(buffer >> pending_bits));
         }
     }
-    (regrouped, (bits > 0).then(|| low(pending << (to - bits))))
+    let padded_digit = (pending_bits > 0).then(|| lowest_digit(buffer << (to_bits - pending_bits)));
+    (regrouped, padded_digit)
 }
 
-/// Parses `count` groups of up to `width` hexadecimal digits.
-fn parse_groups(word: &str, separator: char, count: usize, width: usize) -> Option<Vec<u8>> {
-    let groups: Vec<&str> = word.split(separator).collect();
-    let is_valid = groups.len() == count && groups.iter().all(|group| (1..=width).contains(&group.len()));
-    let digits: String = groups.iter().map(|group| format!("{group:0>width$}")).collect();
-    if is_valid {
+/// The syntax of a value that is written as groups of hexadecimal digits.
+struct HexGroups {
+    separator: &'static str,
+    count: usize,
+    /// Number of digits in a group. In the input, leading zeros may be left out.
+    width: usize,
+}
+
+const EUI48_GROUPS: HexGroups = HexGroups {
+    separator: "-",
+    count: 6,
+    width: 2,
+};
+const EUI64_GROUPS: HexGroups = HexGroups {
+    separator: "-",
+    count: 8,
+    width: 2,
+};
+const LOCATOR_GROUPS: HexGroups = HexGroups {
+    separator: ":",
+    count: 4,
+    width: 4,
+};
+
+impl HexGroups {
+    fn parse(&self, word: &str) -> Option<Vec<u8>> {
+        let width = self.width;
+        let groups: Vec<&str> = word.split(self.separator).collect();
+        let is_valid =
+            groups.len() == self.count && groups.iter().all(|group| (1..=width).contains(&group.len()));
+        if !is_valid {
+            return None;
+        }
+        let digits: String = groups.iter().map(|group| format!("{group:0>width$}")).collect();
         decode_hex(digits.as_bytes())
-    } else {
-        None
+    }
+
+    fn format(&self, bytes: &[u8]) -> String {
+        let bytes_per_group = self.width / 2;
+        let groups: Vec<String> = bytes.chunks(bytes_per_group).map(encode_hex).collect();
+        groups.join(self.separator)
     }
 }
 
@@ -403,9 +446,10 @@ fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
 
 /// Parses one APL item, `[!]FAMILY:ADDRESS/LENGTH`. The address is stored without its trailing zero bytes.
 fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
-    let (negation, word) = word
-        .strip_prefix('!')
-        .map_or((0, word), |rest| (APL_NEGATION, rest));
+    let (negation, word) = match word.strip_prefix('!') {
+        Some(rest) => (APL_NEGATION, rest),
+        None => (0, word),
+    };
     let (family, network) = word.split_once(':')?;
     let (address, length) = network.split_once('/')?;
     let (family, mut octets) = match (family, address.parse().ok()?) {
@@ -417,17 +461,21 @@ fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
     while octets.last() == Some(&0) {
         octets.pop();
     }
-    wire.extend([0, family, length, negation | u8::try_from(octets.len()).ok()?]);
+    let octet_count = u8::try_from(octets.len()).ok()?;
+    // The family is a 16-bit field.
+    wire.extend([0, family, length, negation | octet_count]);
     wire.extend(octets);
     Some(())
 }
 
 fn format_prefix(data: &mut &[u8]) -> Option<String> {
-    let [_, family, length, flags] = take_array(data)?;
-    let mut octets = take_bytes(data, usize::from(flags & !APL_NEGATION))?.to_vec();
+    let [_family_high_byte, family, length, flags] = take_array(data)?;
+    let octet_count = usize::from(flags & !APL_NEGATION);
+    let mut octets = take_bytes(data, octet_count)?.to_vec();
+    // Restore the trailing zero bytes, up to the size of an IPv6 address.
     octets.resize(16, 0);
     let negation = if flags & APL_NEGATION == 0 { "" } else { "!" };
-    // Families 1 and 2 are numbered like the gateway types.
+    // Families 1 and 2 have the same numbers as the gateway types for IPv4 and IPv6.
     let address = format_gateway(family, &mut octets.as_slice())?;
     Some(format!("{negation}{family}:{address}/{length}"))
 }
@@ -478,29 +526,33 @@ fn format_hip(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
     Some(())
 }
 
+/// Parses `PREFIX_LENGTH [SUFFIX] [PREFIX_NAME]`. The suffix holds the address bits after the prefix, and is
+/// absent for a length of 128. The name is absent for a length of 0.
 fn parse_a6(words: &mut Words<'_, '_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
-    let length = parse_decimal::<u8>(next_word(words)?).filter(|length| *length <= 128)?;
-    wire.push(length);
-    if length < 128 {
-        let suffix = next_word(words)?.parse::<Ipv6Addr>().ok()?.to_bits() & (u128::MAX >> length);
-        wire.extend(suffix.to_be_bytes().get(usize::from(length / 8)..)?);
+    let prefix_len = parse_decimal::<u8>(next_word(words)?).filter(|prefix_len| *prefix_len <= 128)?;
+    wire.push(prefix_len);
+    if prefix_len < 128 {
+        let address: Ipv6Addr = next_word(words)?.parse().ok()?;
+        let suffix = address.to_bits() & (u128::MAX >> prefix_len);
+        let whole_prefix_bytes = usize::from(prefix_len / 8);
+        wire.extend(suffix.to_be_bytes().get(whole_prefix_bytes..)?);
     }
-    if length > 0 {
+    if prefix_len > 0 {
         wire.extend(names.read(next_token(words)?).ok()?);
     }
     Some(())
 }
 
 fn format_a6(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
-    let length = take_byte(data)?;
-    words.push(length.to_string());
-    if length < 128 {
+    let prefix_len = take_byte(data)?;
+    words.push(prefix_len.to_string());
+    if prefix_len < 128 {
         let mut octets = [0; 16];
-        let suffix = octets.get_mut(usize::from(length / 8)..)?;
+        let suffix = octets.get_mut(usize::from(prefix_len / 8)..)?;
         suffix.copy_from_slice(take_bytes(data, suffix.len())?);
         words.push(Ipv6Addr::from(octets).to_string());
     }
-    if length > 0 {
+    if prefix_len > 0 {
         words.push(format_name(data)?);
     }
     Some(())

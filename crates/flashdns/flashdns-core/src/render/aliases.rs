@@ -1,10 +1,10 @@
 //! Expands ALIAS records to addresses for zone transfers, and lists the targets that the caller must resolve.
 //!
-//! An ALIAS gives a name the addresses of another name, its target. A secondary may not know this record type,
-//! so the zone that it receives (the rendered zone) has those addresses as A and AAAA records.
+//! An ALIAS gives a name the addresses of another name, its target. A secondary may not know this record
+//! type, so the zone that it receives (the rendered zone) has those addresses as A and AAAA records.
 //!
-//! This crate cannot resolve a target outside the tree. The caller does, and stores the addresses in the tree's
-//! [`RenderInputs`](super::RenderInputs), which this file calls the inputs.
+//! This crate cannot resolve a target outside the tree. The caller does, and stores the addresses in the
+//! tree's [`RenderInputs`](super::RenderInputs), which this file calls the inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,15 +34,20 @@ impl Snapshot {
             return None;
         }
         // A tree without inputs, such as a secondary zone, is transferred as it is stored.
-        self.inputs.as_ref()?;
+        let expands_aliases = self.inputs.is_some();
+        if !expands_aliases {
+            return None;
+        }
 
         // Each `link` is the ALIAS or CNAME set that points to the next name.
         let mut ttl_s = link.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
             let name = link.rdatas().next()?.to_ascii_lowercase();
             let walk = self.walk(&name);
-            if walk.zone.is_none() || walk.cut.is_some() {
-                return Some((AliasTarget::External(DnsName::from_wire(&name).ok()?), ttl_s));
+            let is_external = walk.zone.is_none() || walk.cut.is_some();
+            if is_external {
+                let target = DnsName::from_wire(&name).ok()?;
+                return Some((AliasTarget::External(target), ttl_s));
             }
             // Queries do not follow an ALIAS through a DNAME either.
             if walk.dname.is_some() {
@@ -64,25 +69,34 @@ impl Snapshot {
 
     /// Returns the A and AAAA records that a name's ALIAS expands to.
     pub(super) fn expand_alias(&self, node: Node<'_>) -> Vec<RrSet> {
-        let expand = |rtype| match self.follow_alias(node, rtype)? {
-            (AliasTarget::Local(node), ttl_s) => {
-                let set = node.set(rtype)?;
+        [Rtype::A, Rtype::AAAA]
+            .into_iter()
+            .filter_map(|rtype| self.expand_alias_to_type(node, rtype))
+            .collect()
+    }
+
+    fn expand_alias_to_type(&self, node: Node<'_>, rtype: Rtype) -> Option<RrSet> {
+        let (target, ttl_s) = self.follow_alias(node, rtype)?;
+        match target {
+            AliasTarget::Local(target_node) => {
+                let set = target_node.set(rtype)?;
                 let rdatas = set.rdatas().take(MAX_ADDRESSES).map(Into::into);
                 RrSet::new(rtype, ttl_s.min(set.ttl_s), rdatas.collect()).ok()
             }
-            (AliasTarget::External(name), ttl_s) => {
+            AliasTarget::External(name) => {
                 let addresses = self.inputs()?.targets.get(&name)?;
                 address_sets(addresses, ttl_s)
                     .into_iter()
                     .find(|set| set.rtype() == rtype)
             }
-        };
-        [Rtype::A, Rtype::AAAA].into_iter().filter_map(expand).collect()
+        }
     }
 
-    /// Returns the names outside the tree that its ALIAS records point to. The subtrees below an apex may
-    /// belong to different tenants, so their targets are interleaved round-robin: no tenant can push the
-    /// others' targets beyond [`MAX_TARGETS`].
+    /// Returns the names outside the tree that its ALIAS records point to.
+    ///
+    /// The caller resolves only the first [`MAX_TARGETS`] of them, and the subtrees below an apex may belong
+    /// to different tenants. The targets of the subtrees are therefore interleaved, so that one tenant cannot
+    /// use up the limit.
     #[must_use]
     pub fn external_targets(&self) -> Vec<DnsName> {
         let mut by_subtree: BTreeMap<&[u8], BTreeSet<DnsName>> = BTreeMap::new();

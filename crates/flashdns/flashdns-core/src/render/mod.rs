@@ -1,11 +1,13 @@
 //! Renders a zone as it is sent to secondaries: with ALIAS records expanded to addresses, an NSEC or NSEC3
 //! chain, and signatures.
 //!
-//! ```text
-//!   records, keys, inputs ── move_to_version ───> chain, pending names ── Snapshot::sign_ahead ──> row cache ──> queries
-//!                                                          └────────────── stream ────────────────────┴──> AXFR, IXFR
-//! ```
-//! The inputs are the signing time and the addresses of external ALIAS targets ([`RenderInputs`]).
+//! A tree ([`Snapshot`]) is one version of the stored records. Besides the records and the keys, the
+//! rendering depends on the tree's inputs: the signing time and the addresses of external ALIAS targets
+//! ([`RenderInputs`]).
+//!
+//! 1. `RenderedZone::move_to_version` updates the chain and marks the names that changed as pending.
+//! 2. [`Snapshot::sign_ahead`] signs the pending names into the row cache, which queries read.
+//! 3. `stream` produces an AXFR or IXFR from the row cache, and signs any missing rows on the way.
 //!
 //! The rendered zone, including the bytes of its signatures, is a pure function of one version of the zone.
 //! It is therefore never persisted: any server can render the version that a secondary received from another
@@ -84,15 +86,15 @@ impl RenderedZone {
     /// that its cached rows are reused.
     pub(crate) fn for_zone(tree: &Snapshot, apex: &DnsName) -> Self {
         let policy = SigningPolicy::for_zone(tree, apex.wire());
-        let cache = tree
+        let cached_zones = tree
             .rendered
             .as_ref()
-            .map(|slot| slot.load_full())
+            .map(|cache| cache.load_full())
             .unwrap_or_default();
-        let mut zone = match cache
+        let previous = cached_zones
             .iter()
-            .find(|zone| zone.apex == *apex && zone.policy == policy)
-        {
+            .find(|zone| zone.apex == *apex && zone.policy == policy);
+        let mut zone = match previous {
             Some(previous) => previous.clone(),
             None => Self::empty(tree, apex, policy),
         };
@@ -105,8 +107,8 @@ impl RenderedZone {
     fn empty(tree: &Snapshot, apex: &DnsName, policy: Option<SigningPolicy>) -> Self {
         Self {
             apex: apex.clone(),
-            // A signed zone starts from an empty tree, so that `move_to_version` adds every name to the chain.
-            // An unsigned zone has no chain to build.
+            // A signed zone starts from an empty tree, so that `move_to_version` adds every name to the
+            // chain. An unsigned zone has no chain to build.
             source: if policy.is_some() {
                 Snapshot::small()
             } else {
@@ -130,10 +132,12 @@ impl RenderedZone {
             && self.source.inputs == tree.inputs
     }
 
-    /// Moves to a newer or older version with the same policy. Returns the names that may be rendered differently.
+    /// Moves to a newer or older version with the same policy. Returns the names that may be rendered
+    /// differently.
     fn move_to_version(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
         let old = std::mem::replace(&mut self.source, tree.clone());
-        // The cache must not reference itself, which would be an `Arc` cycle, or keep other zones alive.
+        // The cache stores this rendering. If `source` kept its reference to the cache, that would be an
+        // `Arc` cycle. Its index of primary zones would keep other zones alive.
         self.source.rendered = None;
         self.source.primaries = None;
 
@@ -156,22 +160,23 @@ impl RenderedZone {
         self.update_chain(&mut names, is_first_rendering);
         self.pending.extend(names.iter().cloned());
 
-        let first_address = |name| tree.inputs()?.targets.get(&name)?.first();
-        self.are_aliases_resolved = tree
-            .external_targets()
-            .into_iter()
-            .all(|name| first_address(name).is_some());
+        let has_addresses = |target: &DnsName| {
+            let addresses = tree.inputs().and_then(|inputs| inputs.targets.get(target));
+            addresses.is_some_and(|addresses| !addresses.is_empty())
+        };
+        self.are_aliases_resolved = tree.external_targets().iter().all(has_addresses);
         names
     }
 
-    /// Adds or removes the chain entries of `names`. That changes the "next" field of each entry's predecessor,
-    /// which is therefore added to `names`, to be signed again too.
+    /// Adds or removes the chain entries of `names`. Each addition or removal changes the "next" field of the
+    /// preceding entry. Those predecessors are added to `names`, so that they are signed again too.
     fn update_chain(&mut self, names: &mut BTreeSet<DnsName>, is_first_rendering: bool) {
         let mut changed_positions = Vec::new();
         for name in names.iter() {
             let position = self.chain.position(name.wire());
-            let is_link = self.is_in_chain(name);
-            let chain_changed = self.chain.set(position.clone(), is_link.then(|| name.wire()));
+            // `None` removes the entry.
+            let entry_name = self.is_in_chain(name).then(|| name.wire());
+            let chain_changed = self.chain.set(position.clone(), entry_name);
             // In the first rendering, `names` already has every name.
             if chain_changed && !is_first_rendering {
                 changed_positions.push(position);
@@ -186,15 +191,22 @@ impl RenderedZone {
     /// Signs pending names into the row cache, until none is left or `should_pause` returns true.
     fn sign_pending(&mut self, should_pause: &dyn Fn() -> bool) {
         // Sign the apex first, because every negative response needs the SOA's signature.
-        let mut apex = self.pending.remove(&self.apex);
-        while let Some(name) = apex.take().or_else(|| self.pending.remove_min()) {
-            let row = self.render_row(&name);
-            self.has_gaps |= row.is_err();
-            self.cached_rows.put(&name, &row.unwrap_or_default());
-            if name != self.apex && should_pause() {
+        if let Some(apex) = self.pending.remove(&self.apex) {
+            self.sign_into_cache(&apex);
+        }
+        while let Some(name) = self.pending.remove_min() {
+            self.sign_into_cache(&name);
+            if should_pause() {
                 break;
             }
         }
+    }
+
+    /// Renders the row of a name into the cache. A name that cannot be signed gets no cached records.
+    fn sign_into_cache(&mut self, name: &DnsName) {
+        let row = self.render_row(name);
+        self.has_gaps |= row.is_err();
+        self.cached_rows.put(name, &row.unwrap_or_default());
     }
 
     pub(crate) fn has_keys_of(&self, zone: &Zone) -> bool {
@@ -225,20 +237,29 @@ fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
     let differing = old.differing_from(new).chain(new.differing_from(old));
     let mut names: BTreeSet<DnsName> = to_owned_names(differing.map(Node::name)).collect();
 
+    // A name that starts or stops being a zone cut or a DNAME changes the role of all names below it.
     let cut_flags = |node: Node<'_>| (node.has_ns(), node.has_dname(), node.is_apex());
-    let cuts: BTreeSet<&[u8]> = names
-        .iter()
-        .filter_map(|name| old.node(name.wire()).zip(new.node(name.wire())))
-        .filter(|(old, new)| new.children() > 0 && cut_flags(*old) != cut_flags(*new))
-        .map(|(_, new)| new.name())
-        .collect();
-    if !cuts.is_empty() {
-        let is_below = |name: &&[u8]| {
-            std::iter::successors(parent(name), |name| parent(name)).any(|ancestor| cuts.contains(ancestor))
+    let mut changed_cuts: BTreeSet<&[u8]> = BTreeSet::new();
+    for name in &names {
+        if let Some(old_node) = old.node(name.wire())
+            && let Some(new_node) = new.node(name.wire())
+            && new_node.children() > 0
+            && cut_flags(old_node) != cut_flags(new_node)
+        {
+            changed_cuts.insert(new_node.name());
+        }
+    }
+    if !changed_cuts.is_empty() {
+        let is_below_changed_cut = |name: &&[u8]| {
+            let mut ancestors = std::iter::successors(parent(name), |name| parent(name));
+            ancestors.any(|ancestor| changed_cuts.contains(ancestor))
         };
-        names.extend(to_owned_names(new.nodes().map(Node::name).filter(is_below)));
+        names.extend(to_owned_names(
+            new.nodes().map(Node::name).filter(is_below_changed_cut),
+        ));
     }
 
+    // The addresses of an ALIAS change with its target, even if the name's own records stay the same.
     let expansion =
         |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expand_alias(node));
     names.extend(
@@ -261,14 +282,17 @@ impl Snapshot {
     /// exceeds about `max_bytes`. The signatures are cached for queries and transfers of all versions of this
     /// tree.
     pub fn sign_ahead(&self, max_bytes: usize, should_pause: &dyn Fn() -> bool) -> SigningProgress {
-        let Some(slot) = &self.rendered else {
+        let Some(cache) = &self.rendered else {
             return SigningProgress::default();
         };
-        let pending: usize = slot.load().iter().map(|zone| zone.pending.len()).sum();
-        let index_bytes = 3 * self.bytes() + INDEX_BYTES_PER_NAME * self.names().max(pending);
-        // If even the index is too large, drop the cache. Queries and transfers then sign on demand.
+
+        // Estimate the memory that is needed before any name is signed: a multiple of the tree's size, and an
+        // entry per name in the chain and the pending set. If even that is too much, drop the cache. Queries
+        // and transfers then sign on demand.
+        let pending_names: usize = cache.load().iter().map(|zone| zone.pending.len()).sum();
+        let index_bytes = 3 * self.bytes() + INDEX_BYTES_PER_NAME * self.names().max(pending_names);
         if index_bytes > max_bytes {
-            slot.store(Arc::default());
+            cache.store(Arc::default());
             return SigningProgress {
                 pending_names: self.names(),
                 bytes: 0,
@@ -276,12 +300,13 @@ impl Snapshot {
             };
         }
 
-        // Asking at the keys' creation time checks only that there are keys, and leaves out the clock.
-        let usable = self
+        // `can_sign` checks both the keys and the clock. Passing the keys' creation time as the current time
+        // leaves only the check of the keys.
+        let has_keys = |zone: &&Zone| zone.can_sign(zone.keys_created_s);
+        let mut zones: Vec<RenderedZone> = self
             .signing
             .values()
-            .filter(|zone| zone.can_sign(zone.keys_created_s));
-        let mut zones: Vec<RenderedZone> = usable
+            .filter(has_keys)
             .map(|zone| RenderedZone::for_zone(self, zone.apex()))
             .collect();
         let size = |zones: &[RenderedZone]| {
@@ -298,7 +323,7 @@ impl Snapshot {
             bytes: size(&zones),
             is_full,
         };
-        slot.store(Arc::new(zones));
+        cache.store(Arc::new(zones));
         progress
     }
 }

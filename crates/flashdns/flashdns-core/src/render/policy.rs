@@ -1,5 +1,9 @@
 //! Inception and expiration times of the signatures in a rendered zone.
 //!
+//! A rendered zone is the zone as secondaries receive it. Its signatures depend not on the clock, but on the
+//! signing time that is stored with the zone, in `Snapshot::inputs`. That time advances in periods of
+//! [`RESIGN_PERIOD_S`], counted from the creation of the keys.
+//!
 //! An IXFR must reproduce a secondary's old signatures byte for byte to delete them, and may be served by a
 //! different release than the one that created them. Changing these rules forces a full transfer on every
 //! secondary.
@@ -24,10 +28,12 @@ const MAX_EXPIRE_S: u64 = 365 * 86_400;
 /// The parameters that all signatures of a zone depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SigningPolicy {
+    /// A hash of the zone's name and its signing keys.
     pub(super) fingerprint: u64,
     pub(super) nsec3: Option<nsec3::Params>,
     pub(super) denial_ttl_s: u32,
     keys_created_s: u64,
+    /// The SOA expire time, within bounds. A secondary may serve the zone this long without a transfer.
     expire_s: u64,
 }
 
@@ -53,16 +59,17 @@ impl SigningPolicy {
 
     /// Returns the start of the signing period for this version of the zone.
     pub(super) fn period_s(&self, tree: &Snapshot) -> u64 {
-        period_start_s(
-            self.keys_created_s,
-            tree.inputs().map_or(0, |inputs| inputs.time_s),
-        )
+        let signing_time_s = tree.inputs().map_or(0, |inputs| inputs.time_s);
+        period_start_s(self.keys_created_s, signing_time_s)
     }
 
-    /// Returns whether all signatures of this version are valid at `now_s` and for two more periods.
+    /// Returns whether all signatures of this version are valid at `now_s` and for two more periods. The
+    /// bounds follow from [`Self::signature_terms`], for the newest and the oldest possible signature.
     pub(super) fn is_valid(&self, tree: &Snapshot, now_s: u64) -> bool {
         let period_s = self.period_s(tree);
-        (period_s.saturating_sub(INCEPTION_OFFSET_S)..period_s.saturating_add(self.expire_s)).contains(&now_s)
+        let latest_inception_s = period_s.saturating_sub(INCEPTION_OFFSET_S);
+        let usable_until_s = period_s.saturating_add(self.expire_s);
+        (latest_inception_s..usable_until_s).contains(&now_s)
     }
 
     /// Returns the validity period for the signatures of `name`. A hash of the name spreads renewals over the
@@ -71,13 +78,13 @@ impl SigningPolicy {
         let period_s = self.period_s(tree);
         let period_number = period_s / RESIGN_PERIOD_S;
         let stagger_periods = stable_hash(name.iter()) % RENEWAL_CYCLE_PERIODS;
-        let age_periods = (period_number + stagger_periods) % RENEWAL_CYCLE_PERIODS;
-        let start_s = period_s.saturating_sub(age_periods * RESIGN_PERIOD_S);
+        let periods_since_renewal = (period_number + stagger_periods) % RENEWAL_CYCLE_PERIODS;
+        let renewed_at_s = period_s.saturating_sub(periods_since_renewal * RESIGN_PERIOD_S);
         let lifetime_s = (RENEWAL_CYCLE_PERIODS + 1) * RESIGN_PERIOD_S + self.expire_s;
         // Signature times are truncated to 32 bits, like serial numbers (RFC 4034, 3.1.5).
         SignatureParams {
-            inception: serial::from_revision(start_s.saturating_sub(INCEPTION_OFFSET_S)),
-            expiration: serial::from_revision(start_s.saturating_add(lifetime_s)),
+            inception: serial::from_revision(renewed_at_s.saturating_sub(INCEPTION_OFFSET_S)),
+            expiration: serial::from_revision(renewed_at_s.saturating_add(lifetime_s)),
             is_deterministic: true,
         }
     }
@@ -87,21 +94,24 @@ impl Snapshot {
     /// Returns whether the signing time is in the future, which means that a wrong clock set it.
     #[must_use]
     pub fn is_signing_time_in_future(&self, now_s: u64) -> bool {
-        let mut usable = self.signing.values().filter(|zone| zone.can_sign(now_s));
-        self.inputs().is_some_and(|inputs| {
-            usable.any(|zone| period_start_s(zone.keys_created_s, inputs.time_s) > now_s + INCEPTION_OFFSET_S)
-        })
+        let Some(inputs) = self.inputs() else {
+            return false;
+        };
+        let mut usable_zones = self.signing.values().filter(|zone| zone.can_sign(now_s));
+        usable_zones
+            .any(|zone| period_start_s(zone.keys_created_s, inputs.time_s) > now_s + INCEPTION_OFFSET_S)
     }
 
     /// Returns whether a new signing period has begun since the signing time in the inputs.
     #[must_use]
     pub fn is_resigning_due(&self, now_s: u64) -> bool {
-        let mut zones = self.signing.values();
-        self.inputs().is_some_and(|inputs| {
-            zones.any(|zone| {
-                period_start_s(zone.keys_created_s, inputs.time_s)
-                    < period_start_s(zone.keys_created_s, now_s)
-            })
+        let Some(inputs) = self.inputs() else {
+            return false;
+        };
+        self.signing.values().any(|zone| {
+            let signed_period_s = period_start_s(zone.keys_created_s, inputs.time_s);
+            let current_period_s = period_start_s(zone.keys_created_s, now_s);
+            signed_period_s < current_period_s
         })
     }
 }

@@ -27,19 +27,25 @@ enum NameRole {
 impl RenderedZone {
     /// Returns a name's node and role, or `None` if the name does not exist in this zone.
     fn classify(&self, name: &DnsName) -> Option<(Node<'_>, NameRole)> {
+        // The walk from the root finds the zone, cut and DNAME at or above the name. Each comes with the byte
+        // offset at which it starts in the name.
         let walk = self.source.walk(name.wire());
         let node = walk.exact?;
-        let is_zone = |enclosing: Option<(Node<'_>, usize)>| {
+        let is_this_zone = |enclosing: Option<(Node<'_>, usize)>| {
             enclosing.is_some_and(|(zone, _)| zone.name() == self.apex.wire())
         };
-        let role = match (is_zone(walk.zone), walk.cut) {
-            (true, _) if walk.dname.is_some() => NameRole::Occluded,
-            (true, None) => NameRole::Authoritative,
+        if !is_this_zone(walk.zone) {
+            let is_apex_of_child_zone = is_this_zone(walk.parent) && node.is_apex();
+            return is_apex_of_child_zone.then_some((node, NameRole::Cut));
+        }
+        if walk.dname.is_some() {
+            return Some((node, NameRole::Occluded));
+        }
+        let role = match walk.cut {
+            None => NameRole::Authoritative,
             // The cut starts at byte 0 of the name, so the name is the cut itself.
-            (true, Some((_, 0))) => NameRole::Cut,
-            (true, Some(_)) => NameRole::Glue,
-            (false, _) if is_zone(walk.parent) && node.is_apex() => NameRole::Cut,
-            (false, _) => return None,
+            Some((_, 0)) => NameRole::Cut,
+            Some(_) => NameRole::Glue,
         };
         Some((node, role))
     }
@@ -47,10 +53,33 @@ impl RenderedZone {
     /// Returns whether a name has a record in the NSEC or NSEC3 chain. An empty non-terminal has one only
     /// with NSEC3.
     pub(super) fn is_in_chain(&self, name: &DnsName) -> bool {
-        self.classify(name).is_some_and(|(node, role)| {
-            matches!(role, NameRole::Authoritative | NameRole::Cut)
-                && (self.chain.nsec3.is_some() || node.sets().next().is_some())
-        })
+        let Some((node, role)) = self.classify(name) else {
+            return false;
+        };
+        let has_records = node.sets().next().is_some();
+        let uses_nsec3 = self.chain.nsec3.is_some();
+        matches!(role, NameRole::Authoritative | NameRole::Cut) && (has_records || uses_nsec3)
+    }
+
+    /// Returns whether the stored `rtype` records of `node` belong in the rendered zone.
+    fn keeps_type(&self, node: Node<'_>, role: NameRole, rtype: Rtype) -> bool {
+        let is_signed = self.policy.is_some();
+        // A child zone owns all records at its apex, except for those of the delegation.
+        if role == NameRole::Cut && node.is_apex() {
+            return rtype == Rtype::NS || (is_signed && rtype == Rtype::DS);
+        }
+        if !is_signed {
+            return true;
+        }
+        let is_address = matches!(rtype, Rtype::A | Rtype::AAAA);
+        match role {
+            // A DS record at the apex belongs to the parent zone.
+            NameRole::Authoritative if rtype == Rtype::DS => !node.is_apex(),
+            NameRole::Authoritative => !denial::is_signer_generated(rtype),
+            NameRole::Cut => is_address || matches!(rtype, Rtype::NS | Rtype::DS),
+            NameRole::Glue => is_address,
+            NameRole::Occluded => false,
+        }
     }
 
     /// Renders and signs the RRsets of one name, as they are stored in the row cache.
@@ -59,20 +88,7 @@ impl RenderedZone {
             return Ok(Vec::new());
         };
         let mut sets = node.to_sets();
-        let is_signed = self.policy.is_some();
-        sets.retain(|set| match (role, set.rtype()) {
-            // This node is also the apex of a child zone, which owns its other records.
-            (NameRole::Cut, rtype) if node.is_apex() => {
-                rtype == Rtype::NS || (is_signed && rtype == Rtype::DS)
-            }
-            _ if !is_signed => true,
-            // A DS record at the apex belongs to the parent zone.
-            (NameRole::Authoritative, Rtype::DS) => !node.is_apex(),
-            (NameRole::Authoritative, rtype) => !denial::is_signer_generated(rtype),
-            (NameRole::Cut, Rtype::NS | Rtype::DS)
-            | (NameRole::Cut | NameRole::Glue, Rtype::A | Rtype::AAAA) => true,
-            _ => false,
-        });
+        sets.retain(|set| self.keeps_type(node, role, set.rtype()));
 
         for soa in sets.iter_mut().filter(|set| set.rtype() == Rtype::SOA) {
             *soa = serial::with_serial(soa, self.source.zone_serial(name));
@@ -88,7 +104,7 @@ impl RenderedZone {
         Ok(sets)
     }
 
-    /// Adds the name's NSEC or NSEC3 record and its signatures.
+    /// Adds the name's NSEC or NSEC3 record and its signatures to `sets`. Returns `None` if signing fails.
     fn sign(
         &self,
         policy: &SigningPolicy,
@@ -98,8 +114,10 @@ impl RenderedZone {
     ) -> Option<()> {
         let zone = self.source.signing.get(self.apex.wire())?;
         let is_glue = |rtype| role == NameRole::Cut && matches!(rtype, Rtype::A | Rtype::AAAA);
-        let types = sets.iter().map(RrSet::rtype).filter(|rtype| !is_glue(*rtype));
-        let mut types = types
+
+        // The chain record lists the name's types and points to the next name in the chain.
+        let authoritative_types = sets.iter().map(RrSet::rtype).filter(|rtype| !is_glue(*rtype));
+        let mut types: Vec<u16> = authoritative_types
             .chain([Rtype::RRSIG, Rtype::NSEC])
             .map(|rtype| rtype.0)
             .collect();
@@ -113,6 +131,7 @@ impl RenderedZone {
         };
         sets.push(RrSet::new(self.chain.rtype(), policy.denial_ttl_s, vec![chain_rdata.into()]).ok()?);
 
+        // Sign each set, including the chain record.
         let terms = policy.signature_terms(&self.source, name.wire());
         let mut signatures = Vec::new();
         for set in sets.iter() {
@@ -139,7 +158,8 @@ impl RenderedZone {
         if rtype != Rtype::NSEC3 || self.chain.nsec3.is_none() {
             return Some(name.clone());
         }
-        DnsName::from_wire(&[&self.chain.position(name.wire()).label()[..], self.apex.wire()].concat()).ok()
+        let hashed_label = self.chain.position(name.wire()).label();
+        DnsName::from_wire(&[&hashed_label[..], self.apex.wire()].concat()).ok()
     }
 
     /// A name's records for a transfer, without the SOA.
@@ -153,16 +173,16 @@ impl RenderedZone {
         for set in sets.iter().filter(|set| set.rtype() != Rtype::SOA) {
             for rdata in set.rdatas() {
                 // An RRSIG takes its owner and TTL from the RRset that it covers.
-                let mut effective_type = set.rtype();
+                let mut subject_type = set.rtype();
                 let mut ttl_s = set.ttl_s();
                 if set.rtype() == Rtype::RRSIG
                     && let Some(covered_type) = u16_at(rdata, 0)
                     && let Some(original_ttl_s) = u32_at(rdata, RRSIG_ORIGINAL_TTL_OFFSET)
                 {
-                    effective_type = Rtype(covered_type);
+                    subject_type = Rtype(covered_type);
                     ttl_s = original_ttl_s;
                 }
-                let owner = self.owner(name, effective_type).ok_or(Unsignable)?;
+                let owner = self.owner(name, subject_type).ok_or(Unsignable)?;
                 records.push(Rr {
                     owner,
                     rtype: set.rtype(),

@@ -1,8 +1,9 @@
 //! Produces the records of a rendered zone's transfer one name at a time, so that the first message does not
 //! wait for the whole zone to be signed.
 //!
-//! A rendered zone is the zone as secondaries receive it: signed, and with ALIAS records expanded to addresses.
-//! Besides the records, it depends on the tree's `inputs`, which are the signing time and those addresses.
+//! A rendered zone is the zone as secondaries receive it: signed, and with ALIAS records expanded to
+//! addresses. Besides the records, it depends on the tree's `inputs`, which are the signing time and those
+//! addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct TransferStream {
     zone: RenderedZone,
-    /// For an AXFR: the next shard and slot of the tree.
+    /// For an AXFR: the position of the scan. The tree stores its names in the slots of several hash tables
+    /// (shards).
     next_shard: usize,
     next_slot: usize,
     /// Set for an IXFR.
@@ -46,13 +48,15 @@ struct Difference {
 
 /// Returns whether the rendered zone differs from the stored records, either now or before `steps`.
 pub(crate) fn needs_rendering(tree: &Snapshot, apex: &DnsName, steps: &[Arc<JournalStep>]) -> bool {
-    let removed = steps.iter().flat_map(|step| &step.removed);
-    let mut aliases = tree
-        .aliases
-        .iter()
-        .chain(removed.filter(|rr| rr.rtype == Rtype::ALIAS).map(|rr| &rr.owner));
-    tree.signing.contains_key(apex.wire())
-        || (tree.inputs.is_some() && aliases.any(|name| name.is_within(apex)))
+    let removed_records = steps.iter().flat_map(|step| &step.removed);
+    let former_aliases = removed_records
+        .filter(|rr| rr.rtype == Rtype::ALIAS)
+        .map(|rr| &rr.owner);
+    let mut aliases = tree.aliases.iter().chain(former_aliases);
+
+    let is_signed = tree.signing.contains_key(apex.wire());
+    let expands_aliases = tree.inputs.is_some();
+    is_signed || (expands_aliases && aliases.any(|name| name.is_within(apex)))
 }
 
 /// Returns the tree as it was before `steps`.
@@ -60,33 +64,40 @@ fn undo(tree: &Snapshot, steps: &[Arc<JournalStep>]) -> Snapshot {
     // One name's RDATA, by type and TTL.
     type Sets = BTreeMap<(Rtype, u32), BTreeSet<Box<[u8]>>>;
     let load = |name: &DnsName| -> Sets {
-        let sets = tree.sets(name).into_iter();
-        sets.map(|set| ((set.rtype(), set.ttl_s()), set.rdatas().iter().cloned().collect()))
-            .collect()
-    };
-    let mut old = tree.clone();
-    let mut names = BTreeMap::new();
-    for step in steps.iter().rev() {
-        for (records, existed_before) in [(&step.added, false), (&step.removed, true)] {
-            for rr in records {
-                let sets = names.entry(&rr.owner).or_insert_with(|| load(&rr.owner));
-                let set = sets.entry((rr.rtype, rr.ttl_s)).or_default();
-                if existed_before {
-                    set.insert(rr.rdata.clone());
-                } else {
-                    set.remove(&rr.rdata);
-                }
-            }
+        let mut sets = Sets::new();
+        for set in tree.sets(name) {
+            let rdatas = set.rdatas().iter().cloned().collect();
+            sets.insert((set.rtype(), set.ttl_s()), rdatas);
         }
-        if let Some(inputs) = &step.inputs {
-            old.inputs = Some(inputs.clone());
+        sets
+    };
+
+    // Revert the steps, newest first, on copies of the names that they touch.
+    let mut old = tree.clone();
+    let mut sets_by_name: BTreeMap<&DnsName, Sets> = BTreeMap::new();
+    for step in steps.iter().rev() {
+        for rr in &step.added {
+            let sets = sets_by_name.entry(&rr.owner).or_insert_with(|| load(&rr.owner));
+            sets.entry((rr.rtype, rr.ttl_s)).or_default().remove(&rr.rdata);
+        }
+        for rr in &step.removed {
+            let sets = sets_by_name.entry(&rr.owner).or_insert_with(|| load(&rr.owner));
+            sets.entry((rr.rtype, rr.ttl_s))
+                .or_default()
+                .insert(rr.rdata.clone());
+        }
+        if let Some(previous_inputs) = &step.inputs {
+            old.inputs = Some(previous_inputs.clone());
         }
     }
-    for (name, sets) in names {
-        let sets = sets
+
+    // Write the copies back. `RrSet::new` rejects a set that has become empty, which drops that set.
+    for (name, sets) in sets_by_name {
+        let sets: Vec<RrSet> = sets
             .into_iter()
-            .filter_map(|((rtype, ttl_s), rdatas)| RrSet::new(rtype, ttl_s, Vec::from_iter(rdatas)).ok());
-        old.put(name, &Vec::from_iter(sets));
+            .filter_map(|((rtype, ttl_s), rdatas)| RrSet::new(rtype, ttl_s, Vec::from_iter(rdatas)).ok())
+            .collect();
+        old.put(name, &sets);
     }
     old
 }
@@ -105,7 +116,8 @@ impl TransferStream {
     /// that serial to this version and must change neither the keys nor the SOA.
     pub(crate) fn ixfr(zone: &RenderedZone, soa: &Rr, from: u32, steps: &[Arc<JournalStep>]) -> Option<Self> {
         let mut before = undo(&zone.source, steps);
-        // A zone's serial is the tree's serial plus an offset. Move the tree's back until the zone's is `from`.
+        // A zone's serial is the tree's serial plus a fixed offset. Set the tree's serial back so that the
+        // zone's serial becomes `from`.
         let serial_distance = before.zone_serial(&zone.apex).wrapping_sub(from);
         before.serial = before.serial.wrapping_sub(serial_distance);
         let mut old = zone.clone();
@@ -128,19 +140,20 @@ impl TransferStream {
 impl Difference {
     /// Returns the records removed from `name`, and saves the added ones to be sent later.
     fn compare(&mut self, new: &RenderedZone, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
-        let mut removed = BTreeSet::from_iter(self.old.records(name)?);
-        if removed.is_empty() {
+        let mut old_records = BTreeSet::from_iter(self.old.records(name)?);
+        if old_records.is_empty() {
             self.new_names.push(name.clone());
             return Ok(Vec::new());
         }
         let added = self.added.get_or_insert_default();
         for rr in new.records(name)? {
-            let is_unchanged = removed.remove(&rr);
+            let is_unchanged = old_records.remove(&rr);
             if !is_unchanged {
                 added.push(rr);
             }
         }
-        Ok(Vec::from_iter(removed))
+        // The old records that are left have no counterpart in the new version.
+        Ok(Vec::from_iter(old_records))
     }
 }
 
@@ -160,7 +173,7 @@ impl Iterator for TransferStream {
             return Some(self.zone.records(&new_name));
         }
 
-        // AXFR: scan the slots of the tree's hash tables (shards) for the next name.
+        // AXFR: scan the slots for the next name.
         loop {
             let contents = self.zone.source.row_slot(self.next_shard, self.next_slot);
             self.next_slot += 1;

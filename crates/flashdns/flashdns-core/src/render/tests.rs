@@ -1,6 +1,7 @@
 //! Tests of zone rendering: reproducible transfers, the signature cache and signature renewal.
 //!
-//! Rendering signs a zone and expands its ALIAS records.
+//! Rendering signs a zone and expands its ALIAS records. `sign_ahead` fills the cache with deterministic
+//! signatures, which transfers also use. A query that finds no cached signature is signed online.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -90,8 +91,9 @@ fn zone(denial: Option<Denial>, signer: Arc<CountingSigner>) -> Catalog {
     catalog
         .add_zone_records(&name("z"), &soa[0], sets("60 NS ns."))
         .unwrap();
+    let is_ksk = true;
     let key = ZoneKey {
-        dnskey: keys::dnskey(true, &[7; keys::PUBLIC_KEY_LEN]),
+        dnskey: keys::dnskey(is_ksk, &[7; keys::PUBLIC_KEY_LEN]),
         signs_keys: true,
         signs_data: true,
         signer,
@@ -129,6 +131,8 @@ fn denial_modes() -> [Option<Denial>; 2] {
     [Some(Denial::Nsec), Some(Denial::Nsec3(nsec3::Params::default()))]
 }
 
+/// The names that a random edit can change. The last two differ only after the first 16 bytes, which the
+/// chain's index compares separately.
 const NAMES: &[&str] = &[
     "a.z",
     "b.z",
@@ -161,36 +165,52 @@ proptest! {
 
     #[test]
     fn ixfr_from_any_version_matches_a_fresh_rendering(
+        // NSEC, NSEC3, or an unsigned zone.
         denial in prop::sample::select([&denial_modes()[..], &[None]].concat()),
-        edits in prop::collection::vec((prop::sample::select(NAMES), prop::sample::select(DATA), 0..8_u8), 1..16),
+        // Each edit is a name, its new records, and a roll of a die that selects what else happens.
+        edits in prop::collection::vec(
+            (prop::sample::select(NAMES), prop::sample::select(DATA), 0..8_u8),
+            1..16,
+        ),
     ) {
         let mut catalog = zone(denial, Arc::default());
         let mut versions = vec![from_scratch(&catalog.snapshot(0))];
         let mut steps = Vec::new();
+        // This SOA only marks the boundary between the removals and the additions of an IXFR.
         let soa = Rr { owner: name("z"), rtype: Rtype::SOA, ttl_s: 0, rdata: [].into() };
-        for (serial, (owner, data, event)) in (1_u32..).zip(edits) {
-            catalog.set_records(&name(owner), sets(data));
+        for (serial, (owner, data, roll)) in (1_u32..).zip(edits) {
+            let changes_inputs = roll < 2;
+            let runs_signer = roll % 2 == 0;
+            let signer_pauses = roll == 2;
 
-            // A quarter of the edits also advance the signing time and set the address of the ALIAS target.
-            if event < 2 {
-                let targets = [(name("cdn.example"), vec![[192, 0, 2, event].into()])].into();
-                catalog.set_inputs(RenderInputs { time_s: KEYS_CREATED_S + u64::from(serial) * RESIGN_PERIOD_S, targets });
+            catalog.set_records(&name(owner), sets(data));
+            if changes_inputs {
+                // Advance the signing time, and give the ALIAS target one of two addresses.
+                let time_s = KEYS_CREATED_S + u64::from(serial) * RESIGN_PERIOD_S;
+                let targets = [(name("cdn.example"), vec![[192, 0, 2, roll].into()])].into();
+                catalog.set_inputs(RenderInputs { time_s, targets });
             }
             steps.push(Arc::new(catalog.take_changes(serial.into())));
             let tree = catalog.snapshot(serial);
-            // The background signer may be up to date, partly done, or several versions behind.
-            if event % 2 == 0 {
-                tree.sign_ahead(NO_MEMORY_LIMIT, &|| event == 2);
+
+            // The AXFR is the same whether the cache is up to date, partly filled, or several versions
+            // behind.
+            if runs_signer {
+                tree.sign_ahead(NO_MEMORY_LIMIT, &|| signer_pauses);
             }
             let expected = from_scratch(&tree);
             prop_assert_eq!(&axfr_records(&tree), &expected);
 
-            // A secondary with any earlier version applies the IXFR: removals up to the SOA, then additions.
+            // A secondary with any earlier version gets the same records by applying an IXFR. It must have
+            // every removed record, and no added record.
             let rendered = RenderedZone::for_zone(&tree, &name("z"));
             for (from, mut secondary_copy) in (0_u32..).zip(versions.clone()) {
-                let mut records = TransferStream::ixfr(&rendered, &soa, from, &steps[from as usize..]).unwrap().flat_map(Result::unwrap);
-                prop_assert!(records.by_ref().take_while(|rr| *rr != soa).all(|rr| secondary_copy.remove(&rr)));
-                prop_assert!(records.all(|rr| secondary_copy.insert(rr)));
+                let ixfr = TransferStream::ixfr(&rendered, &soa, from, &steps[from as usize..]).unwrap();
+                let mut records = ixfr.flat_map(Result::unwrap);
+                let mut removals = records.by_ref().take_while(|rr| *rr != soa);
+                prop_assert!(removals.all(|rr| secondary_copy.remove(&rr)));
+                let mut additions = records;
+                prop_assert!(additions.all(|rr| secondary_copy.insert(rr)));
                 prop_assert_eq!(&secondary_copy, &expected);
             }
             versions.push(expected);
@@ -235,14 +255,12 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
             catalog.set_records(&name(&owner), sets("60 A 192.0.2.1"));
         }
         catalog.set_records(&name("cut.z"), sets("60 NS ns."));
-        assert_eq!(
-            catalog
-                .snapshot(1)
-                .sign_ahead(NO_MEMORY_LIMIT, &never_pause)
-                .pending_names,
-            0
-        );
-        signer.take_counts();
+
+        // Once the whole zone is signed, no query and no transfer needs a new signature. The queries are for
+        // an address, NODATA, NXDOMAIN, a wildcard, an empty non-terminal and a referral.
+        let progress = catalog.snapshot(1).sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        assert_eq!(progress.pending_names, 0);
+        signer.take_counts(); // Resets the counts.
         for owner in ["h7.z", "z", "missing.z", "a.w.z", "w.z", "a.cut.z"] {
             query(&catalog.snapshot(1), owner, KEYS_CREATED_S);
         }
@@ -251,7 +269,8 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
         assert_eq!(counts.online, 0);
         assert_eq!(counts.deterministic, 0);
 
-        // A change makes that name's signature and the denial chain stale. Other signatures last until expiry.
+        // A change makes that name's signature and the denial chain stale. Other signatures last until
+        // expiry.
         catalog.set_records(&name("h7.z"), sets("60 A 192.0.2.2"));
         let expired_s = KEYS_CREATED_S + 2 * EXPIRE_S;
         for (owner, now_s, is_online) in [
@@ -263,6 +282,8 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
             query(&catalog.snapshot(2), owner, now_s);
             assert_eq!(signer.take_counts().online > 0, is_online, "{owner}");
         }
+
+        // Catching up signs only the few sets that the change affects, not all 3000 names.
         catalog.snapshot(2).sign_ahead(NO_MEMORY_LIMIT, &never_pause);
         assert!(signer.take_counts().deterministic < 10);
     }
@@ -275,6 +296,7 @@ fn signatures_outlast_the_expire_time_and_are_renewed_gradually() {
         catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1"));
     }
     let mut before = axfr_records(&catalog.snapshot(1));
+    // Each period of one day makes resigning due, exactly at its start.
     for time_s in (1..30).map(|day| KEYS_CREATED_S + day * RESIGN_PERIOD_S) {
         assert!(catalog.snapshot(1).is_resigning_due(time_s));
         assert!(!catalog.snapshot(1).is_resigning_due(time_s - 1));
@@ -289,7 +311,9 @@ fn signatures_outlast_the_expire_time_and_are_renewed_gradually() {
             assert!(inception < time_s);
             assert!(expiration > time_s + RESIGN_PERIOD_S + EXPIRE_S);
         }
-        assert!((1..100).contains(&after.difference(&before).count()));
+        // Each day renews some of the roughly 600 signatures, but never a large part.
+        let renewed_count = after.difference(&before).count();
+        assert!((1..100).contains(&renewed_count));
         before = after;
     }
 }
@@ -309,14 +333,20 @@ fn zone_over_the_memory_limit_is_signed_on_demand() {
         .unwrap();
     assert!(full.pending_names > 200, "{full:?}");
     assert!(full.bytes < max_bytes + 5000, "{full:?}");
+
+    // A transfer signs the names that are not cached.
     assert_eq!(axfr_records(&tree), from_scratch(&tree));
-    assert_eq!(tree.sign_ahead(1000, &pause_at_once).bytes, 0);
+
+    // A limit that is too low even for the index drops the cache. Queries are still answered.
+    let tiny_limit_bytes = 1000;
+    assert_eq!(tree.sign_ahead(tiny_limit_bytes, &pause_at_once).bytes, 0);
     query(&tree, "missing.z", KEYS_CREATED_S);
 }
 
 #[test]
 fn one_tenants_alias_targets_do_not_displace_anothers() {
     let mut catalog = zone(None, Arc::default());
+    // The subtrees `a.z` and `b.z` stand for two tenants. The first has more than `MAX_TARGETS` targets.
     for n in 0..300 {
         catalog.set_records(&name(&format!("h{n}.a.z")), sets(&format!("60 ALIAS a.n{n}.")));
     }
