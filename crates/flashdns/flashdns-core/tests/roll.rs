@@ -15,6 +15,8 @@ const DAY_S: u64 = 86_400;
 
 const FIRST_KSK: u16 = 1;
 const FIRST_ZSK: u16 = 2;
+/// The tag of the first key that is created after the initial two.
+const THIRD_KEY: u16 = 3;
 
 fn initial_keys() -> Keys {
     let now_s = 0;
@@ -24,8 +26,11 @@ fn initial_keys() -> Keys {
 /// The state of the zone and of the parent's DS set at one tick. Keys are identified by their tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Observation {
+    /// The published DNSKEY set.
     keys: BTreeSet<u16>,
+    /// The keys that sign the DNSKEY set.
     key_signers: BTreeSet<u16>,
+    /// The keys that sign all other records.
     data_signers: BTreeSet<u16>,
     ds: BTreeSet<u16>,
     is_signed: bool,
@@ -33,14 +38,16 @@ struct Observation {
 
 struct Simulation {
     keys: Keys,
+    /// The tags of the keys for which the parent zone has a DS record.
     ds: BTreeSet<u16>,
     now_s: u64,
     next_tag: u16,
     is_signed: bool,
     timing: Timing,
+    /// One observation per tick.
     observations: Vec<Observation>,
-    /// Keys with this tag or a higher one use the new algorithm.
-    first_new_tag: u16,
+    /// In an algorithm rollover, keys with this tag or a higher one use the new algorithm.
+    first_new_algorithm_tag: u16,
 }
 
 impl Simulation {
@@ -49,11 +56,11 @@ impl Simulation {
             keys: initial_keys(),
             ds: BTreeSet::new(),
             now_s: 0,
-            next_tag: 3,
+            next_tag: THIRD_KEY,
             is_signed: true,
             timing,
             observations: Vec::new(),
-            first_new_tag: u16::MAX,
+            first_new_algorithm_tag: u16::MAX,
         }
     }
 
@@ -62,6 +69,7 @@ impl Simulation {
         self.next_tag += 1;
     }
 
+    /// Advances the time by one tick, applies every step that has become due, and records the result.
     fn tick(&mut self) {
         self.now_s += TICK_S;
         while self.is_signed
@@ -115,8 +123,12 @@ impl Simulation {
 
     /// Checks, for every tick, each combination of DS set, DNSKEY set and data signatures that a validator
     /// could have cached. Returns an error that describes the first bogus combination.
-    fn validate_history(&self, ds_ttl_s: u64, lag_s: u64) -> Result<(), String> {
-        // Runs of identical observations, each with its first and last tick.
+    ///
+    /// `propagation_s` is how long the zone's own servers may keep serving old data. It extends the lifetime
+    /// of the zone's cached records, but not that of the parent's DS.
+    fn validate_history(&self, ds_ttl_s: u64, propagation_s: u64) -> Result<(), String> {
+        // To keep the nested loops small, merge consecutive identical observations into one run:
+        // (first tick, last tick, observation).
         let mut runs: Vec<(usize, usize, &Observation)> = Vec::new();
         for (tick, observation) in self.observations.iter().enumerate() {
             match runs.last_mut() {
@@ -128,39 +140,42 @@ impl Simulation {
         // Returns the observations that may still be cached at `tick`.
         let cacheable = |tick: usize, ttl_s: u64| {
             let from = tick.saturating_sub(usize::try_from(ttl_s / TICK_S).unwrap());
-            let cacheable = runs
-                .iter()
-                .filter(move |(first, last, _)| *first <= tick && *last >= from);
-            cacheable.map(|(.., observation)| *observation)
+            runs.iter()
+                .filter(move |(first, last, _)| *first <= tick && *last >= from)
+                .map(|(.., observation)| *observation)
         };
+
         for tick in 0..self.observations.len() {
             let bogus = |reason: &str| Err(format!("at {}: {reason}", tick as u64 * TICK_S));
-            // `lag_s` applies only to the zone's own servers, not to the parent.
+            // Without a DS, a validator treats the zone as unsigned and accepts any data.
             for parent in cacheable(tick, ds_ttl_s).filter(|parent| !parent.ds.is_empty()) {
-                for keys in cacheable(tick, u64::from(KEY_TTL_S) + lag_s) {
-                    if !keys.is_signed {
+                for zone in cacheable(tick, u64::from(KEY_TTL_S) + propagation_s) {
+                    if !zone.is_signed {
                         return bogus("the parent has a DS but the zone is unsigned");
                     }
-                    if keys.key_signers.is_disjoint(&parent.ds) {
+                    if zone.key_signers.is_disjoint(&parent.ds) {
                         return bogus("no key matches the DS");
                     }
-                    // RFC 4035, 2.2: each algorithm of the DNSKEY set signs everything.
-                    let algorithms = |tags: &BTreeSet<u16>| {
-                        BTreeSet::from_iter(tags.iter().map(|tag| *tag >= self.first_new_tag))
-                    };
-                    let lacks_an_algorithm = |signers: &BTreeSet<u16>| {
-                        algorithms(&(signers & &keys.keys)) != algorithms(&keys.keys)
-                    };
-                    if lacks_an_algorithm(&keys.key_signers)
-                        || cacheable(tick, VALIDITY_S + lag_s)
-                            .any(|data| lacks_an_algorithm(&data.data_signers))
-                    {
+                    let are_keys_signed = self.signs_with_every_algorithm(&zone.key_signers, &zone.keys);
+                    let is_data_signed = cacheable(tick, VALIDITY_S + propagation_s)
+                        .all(|data| self.signs_with_every_algorithm(&data.data_signers, &zone.keys));
+                    if !are_keys_signed || !is_data_signed {
                         return bogus("an algorithm has no signature by a published key");
                     }
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns whether each algorithm of the `published` keys is used by a signer that is itself published.
+    /// RFC 4035, 2.2 requires this of every signed RRset.
+    fn signs_with_every_algorithm(&self, signers: &BTreeSet<u16>, published: &BTreeSet<u16>) -> bool {
+        // There are only two algorithms, so a boolean identifies a key's algorithm.
+        let uses_new_algorithm = |tag: &u16| *tag >= self.first_new_algorithm_tag;
+        let required: BTreeSet<bool> = published.iter().map(uses_new_algorithm).collect();
+        let used: BTreeSet<bool> = signers.intersection(published).map(uses_new_algorithm).collect();
+        used == required
     }
 }
 
@@ -195,13 +210,14 @@ fn simulate_lifecycle(timing: Timing) -> Simulation {
         simulation.run(timing.ds_ttl_s + timing.propagation_s + TICK_S);
         assert_eq!(simulation.phases(Role::Ksk), [Phase::Active]);
     }
+    // Six keys were created: the initial two, two KSKs and two ZSKs.
     assert!(
         simulation.next_tag >= 7,
         "expected two ZSK rollovers; next tag: {}",
         simulation.next_tag
     );
 
-    // Turn DNSSEC off.
+    // Turn DNSSEC off. An empty list of DS tags asks the parent to remove the DS.
     simulation.keys.start_unsigning().unwrap();
     assert_eq!(simulation.keys.requested_ds_tags(), Some(vec![]));
     assert_eq!(simulation.keys.may_roll(Role::Zsk), Err(RollError::Unsigning));
@@ -226,6 +242,7 @@ fn no_validator_sees_bogus_data_during_the_key_lifecycle() {
     );
 }
 
+/// The zone waits less than the validator's caches require, so the check must find bogus data.
 #[test]
 fn validation_detects_waits_that_are_too_short() {
     let safe_timing = Timing::default();
@@ -259,6 +276,8 @@ fn invalid_transitions_are_rejected() {
     }
     assert_eq!(keys.ds_removed(0), Err(RollError::NotUnsigning));
     assert_eq!(keys.may_roll(Role::Ksk), Err(RollError::Running));
+
+    // The last argument of these calls is the time, whose exact value does not matter.
     keys.apply(Step::Ready(FIRST_KSK), None, 5);
     keys.ds_seen(FIRST_KSK, 6, &timing).unwrap();
     // The KSK is now active, and no longer waits for its DS.
@@ -283,35 +302,51 @@ fn key_set_with_duplicate_tags_or_no_keys_is_invalid() {
 /// Simulates an algorithm rollover. With `is_combined_key`, the zone starts without a ZSK, so that its KSK also
 /// signs the data.
 fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
+    const NEW_KSK: u16 = 3;
+    const NEW_ZSK: u16 = 4;
+
+    // The rollover is refused until the first KSK is active.
     let mut simulation = Simulation::new(timing);
-    assert_eq!(simulation.keys.roll_algorithm(3, 4, 0), Err(RollError::Unsettled));
+    assert_eq!(
+        simulation.keys.roll_algorithm(NEW_KSK, NEW_ZSK, 0),
+        Err(RollError::Unsettled)
+    );
     simulation.run(2 * DAY_S);
     simulation.update_parent_ds();
     if is_combined_key {
+        // Remove the ZSK, and with it the history in which it signed.
         simulation.keys.keys.retain(|key| key.role == Role::Ksk);
         simulation.observations.clear();
     }
     simulation.run(DAY_S);
 
-    // Roll to KSK 3 and ZSK 4.
-    simulation.first_new_tag = 3;
-    simulation.next_tag = 5;
+    // Start the rollover.
+    simulation.first_new_algorithm_tag = NEW_KSK;
+    simulation.next_tag = NEW_ZSK + 1;
     // The current tick has already been observed, so the rollover starts at the next one.
     simulation
         .keys
-        .roll_algorithm(3, 4, simulation.now_s + TICK_S)
+        .roll_algorithm(NEW_KSK, NEW_ZSK, simulation.now_s + TICK_S)
         .unwrap();
     assert_eq!(simulation.keys.may_roll(Role::Zsk), Err(RollError::Algorithm));
-    let Err(RollError::Early { ready_s, .. }) = simulation.keys.ds_seen(3, simulation.now_s, &timing) else {
+
+    // Until the new KSK is ready, its DS is refused and the zone keeps requesting the old one.
+    let Err(RollError::Early { ready_s, .. }) = simulation.keys.ds_seen(NEW_KSK, simulation.now_s, &timing)
+    else {
         panic!("the DS was accepted early")
     };
     simulation.run(ready_s - simulation.now_s - TICK_S);
     assert_eq!(simulation.keys.requested_ds_tags(), Some(vec![FIRST_KSK]));
+
+    // After the parent has switched its DS, the old keys are removed.
     simulation.tick();
     simulation.update_parent_ds();
     simulation.run(20 * DAY_S);
     let remaining = Vec::from_iter(simulation.keys.keys.iter().map(|key| (key.tag, key.phase)));
-    assert_eq!(remaining, vec![(3, Phase::Active), (4, Phase::Active)]);
+    assert_eq!(
+        remaining,
+        vec![(NEW_KSK, Phase::Active), (NEW_ZSK, Phase::Active)]
+    );
     assert_eq!(simulation.keys.algorithm, None);
     simulation
 }
@@ -325,6 +360,7 @@ fn an_algorithm_rollover_is_never_bogus() {
                 .validate_history(safe_timing.ds_ttl_s, safe_timing.propagation_s)
         };
         assert_eq!(validate(safe_timing), Ok(()));
+        // With waits that are too short, the same check finds bogus data.
         assert!(
             validate(Timing {
                 propagation_s: 0,
@@ -342,12 +378,12 @@ fn an_algorithm_rollover_is_never_bogus() {
     }
 }
 
-/// Returns the active KSK 1 and ZSK 2, plus key 3 with the given role and phase.
+/// Returns the first KSK and ZSK, both active, followed by [`THIRD_KEY`] with the given role and phase.
 fn with_third_key(role: Role, phase: Phase) -> Keys {
     let mut keys = initial_keys();
     keys.keys[0].phase = Phase::Active;
     keys.keys.push(Key {
-        tag: 3,
+        tag: THIRD_KEY,
         role,
         phase,
         since_s: 0,
@@ -361,7 +397,7 @@ fn no_step_is_due_a_second_early() {
     let key_ttl_s = u64::from(KEY_TTL_S);
     let mut combined = with_third_key(Role::Ksk, Phase::Retired);
     // Without the ZSK, the retired KSK must stay until its signatures of the data have expired.
-    combined.keys.remove(1);
+    combined.keys.retain(|key| key.tag != FIRST_ZSK);
     let mut unsigning = initial_keys();
     unsigning.unsigning = Some(Unsigning::DsRemoved { since_s: 0 });
     for (keys, wait_s, step) in [
@@ -369,24 +405,24 @@ fn no_step_is_due_a_second_early() {
         (
             with_third_key(Role::Zsk, Phase::Published),
             key_ttl_s,
-            Step::Switch(3),
+            Step::Switch(THIRD_KEY),
         ),
         (
             with_third_key(Role::Zsk, Phase::Retired),
             VALIDITY_S,
-            Step::Remove(3),
+            Step::Remove(THIRD_KEY),
         ),
         (
             with_third_key(Role::Ksk, Phase::Published),
             key_ttl_s,
-            Step::Ready(3),
+            Step::Ready(THIRD_KEY),
         ),
         (
             with_third_key(Role::Ksk, Phase::Retired),
             timing.ds_ttl_s,
-            Step::Remove(3),
+            Step::Remove(THIRD_KEY),
         ),
-        (combined, VALIDITY_S, Step::Remove(3)),
+        (combined, VALIDITY_S, Step::Remove(THIRD_KEY)),
         (unsigning, timing.ds_ttl_s, Step::Unsign),
     ] {
         let due_s = wait_s + timing.propagation_s;
@@ -409,9 +445,9 @@ fn valid_key_set_has_a_ksk_and_exactly_one_data_signer() {
     assert!(with_third_key(Role::Zsk, Phase::Published).is_valid());
     assert!(!with_third_key(Role::Zsk, Phase::Active).is_valid());
     assert!(!with_third_key(Role::Zsk, Phase::Ready).is_valid());
-    for removed in [0, 1] {
+    for removed_tag in [FIRST_KSK, FIRST_ZSK] {
         let mut keys = initial_keys();
-        keys.keys.remove(removed);
+        keys.keys.retain(|key| key.tag != removed_tag);
         assert!(!keys.is_valid(), "{keys:?}");
     }
 }

@@ -5,6 +5,7 @@ use expect_test::{Expect, expect};
 use flashdns_core::{Catalog, DnsName, Rtype, zonefile::ZoneFile};
 use proptest::{collection::vec, prelude::*};
 
+/// Parses a file of the zone `example.`, and asserts that the zone survives being written and parsed again.
 fn read(text: &str) -> Result<ZoneFile, String> {
     let origin: DnsName = "example.".parse().unwrap();
     let zone = ZoneFile::read(text, &origin).map_err(|error| error.to_string())?;
@@ -18,12 +19,18 @@ fn read(text: &str) -> Result<ZoneFile, String> {
     Ok(zone)
 }
 
+/// Compares the zone as the writer prints it, or else the parse error, with `expected`.
 fn check(text: &str, expected: Expect) {
-    expected.assert_eq(&read(text).map_or_else(|error| error + "\n", |zone| zone.write()));
+    let actual = match read(text) {
+        Ok(zone) => zone.write(),
+        Err(error) => error + "\n",
+    };
+    expected.assert_eq(&actual);
 }
 
 const SOA: &str = "@ 60 SOA ns h 1 2 3 4 5\n";
 
+/// Parses `text` after an SOA line, so `text` starts at line 2.
 fn assert_error(text: &str, expected: &str) {
     let error = read(&format!("{SOA}{text}")).expect_err(text);
     assert_eq!(error, expected, "{text}");
@@ -71,6 +78,7 @@ fn parses_a_file_with_varied_syntax() {
     );
 }
 
+/// Without `$TTL`, the default is the SOA's minimum field, here 5. All records of an RRset get one TTL.
 #[test]
 fn missing_ttls_get_defaults() {
     check(
@@ -249,6 +257,7 @@ fn word() -> impl Strategy<Value = String> {
         "AAEC",
         "issue",
     ];
+    // Nine of eleven tokens are known ones. The others are random Unicode or ASCII text.
     prop_oneof![
         9 => prop::sample::select(known_tokens).prop_map(str::to_owned),
         1 => "\\PC{0,6}",

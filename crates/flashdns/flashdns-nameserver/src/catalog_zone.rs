@@ -11,6 +11,7 @@ pub const NAMESERVER: &str = "invalid";
 
 /// Returns the owner and TXT record that state the catalog's schema version.
 pub fn version(catalog: &DnsName) -> Result<(DnsName, RrSet), ZoneError> {
+    // The text "2", preceded by its length.
     const VERSION: &[u8] = b"\x012";
     Ok((
         catalog.child("version")?,
@@ -32,6 +33,8 @@ pub fn member(catalog: &DnsName, zone: &DnsName) -> Result<(DnsName, RrSet), Zon
 /// group, are neither.
 pub fn is_generated(catalog: &DnsName, name: &DnsName) -> bool {
     let labels: Vec<&[u8]> = name.labels().collect();
-    let relative = &labels[..labels.len().saturating_sub(catalog.labels().count())];
+    let relative_count = labels.len().saturating_sub(catalog.labels().count());
+    let relative = &labels[..relative_count];
+    // These are `version.CATALOG` and `LABEL.zones.CATALOG`.
     matches!(relative, [b"version"] | [_, b"zones"])
 }

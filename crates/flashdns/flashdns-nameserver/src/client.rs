@@ -70,25 +70,30 @@ impl Client {
     ) -> Result<Option<(Self, usize)>, HeaderError> {
         let is_local = self.peer.ip().is_loopback();
         let is_proxy = proxies.iter().any(|proxy| proxy.contains(self.peer.ip()));
-        if !matches!(self.protocol, Protocol::Udp | Protocol::Tcp) || !(is_local || is_proxy) {
+        let is_plain_dns = matches!(self.protocol, Protocol::Udp | Protocol::Tcp);
+        let is_trusted = is_local || is_proxy;
+        if !is_plain_dns || !is_trusted {
             return Ok(None);
         }
+
+        // First try to read the header as an agent's, which names a guest.
         match Origin::read(bytes) {
-            Ok(None) => Ok(None),
+            Ok(None) => return Ok(None),
             Ok(Some((origin, length))) if is_local => {
-                Ok(Some((self.clone().into_guest(domain, &origin), length)))
+                let guest = self.clone().into_guest(domain, &origin);
+                return Ok(Some((guest, length)));
             }
-            Err(error) if !is_proxy => Err(error),
-            // The peer is a trusted proxy, so take only the client's address from its header.
-            _ => {
-                let (address, length) = read_proxied(bytes)?;
-                let client = Self {
-                    address,
-                    ..self.clone()
-                };
-                Ok(Some((client, length)))
-            }
+            Err(error) if !is_proxy => return Err(error),
+            Ok(Some(_)) | Err(_) => {}
         }
+
+        // The peer is a trusted proxy, so take only the client's address from its header.
+        let (address, length) = read_proxied(bytes)?;
+        let client = Self {
+            address,
+            ..self.clone()
+        };
+        Ok(Some((client, length)))
     }
 
     /// Converts the client into the guest whose query an agent has relayed.
@@ -100,15 +105,18 @@ impl Client {
             .project
             .as_ref()
             .map_or(UNKNOWN_PROJECT_LABEL, |name| name.as_str());
-        // A project has no zone if the zone's name would be too long for DNS.
+        // The guest's zone is `PROJECT.domain`. If that name is too long for DNS, the guest is treated like
+        // one whose project is unknown.
         let zone = domain
             .child(project)
-            .or_else(|_| domain.child(UNKNOWN_PROJECT_LABEL));
+            .or_else(|_| domain.child(UNKNOWN_PROJECT_LABEL))
+            .unwrap_or_else(|_| domain.clone());
         Self {
-            // A synthetic address in the discard-only prefix `100::/64` (RFC 6666).
+            // A synthetic address in the discard-only prefix `100::/64` (RFC 6666). It ends in the number of
+            // the guest's network and the guest's IPv4 address.
             address: Ipv6Addr::new(0x100, 0, 0, 0, 0, origin.network, high, low).into(),
             guest: Some(Guest {
-                zone: zone.unwrap_or_else(|_| domain.clone()),
+                zone,
                 network: origin.network,
             }),
             ..self
@@ -209,22 +217,28 @@ mod tests {
             guest: "10.20.0.5:5353".parse().unwrap(),
             gateway: [10, 20, 0, 1].into(),
         };
-        let mut datagram = origin.header(false);
-        let length = datagram.len();
+        let is_connection = false;
+        let mut datagram = origin.header(is_connection);
+        let header_length = datagram.len();
         datagram.extend(b"question");
         let read =
             |peer: &str, datagram| Client::from_datagram(peer.parse().unwrap(), datagram, &domain, &[]);
+
+        // A header from this host names a guest.
         let (client, question) = read("127.0.0.1:9", &datagram).unwrap();
         let guest = client.guest.unwrap();
         assert_eq!(guest.zone.to_string().as_str(), "shop.h.i.");
         assert_eq!(guest.network, 7);
         assert_eq!(client.address.to_string().as_str(), "100::7:a14:5");
         assert_eq!(question, &b"question"[..]);
+
         // The same header from another host is not interpreted.
         let (client, message) = read("10.77.0.5:9", &datagram).unwrap();
         assert!(client.guest.is_none());
         assert!(message.len() == datagram.len());
-        assert!(read("127.0.0.1:9", &datagram[..length - 1]).is_none());
+
+        // A truncated header is malformed.
+        assert!(read("127.0.0.1:9", &datagram[..header_length - 1]).is_none());
 
         // A trusted proxy may name other clients, but not guests.
         let peer = "10.77.0.5:9".parse().unwrap();
@@ -236,6 +250,8 @@ mod tests {
         let untrusted_peer: SocketAddr = "10.77.1.5:9".parse().unwrap();
         let (client, _) = Client::from_datagram(untrusted_peer, &datagram, &domain, &proxies).unwrap();
         assert_eq!(client.address, untrusted_peer.ip());
+
+        // Even from this host, a header is accepted only on unencrypted connections.
         for (protocol, is_trusted) in [
             (Protocol::Tcp, true),
             (Protocol::Dot, false),

@@ -1,4 +1,10 @@
 //! The `flashdns.toml` configuration file and its validation.
+//!
+//! The *built-in zones* are those that this configuration defines; see [`Zones`]. *Primary zones* are created
+//! by projects through the API. *Guests* are VMs, whose queries are relayed by the node that runs them.
+//!
+//! The doc comments of the keys are copied into `docs/guides/configuration.md`. Details for readers of the
+//! code are in plain comments.
 
 use std::{
     collections::BTreeSet,
@@ -65,6 +71,8 @@ pub struct FlashDnsConfig {
     pub aegis_url: String,
     /// Addresses of the name server `ns.DOMAIN`, the same on every server. Default: `public_addresses`, or else those of
     /// `listen_dns`, without loopback addresses if there are others.
+    // The first list that is not empty applies: this one, `public_addresses`, the addresses in `listen_dns`.
+    // Loopback addresses in `listen_dns` count only if that list has no other specific address.
     #[serde(default)]
     pub nameserver_addresses: Vec<IpAddr>,
     /// UDP threads per address. Default (0): one per core; at most two on a server that forwards queries and has no
@@ -81,6 +89,9 @@ pub struct FlashDnsConfig {
     /// Whether creating a TSIG key requires an API key or a token for the audience `hearth-dns-keys`. Turn it
     /// on so that a stolen access token cannot be turned into a permanent key. The CLI of release 2da93797
     /// then cannot create keys.
+    // A "credentials token" is a token for that audience; it is issued specifically to create long-lived
+    // credentials. Releases are named after their commit. The CLI of that release cannot request such a
+    // token.
     #[serde(default)]
     pub keys_need_credentials_token: bool,
     /// Unix socket of a dnstap receiver. Default: no query logging.
@@ -178,6 +189,8 @@ impl DnssecConfig {
 pub struct ResponseRateConfig {
     /// Responses per second to clients without a cookie, per /24 (IPv6: /56) and kind (answers, NXDOMAIN, errors). 0:
     /// no limit.
+    // Clients are grouped by network. Each network has three separate budgets of this size, one for each kind
+    // of response. A client that sends a valid DNS cookie has proved its address and is never limited.
     #[serde(default)]
     pub per_second: u32,
     /// Send every Nth limited response truncated, so that legitimate clients retry over TCP. 0: drop all.
@@ -227,10 +240,14 @@ pub struct TransfersConfig {
     pub notify_nameservers: bool,
     /// Whether `catalog_zone`, `notify` and `notify_nameservers` cover the approved and shared primary zones of all projects,
     /// in addition to the built-in zones. The same on every server.
+    // These are two kinds of zone: public zones that an administrator has approved, and zones that are shared
+    // with the guests of all projects.
     #[serde(default)]
     pub include_primary_zones: bool,
     /// Source addresses of NOTIFY messages and of queries to primaries. Default: `public_addresses` or those of `listen_dns`,
     /// and then the host's own if the other server does not accept them.
+    // If this list is empty, a message is first sent from an address at which this server serves DNS. If that
+    // fails, it is sent again from the address that the routing table picks.
     #[serde(default)]
     pub source_addresses: Vec<IpAddr>,
 }
@@ -256,10 +273,10 @@ pub enum SettingsError {
     #[error("`catalog_zone` `{0}` is invalid or overlaps another zone; use a name such as `catalog.invalid`")]
     Catalog(String),
     #[error("invalid `allow_networks`, `exempt_networks` or `forward.networks`")]
-    Transfers(#[from] NetworkTextError),
+    AccessList(#[from] NetworkTextError),
     /// A network in `reverse_networks` is malformed or has no reverse zone.
     #[error("invalid `reverse_networks`")]
-    Network(#[from] NetworkError),
+    ReverseNetwork(#[from] NetworkError),
 }
 
 /// The built-in zones that the server generates from its configuration.
@@ -273,7 +290,8 @@ pub struct Zones {
     pub servers: Vec<IpAddr>,
     /// The catalog zone that lists the other zones.
     pub catalog: Option<DnsName>,
-    /// Whether the catalog also lists approved primary zones.
+    /// Whether the catalog also lists projects' primary zones. See
+    /// [`TransfersConfig::include_primary_zones`].
     pub includes_primaries: bool,
 }
 
@@ -318,11 +336,11 @@ impl FlashDnsConfig {
     /// Returns the number of UDP threads per address. A server that only resolves for its node's guests uses
     /// few threads, leaving the cores to the VMs.
     pub fn udp_threads_on(&self, cores: usize) -> usize {
-        match self.udp_threads {
-            0 if self.public_addresses.is_empty() && !self.forward.networks.is_empty() => cores.min(2),
-            0 => cores,
-            configured => configured,
+        if self.udp_threads != 0 {
+            return self.udp_threads;
         }
+        let is_resolver_only = self.public_addresses.is_empty() && !self.forward.networks.is_empty();
+        if is_resolver_only { cores.min(2) } else { cores }
     }
 
     /// Returns `nameserver_addresses`, or its default.
@@ -334,7 +352,8 @@ impl FlashDnsConfig {
         if servers.is_empty() {
             let listening = self.listen_dns.iter().map(SocketAddr::ip);
             servers = listening.filter(|address| !address.is_unspecified()).collect();
-            if !servers.iter().all(IpAddr::is_loopback) {
+            let has_external_address = servers.iter().any(|address| !address.is_loopback());
+            if has_external_address {
                 servers.retain(|address| !address.is_loopback());
             }
         }
@@ -372,10 +391,13 @@ impl FlashDnsConfig {
         if domain == DnsName::root() {
             return Err(bad_domain(None));
         }
+
         let mut reverse = BTreeSet::new();
         for text in &self.reverse_networks {
             let network: ReverseNetwork = text.parse()?;
-            reverse.insert(network.zone().map_err(|source| bad_domain(Some(source)))?);
+            // `zone` cannot fail for a valid network, so its error has no variant of its own.
+            let zone = network.zone().map_err(|source| bad_domain(Some(source)))?;
+            reverse.insert(zone);
         }
         let servers = self.effective_nameserver_addresses();
         let mut zones = Zones {
@@ -385,10 +407,14 @@ impl FlashDnsConfig {
             catalog: None,
             includes_primaries: self.transfers.include_primary_zones,
         };
+
         if let Some(text) = &self.transfers.catalog_zone {
-            let name: Option<DnsName> = text.parse().ok();
-            let non_overlapping = name.filter(|name| zones.overlap(name).is_none());
-            zones.catalog = Some(non_overlapping.ok_or_else(|| SettingsError::Catalog(text.clone()))?);
+            let invalid = || SettingsError::Catalog(text.clone());
+            let name: DnsName = text.parse().map_err(|_| invalid())?;
+            if zones.overlap(&name).is_some() {
+                return Err(invalid());
+            }
+            zones.catalog = Some(name);
         }
         Ok(zones)
     }
@@ -398,14 +424,10 @@ impl FlashDnsConfig {
 mod tests {
     use super::*;
 
+    /// Parses the body of a `[flashdns]` table, adding the required keys that no test varies.
     fn parse_config(text: &str) -> FlashDnsConfig {
         let required_keys = "listen_api = \"127.0.0.1:0\"\naegis_url = \"https://127.0.0.1:8443\"\n";
-        serde_json::from_value(
-            toml::from_str::<toml::Value>(&format!("{required_keys}{text}"))
-                .map(|value| serde_json::to_value(value).unwrap())
-                .unwrap(),
-        )
-        .unwrap()
+        toml::from_str(&format!("{required_keys}{text}")).unwrap()
     }
 
     #[test]
@@ -473,7 +495,8 @@ mod tests {
             SettingsError::Domain { .. }
         ));
         let network = format!("{listen}domain = \"a\"\nreverse_networks = [\"10.0.0.0/20\"]");
-        assert!(matches!(error(&network), SettingsError::Network(_)));
+        assert!(matches!(error(&network), SettingsError::ReverseNetwork(_)));
+        // The first two names overlap the internal zone `a`, and the third is malformed.
         for name in ["x.a", ".", "b..c"] {
             let catalog = format!("{listen}domain = \"a\"\n[transfers]\ncatalog_zone = \"{name}\"");
             assert!(matches!(error(&catalog), SettingsError::Catalog(_)), "{name}");

@@ -34,9 +34,11 @@ pub struct ServerContext {
     /// The current snapshot, from which all queries are answered.
     pub published: Arc<ArcSwap<Snapshot>>,
     pub metrics: Metrics,
+    /// NOTIFY messages that are waiting to be sent to secondaries.
     pub notifies: NotifyQueues,
     /// The primaries of secondary zones.
     pub remotes: Remotes,
+    /// Chooses the source address of NOTIFY messages and transfer requests.
     pub local_addresses: LocalAddresses,
     /// Whether responses vary the order of address records.
     pub rotates_addresses: bool,
@@ -80,7 +82,8 @@ impl ServerContext {
     /// Logs a query or a response to dnstap.
     pub fn log_to_dnstap(&self, client: &Client, message: &[u8]) {
         if let Some(tap) = &self.tap {
-            tap.log(client, message, self.forwarder.allows_client(client));
+            let is_resolver_client = self.forwarder.allows_client(client);
+            tap.log(client, message, is_resolver_client);
         }
     }
 }

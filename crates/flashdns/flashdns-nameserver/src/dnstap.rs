@@ -56,6 +56,8 @@ const CLIENT_QUERY: i32 = 5;
 const CLIENT_RESPONSE: i32 = 6;
 const INET: i32 = 1;
 const INET6: i32 = 2;
+/// The only value of `Dnstap.Type`.
+const TYPE_MESSAGE: i32 = 1;
 
 /// `dnstap.Dnstap` of dnstap.proto.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -66,7 +68,7 @@ struct Dnstap {
     version: Option<Vec<u8>>,
     #[prost(message, optional, tag = "14")]
     message: Option<Message>,
-    /// Always 1 (`MESSAGE`).
+    /// Always [`TYPE_MESSAGE`].
     #[prost(int32, optional, tag = "15")]
     kind: Option<i32>,
 }
@@ -152,7 +154,7 @@ impl LogEntry {
                     .to_vec(),
             ),
             message: Some(message),
-            kind: Some(1),
+            kind: Some(TYPE_MESSAGE),
         };
         tap.encode_to_vec()
     }
@@ -253,6 +255,8 @@ fn length_prefix(bytes: &[u8]) -> [u8; 4] {
 async fn connect(socket: &Path) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&control_frame(READY)).await?;
+
+    // The reply is a control frame: four zero bytes, the length, then the 4-byte type and the fields.
     let escape = stream.read_u32().await?;
     let length = stream.read_u32().await?;
     if escape != 0 || !(4..=MAX_CONTROL_FRAME_BYTES).contains(&length) {
@@ -261,13 +265,13 @@ async fn connect(socket: &Path) -> io::Result<UnixStream> {
     let kind = stream.read_u32().await?;
     let mut fields = vec![0; usize::try_from(length - 4).unwrap_or(0)];
     stream.read_exact(&mut fields).await?;
-    if kind != ACCEPT
-        || !fields
-            .windows(DNSTAP_CONTENT_TYPE.len())
-            .any(|part| part == DNSTAP_CONTENT_TYPE)
-    {
+    let accepts_dnstap = fields
+        .windows(DNSTAP_CONTENT_TYPE.len())
+        .any(|part| part == DNSTAP_CONTENT_TYPE);
+    if kind != ACCEPT || !accepts_dnstap {
         return Err(io::Error::other("the receiver does not accept dnstap"));
     }
+
     stream.write_all(&control_frame(START)).await?;
     Ok(stream)
 }
@@ -285,13 +289,17 @@ impl TapWriter {
         let mut batch = Vec::with_capacity(MAX_BATCH_MESSAGES);
         let mut out = Vec::new();
         loop {
+            // `recv_many` returns 0 only when the queue is closed.
             let is_stopping = tokio::select! {
                 () = tasks.stopping() => true,
                 count = self.queue.recv_many(&mut batch, MAX_BATCH_MESSAGES) => count == 0,
             };
-            while is_stopping && let Ok(entry) = self.queue.try_recv() {
-                batch.push(entry);
+            if is_stopping {
+                while let Ok(entry) = self.queue.try_recv() {
+                    batch.push(entry);
+                }
             }
+
             out.clear();
             for entry in batch.drain(..) {
                 let frame = entry.into_frame(&self.identity);

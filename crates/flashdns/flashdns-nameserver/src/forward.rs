@@ -2,10 +2,14 @@
 //! use FlashDNS as their only resolver.
 //!
 //! ```text
-//!   REFUSED by the snapshot,     ── client allowed? ── cache ──> reply
-//!   or CNAME to an external name                         └── Job ── upstream for the zone (UDP, then TCP) ──> reply
-//!   ALIAS to an external name (any client) ─────────── cache or Job ──> addresses ──> authoritative reply
+//!   query ──> local zones ──> answer is incomplete ──> cache ── hit ──> reply
+//!                                                        └── miss ──> upstream (UDP, then TCP) ──> reply
 //! ```
+//!
+//! A local answer is incomplete in three cases: no local zone has the name, the answer ends in a CNAME to an
+//! external name, or it needs the addresses of an external ALIAS target. The first two are forwarded only for
+//! the configured client networks. ALIAS targets are resolved for every client, because the result is part of
+//! an authoritative answer. A UDP thread must not wait for an upstream, so it queues a [`Job`] instead.
 //!
 //! Concurrent identical queries share one upstream request. Names in locally served zones are never
 //! forwarded, whether or not they exist. CNAME chains are followed here, because stub resolvers do not follow
@@ -133,6 +137,16 @@ pub struct PendingQuery {
     partial_answer: UpstreamResponse,
 }
 
+impl PendingQuery {
+    /// Creates a query of which nothing has been resolved yet.
+    fn new(upstream_query: ForwardQuery) -> Self {
+        Self {
+            upstream_query,
+            partial_answer: UpstreamResponse::default(),
+        }
+    }
+}
+
 /// The lookup that must complete before a query can be answered.
 #[derive(Debug)]
 pub enum PendingLookup {
@@ -149,6 +163,7 @@ pub struct Job {
     pub query: Vec<u8>,
     pub socket: ReplySocket,
     pub client: Client,
+    /// Counts the job against [`MAX_PER_CLIENT`].
     pub(crate) permit: ClientPermit,
 }
 
@@ -162,6 +177,7 @@ pub struct Forwarder {
     /// while they cannot be answered.
     local_zones: Vec<DnsName>,
     secondaries: Arc<ArcSwap<SecondaryZones>>,
+    /// The snapshot from which the local zones are answered.
     published: Arc<ArcSwap<Snapshot>>,
     /// This server's listen addresses. They are skipped as upstreams, to prevent forwarding loops.
     own_addresses: Vec<SocketAddr>,
@@ -188,6 +204,12 @@ fn parse_upstreams(texts: &[String]) -> Result<Vec<SocketAddr>, SettingsError> {
     texts.iter().map(address).collect()
 }
 
+/// Scopes a guest's query to the guest's project, so that tenants do not share cache entries. The age of a
+/// shared entry would reveal which names other tenants look up.
+fn for_guest(query: ForwardQuery, guest: Option<&Guest>) -> ForwardQuery {
+    query.for_tenant(guest.map(|guest| &guest.zone))
+}
+
 impl Forwarder {
     /// Creates a forwarder. If `forward.networks` is empty, no client queries are forwarded, but external
     /// ALIAS targets are still resolved.
@@ -207,8 +229,10 @@ impl Forwarder {
 
         let mut routes = Vec::with_capacity(config.zones.len() + 1);
         for zone in &config.zones {
-            let name: Option<DnsName> = zone.name.parse().ok();
-            let name = name.ok_or_else(|| SettingsError::Upstream(zone.name.clone()))?;
+            let name: DnsName = zone
+                .name
+                .parse()
+                .map_err(|_| SettingsError::Upstream(zone.name.clone()))?;
             routes.push(Route::new(
                 name,
                 Upstreams::Configured(parse_upstreams(&zone.upstreams)?),
@@ -241,9 +265,9 @@ impl Forwarder {
         Ok((Arc::new(forwarder), queue))
     }
 
-    /// Decides whether a locally answered query needs forwarding and the client is allowed to use it. Returns
-    /// what remains to be resolved: the whole query if no local zone covers it, or the end of its CNAME
-    /// chain.
+    /// Examines the `reply` that the local zones gave to `query`, and returns what remains to be resolved:
+    /// the whole query if no local zone covers it, or the end of its CNAME chain. Returns `None` if the local
+    /// reply is final, or if the client's queries may not be forwarded.
     pub(crate) fn query_to_forward(
         &self,
         outcome: Outcome,
@@ -263,16 +287,12 @@ impl Forwarder {
         if !is_incomplete || !self.allows_client(client) {
             return None;
         }
-        let upstream_query =
-            ForwardQuery::read(query)?.for_tenant(client.guest.as_ref().map(|guest| &guest.zone));
+        let upstream_query = for_guest(ForwardQuery::read(query)?, client.guest.as_ref());
         if rcode == REFUSED {
             if self.is_in_local_zone(upstream_query.name()) {
                 return None;
             }
-            return Some(PendingQuery {
-                upstream_query,
-                partial_answer: UpstreamResponse::default(),
-            });
+            return Some(PendingQuery::new(upstream_query));
         }
         // The local reply ends in a CNAME. Keep its records, and continue at the target.
         let message_id: [u8; 2] = *query.first_chunk()?;
@@ -304,11 +324,9 @@ impl Forwarder {
     pub(crate) async fn resolve_host(&self, host: &DnsName) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for rtype in [Rtype::A, Rtype::AAAA] {
-            let question = PendingQuery {
-                upstream_query: ForwardQuery::new(host.clone(), rtype),
-                partial_answer: UpstreamResponse::default(),
-            };
-            addresses.extend(self.answer(question, None).await.ip_addresses());
+            let pending = PendingQuery::new(ForwardQuery::new(host.clone(), rtype));
+            let guest = None;
+            addresses.extend(self.resolve(pending, guest).await.ip_addresses());
         }
         addresses
     }
@@ -322,7 +340,7 @@ impl Forwarder {
     /// query for [`crate::listener::deferred`] and returns `false`.
     pub(crate) fn answer_or_queue(
         &self,
-        question: PendingQuery,
+        pending: PendingQuery,
         query: &[u8],
         socket: &ReplySocket,
         client: Client,
@@ -331,18 +349,19 @@ impl Forwarder {
         let PendingQuery {
             upstream_query,
             partial_answer,
-        } = &question;
+        } = &pending;
         let cached = lock(&self.cache).find(upstream_query, now_s());
-        // A cached answer is complete only if no CNAME leads to it, and none leads on from it.
+        // The cache entry is the whole answer only if no CNAME links it to another lookup.
+        let follows_local_cname = *partial_answer != UpstreamResponse::default();
         if let Some((answer, age_s)) = cached
             && answer.unresolved_target(upstream_query).is_none()
-            && *partial_answer == UpstreamResponse::default()
+            && !follows_local_cname
         {
-            self.write(&answer, age_s, query, &client, out);
-            self.count("cached");
+            self.write_reply(&answer, age_s, query, &client, out);
+            self.count_forwarded("cached");
             return true;
         }
-        self.queue(PendingLookup::Forward(question), query, socket, client);
+        self.queue(PendingLookup::Forward(pending), query, socket, client);
         false
     }
 
@@ -350,7 +369,7 @@ impl Forwarder {
     /// queue is full.
     pub(crate) fn queue(&self, lookup: PendingLookup, query: &[u8], socket: &ReplySocket, client: Client) {
         let Some(permit) = self.client_limiter.try_acquire(client.address) else {
-            self.count("dropped");
+            self.count_forwarded("dropped");
             return;
         };
         let job = Job {
@@ -361,24 +380,20 @@ impl Forwarder {
             permit,
         };
         if self.jobs.try_send(job).is_err() {
-            self.count("dropped");
+            self.count_forwarded("dropped");
         }
     }
 
     /// Resolves a query, waiting for upstreams if necessary, and writes the reply to `out`.
     pub(crate) async fn reply(
         &self,
-        question: PendingQuery,
+        pending: PendingQuery,
         query: &[u8],
         client: &Client,
         out: &mut Vec<u8>,
     ) {
-        let answer = self.answer(question, client.guest.as_ref()).await;
-        self.write(&answer, FRESH_AGE_S, query, client, out);
-    }
-
-    fn address_query(name: &DnsName, rtype: Rtype, client: &Client) -> ForwardQuery {
-        ForwardQuery::new(name.clone(), rtype).for_tenant(client.guest.as_ref().map(|guest| &guest.zone))
+        let answer = self.resolve(pending, client.guest.as_ref()).await;
+        self.write_reply(&answer, FRESH_AGE_S, query, client, out);
     }
 
     /// Returns the addresses of an external name if they are cached.
@@ -388,26 +403,26 @@ impl Forwarder {
         rtype: Rtype,
         client: &Client,
     ) -> Option<Addresses> {
-        let upstream_query = Self::address_query(name, rtype, client);
+        let upstream_query = for_guest(ForwardQuery::new(name.clone(), rtype), client.guest.as_ref());
         let (answer, age_s) = lock(&self.cache).find(&upstream_query, now_s())?;
-        answer
-            .unresolved_target(&upstream_query)
-            .is_none()
-            .then(|| answer.addresses(rtype, age_s))
+        if answer.unresolved_target(&upstream_query).is_some() {
+            // The cached answer ends in a CNAME, which needs another lookup.
+            return None;
+        }
+        Some(answer.addresses(rtype, age_s))
     }
 
     /// Resolves the addresses of an external name.
     #[hearth_service::boxed]
     pub async fn resolve_addresses(&self, name: DnsName, rtype: Rtype, client: &Client) -> Addresses {
-        let question = PendingQuery {
-            upstream_query: Self::address_query(&name, rtype, client),
-            partial_answer: UpstreamResponse::default(),
-        };
-        let answer = self.answer(question, client.guest.as_ref()).await;
+        let guest = client.guest.as_ref();
+        let pending = PendingQuery::new(for_guest(ForwardQuery::new(name, rtype), guest));
+        let answer = self.resolve(pending, guest).await;
         answer.addresses(rtype, FRESH_AGE_S)
     }
 
-    /// Resolves an ALIAS target for a zone's secondaries. Returns `None` if the lookup failed.
+    /// Resolves an ALIAS target for a zone transfer, in which the addresses replace the ALIAS record. Returns
+    /// `None` if the lookup failed.
     #[hearth_service::boxed]
     pub async fn target_addresses(
         &self,
@@ -415,22 +430,17 @@ impl Forwarder {
         rtype: Rtype,
         guest: Option<&Guest>,
     ) -> Option<Vec<IpAddr>> {
-        let question = PendingQuery {
-            upstream_query: ForwardQuery::new(name, rtype).for_tenant(guest.map(|guest| &guest.zone)),
-            partial_answer: UpstreamResponse::default(),
-        };
-        self.answer(question, guest)
-            .await
-            .addresses(rtype, FRESH_AGE_S)
-            .to_vec()
+        let pending = PendingQuery::new(for_guest(ForwardQuery::new(name, rtype), guest));
+        let answer = self.resolve(pending, guest).await;
+        answer.addresses(rtype, FRESH_AGE_S).to_vec()
     }
 
     /// Resolves a query completely, following CNAMEs across local and external zones.
-    async fn answer(&self, question: PendingQuery, guest: Option<&Guest>) -> UpstreamResponse {
+    async fn resolve(&self, pending: PendingQuery, guest: Option<&Guest>) -> UpstreamResponse {
         let PendingQuery {
             mut upstream_query,
             mut partial_answer,
-        } = question;
+        } = pending;
         for _ in 0..MAX_CHAIN_LOOKUPS {
             let (step_answer, age_s) = if self.resolves_locally(upstream_query.name(), guest) {
                 (
@@ -456,6 +466,7 @@ impl Forwarder {
         upstream_query: &ForwardQuery,
         guest: Option<&Guest>,
     ) -> UpstreamResponse {
+        // If the answer needs an ALIAS target's addresses, the snapshot stores the target's name in the cell.
         let (answer, alias_target) = {
             let target_cell = OnceCell::new();
             let answer =
@@ -470,6 +481,7 @@ impl Forwarder {
         self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Resolved(&addresses))
     }
 
+    /// Queries the local zones as if they were an upstream: encodes the query, and parses their reply.
     fn answer_from_snapshot(
         &self,
         upstream_query: &ForwardQuery,
@@ -477,6 +489,7 @@ impl Forwarder {
         external: ExternalTarget<'_>,
     ) -> UpstreamResponse {
         let context = QueryContext {
+            // The TCP size limit keeps the reply from being truncated.
             transport: Transport::Tcp,
             reserved_bytes: 0,
             cookies: None,
@@ -496,7 +509,15 @@ impl Forwarder {
         UpstreamResponse::read(upstream_query, id, &reply).unwrap_or_else(|_| UpstreamResponse::failure())
     }
 
-    fn write(&self, answer: &UpstreamResponse, age_s: u32, query: &[u8], client: &Client, out: &mut Vec<u8>) {
+    /// Writes `answer` to `out` as the reply to `query`, with its TTLs reduced by `age_s`.
+    fn write_reply(
+        &self,
+        answer: &UpstreamResponse,
+        age_s: u32,
+        query: &[u8],
+        client: &Client,
+        out: &mut Vec<u8>,
+    ) {
         let secrets = self.cookies.load().at(now_s());
         let cookies = cookies::for_client(&secrets, client.address);
         let transport = client.protocol.transport();
@@ -507,7 +528,7 @@ impl Forwarder {
         self.metrics.queries.count(transport, outcome);
     }
 
-    fn count(&self, outcome: &'static str) {
+    fn count_forwarded(&self, outcome: &'static str) {
         self.metrics
             .forwarded
             .get_or_create(&ForwardLabels { outcome })
@@ -517,7 +538,7 @@ impl Forwarder {
     /// Returns the upstream answer to a query and its age in seconds, from the cache if possible.
     async fn resolve_upstream(&self, upstream_query: &ForwardQuery) -> (Arc<UpstreamResponse>, u32) {
         if let Some(cached) = lock(&self.cache).find(upstream_query, now_s()) {
-            self.count("cached");
+            self.count_forwarded("cached");
             return cached;
         }
 
@@ -532,11 +553,10 @@ impl Forwarder {
             subscription
         };
         if let Some(mut subscription) = subscription {
-            let answer = subscription.recv().await;
-            return (
-                answer.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure())),
-                FRESH_AGE_S,
-            );
+            // The channel closes without an answer if the task that sent the query is cancelled.
+            let received = subscription.recv().await;
+            let answer = received.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure()));
+            return (answer, FRESH_AGE_S);
         }
 
         let mut guard = InFlightGuard {
@@ -545,7 +565,7 @@ impl Forwarder {
             is_finished: false,
         };
         let answer = Arc::new(self.query_upstreams(upstream_query).await);
-        self.count(if answer.is_failure() { "failed" } else { "answered" });
+        self.count_forwarded(if answer.is_failure() { "failed" } else { "answered" });
         lock(&self.cache).store(upstream_query.clone(), answer.clone(), now_s());
         guard.finish(Some(&answer));
         (answer, FRESH_AGE_S)
@@ -559,38 +579,41 @@ impl Forwarder {
             .iter()
             .find(|route| upstream_query.name().is_within(&route.zone));
         let Some(route) = route else { return last_failure };
+        // Give up if the route stays at its limit of concurrent queries.
         let Ok(Ok(_permit)) = timeout(UDP_TIMEOUT, route.permits.acquire()).await else {
             return last_failure;
         };
 
         let upstreams = self.upstreams(route);
+        if upstreams.is_empty() {
+            return last_failure;
+        }
         let start_index = route.preferred_index.load(Relaxed);
         for attempt in 0..MAX_ATTEMPTS {
-            let Some(index) = (start_index + attempt).checked_rem(upstreams.len()) else {
-                break;
-            };
-            let Some(upstream) = upstreams.get(index) else {
-                break;
-            };
-            match query_over_udp(*upstream, upstream_query).await {
-                Ok(answer) => {
-                    if !answer.is_failure() {
-                        route.preferred_index.store(index, Relaxed);
-                        return answer;
-                    }
-                    last_failure = answer;
-                    // Every upstream has been tried and this one reported a failure, so do not start another
-                    // round.
-                    if attempt + 1 >= upstreams.len() {
-                        break;
-                    }
+            let index = (start_index + attempt) % upstreams.len();
+            let upstream = upstreams[index];
+            let answer = match query_over_udp(upstream, upstream_query).await {
+                Ok(answer) => answer,
+                Err(error) => {
+                    tracing::debug!(%upstream, name = %upstream_query.name(), %error, "no answer");
+                    continue;
                 }
-                Err(error) => tracing::debug!(%upstream, name = %upstream_query.name(), %error, "no answer"),
+            };
+            if !answer.is_failure() {
+                route.preferred_index.store(index, Relaxed);
+                return answer;
+            }
+            last_failure = answer;
+            // A second round helps only if a datagram was lost. This upstream did reply, with a failure.
+            let has_tried_all = attempt + 1 >= upstreams.len();
+            if has_tried_all {
+                break;
             }
         }
         last_failure
     }
 
+    /// Returns the route's upstreams, without this server's own addresses.
     fn upstreams(&self, route: &Route) -> Vec<SocketAddr> {
         let candidates = match &route.upstreams {
             Upstreams::Configured(configured) => configured.clone(),
@@ -617,9 +640,10 @@ struct InFlightGuard<'a> {
 impl InFlightGuard<'_> {
     /// Removes the entry and sends `answer` to the waiters. Without an answer, they see the channel close.
     fn finish(&mut self, answer: Option<&Arc<UpstreamResponse>>) {
-        if std::mem::replace(&mut self.is_finished, true) {
+        if self.is_finished {
             return;
         }
+        self.is_finished = true;
         let sender = lock(&self.forwarder.in_flight).remove(self.upstream_query);
         if let (Some(sender), Some(answer)) = (sender, answer) {
             // Sending fails only if there are no waiters.

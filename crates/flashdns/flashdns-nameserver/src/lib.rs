@@ -1,4 +1,5 @@
-//! The optimised part of `flashdns-server`: the stored zones, and everything that answers DNS messages.
+//! The stored zones of FlashDNS, and everything that answers DNS messages. This crate is separate from
+//! `flashdns-server` so that it can be compiled with more optimisation.
 //!
 //! It watches Chainfire for records and for the names of running VMs (`store`). Every batch of changes becomes a new
 //! immutable snapshot that all listeners answer from (`listener`). The state is also saved to disk, so a server that starts

@@ -26,9 +26,9 @@ const TYPES: [(Rtype, &str); 10] = [
     (Rtype::SRV, "SRV"),
     (Rtype::ANY, "ANY"),
 ];
-/// The type index of queries whose type is not in [`TYPES`].
+/// The index that counts queries whose type is not in [`TYPES`].
 const OTHER_TYPE_INDEX: usize = TYPES.len();
-/// The type index of packets without a readable question.
+/// The index that counts packets without a readable question.
 const NO_TYPE_INDEX: usize = TYPES.len() + 1;
 /// Stands in for the response code of packets that get no reply.
 const NO_REPLY: u16 = u16::MAX;
@@ -43,13 +43,35 @@ const RCODES: [(u16, &str); 8] = [
     (16, "BADVERS"),
     (NO_REPLY, "silence"),
 ];
+/// The index that counts response codes that are not in [`RCODES`].
+const OTHER_RCODE_INDEX: usize = RCODES.len();
 const TRANSPORTS: [&str; 2] = ["udp", "tcp"];
 /// The named types, plus `other` and `none` (the query had no readable type).
 const TYPE_LABEL_COUNT: usize = TYPES.len() + 2;
 /// The named response codes, plus `other`.
 const RCODE_LABEL_COUNT: usize = RCODES.len() + 1;
 
+/// Counters indexed by `[transport][response code][query type]`.
 type CounterTable = [[[AtomicU64; TYPE_LABEL_COUNT]; RCODE_LABEL_COUNT]; TRANSPORTS.len()];
+
+fn cells(table: &CounterTable) -> impl Iterator<Item = &AtomicU64> {
+    table.iter().flatten().flatten()
+}
+
+fn rcode_label(index: usize) -> &'static str {
+    match RCODES.get(index) {
+        Some(&(_, name)) => name,
+        None => "other",
+    }
+}
+
+fn type_label(index: usize) -> &'static str {
+    match index {
+        OTHER_TYPE_INDEX => "other",
+        NO_TYPE_INDEX => "none",
+        _ => TYPES[index].1,
+    }
+}
 
 /// Number of copies of the counters. Threads are assigned to them round-robin, so that cores do not contend
 /// for a cache line.
@@ -67,21 +89,18 @@ impl Default for QueryCounters {
 }
 
 impl QueryCounters {
+    /// Returns the calling thread's copy of the counters.
     fn stripe(&self) -> &CounterTable {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static STRIPE: usize = NEXT.fetch_add(1, Relaxed) % STRIPES);
         &self.0[STRIPE.with(|stripe| *stripe)]
     }
 
+    /// Sums the counters of all stripes.
     fn totals(&self) -> CounterTable {
         let totals = CounterTable::default();
         for stripe in &self.0 {
-            for (total, cell) in totals
-                .iter()
-                .flatten()
-                .flatten()
-                .zip(stripe.iter().flatten().flatten())
-            {
+            for (total, cell) in cells(&totals).zip(cells(stripe)) {
                 total.fetch_add(cell.load(Relaxed), Relaxed);
             }
         }
@@ -96,7 +115,7 @@ impl QueryCounters {
         let code_index = RCODES
             .iter()
             .position(|(candidate, _)| *candidate == code)
-            .unwrap_or(RCODES.len());
+            .unwrap_or(OTHER_RCODE_INDEX);
         let type_index = match rtype {
             None => NO_TYPE_INDEX,
             Some(rtype) => TYPES
@@ -108,13 +127,7 @@ impl QueryCounters {
             Transport::Udp => 0,
             Transport::Tcp => 1,
         };
-        let cell = self
-            .stripe()
-            .get(transport_index)
-            .and_then(|codes| codes.get(code_index)?.get(type_index));
-        if let Some(cell) = cell {
-            cell.fetch_add(1, Relaxed);
-        }
+        self.stripe()[transport_index][code_index][type_index].fetch_add(1, Relaxed);
     }
 }
 
@@ -125,22 +138,21 @@ impl Collector for QueriesCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let help = "Packets received, by transport, response code and query type";
         let mut family = encoder.encode_descriptor("flashdns_queries", help, None, MetricType::Counter)?;
-        for (transport, codes) in TRANSPORTS.iter().zip(&self.0.totals()) {
-            for (code, type_counters) in codes.iter().enumerate() {
-                let rcode = RCODES.get(code).map_or("other", |(_, name)| name);
-                for (type_index, cell) in type_counters
-                    .iter()
-                    .enumerate()
-                    .filter(|(_, cell)| cell.load(Relaxed) > 0)
-                {
-                    let rtype = match TYPES.get(type_index) {
-                        Some((_, name)) => *name,
-                        None if type_index == OTHER_TYPE_INDEX => "other",
-                        None => "none",
-                    };
-                    let labels = [("transport", *transport), ("rcode", rcode), ("type", rtype)];
+        for (transport, by_rcode) in TRANSPORTS.iter().zip(&self.0.totals()) {
+            for (rcode_index, by_type) in by_rcode.iter().enumerate() {
+                for (type_index, cell) in by_type.iter().enumerate() {
+                    let count = cell.load(Relaxed);
+                    if count == 0 {
+                        continue;
+                    }
+                    let labels = [
+                        ("transport", *transport),
+                        ("rcode", rcode_label(rcode_index)),
+                        ("type", type_label(type_index)),
+                    ];
+                    // A temporary `Counter` encodes the value.
                     let counter = Counter::<u64>::default();
-                    counter.inc_by(cell.load(Relaxed));
+                    counter.inc_by(count);
                     counter.encode(family.encode_family(&labels)?)?;
                 }
             }
@@ -161,7 +173,8 @@ pub struct Metrics {
     pub(crate) bad_entries: Counter,
     /// Batches of changes applied.
     pub batches: Counter,
-    /// Number of Chainfire watches that are up to date; 2 when healthy.
+    /// Number of Chainfire watches that are up to date. A healthy server has two: one for records, and one
+    /// for the names of VMs.
     pub(crate) feeds: Gauge<i64, AtomicI64>,
     /// Open TCP connections.
     pub(crate) connections: Gauge<i64, AtomicI64>,
@@ -201,13 +214,14 @@ pub struct Metrics {
     pub(crate) unsignable: Gauge<i64, AtomicI64>,
 }
 
-/// The action taken for a rate-limited reply: `slip` or `drop`.
+/// The action taken for a rate-limited reply: `slip` (sent truncated) or `drop`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct LimitLabels {
     pub(crate) outcome: &'static str,
 }
 
-/// The outcome of a secondary zone refresh: `whole`, `changes`, `current` or `failed`.
+/// The outcome of a secondary zone refresh: `whole` (full transfer), `changes` (incremental transfer),
+/// `current` (already up to date) or `failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RefreshLabels {
     pub(crate) outcome: &'static str,

@@ -28,12 +28,13 @@ pub struct Annotation {
     /// Data of the disabled records, in wire format.
     pub disabled: Vec<Box<[u8]>>,
     pub comments: Vec<Comment>,
-    /// Record data exactly as a client sent it, where that differs from the presentation format.
+    /// Record data exactly as a client sent it, where that differs from the canonical presentation format.
+    /// The PowerDNS API returns this text, so that its clients read back what they wrote.
     pub spellings: Vec<String>,
 }
 
-/// Keeps a name's A and AAAA records in sync with the addresses of either a VM or a floating IP in the zone's
-/// project.
+/// Makes a name *follow* a VM or a floating IP in the zone's project: the name's A and AAAA records are kept
+/// in sync with its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Follow {
@@ -130,6 +131,7 @@ impl NameData {
     pub fn normalize(&mut self) {
         self.sets.sort_by_key(RrSet::rtype);
         self.annotations.retain(|annotation| {
+            // Spellings matter only while the records that they spell exist.
             let has_spellings = !annotation.spellings.is_empty()
                 && self.sets.iter().any(|set| set.rtype() == annotation.rtype);
             has_spellings || !annotation.disabled.is_empty() || !annotation.comments.is_empty()
@@ -139,11 +141,11 @@ impl NameData {
 
     /// The types whose records or annotations differ from `other`'s. A followed VM counts as A and AAAA.
     pub fn differing_types(&self, other: &Self) -> Vec<Rtype> {
-        let sets = self.sets.iter().chain(&other.sets).map(RrSet::rtype);
-        let all_annotations = self.annotations.iter().chain(&other.annotations);
-        let mut types: Vec<Rtype> = sets
-            .chain(all_annotations.map(|annotation| annotation.rtype))
-            .collect();
+        let mut types: Vec<Rtype> = Vec::new();
+        for data in [self, other] {
+            types.extend(data.sets.iter().map(RrSet::rtype));
+            types.extend(data.annotations.iter().map(|annotation| annotation.rtype));
+        }
         types.retain(|&rtype| {
             self.set(rtype) != other.set(rtype) || self.annotation(rtype) != other.annotation(rtype)
         });
@@ -181,13 +183,13 @@ pub struct ZoneOptions {
     /// The TSIG key that signs NOTIFY messages.
     #[serde(with = "crate::store::serde_names::optional")]
     pub notify_key: Option<DnsName>,
-    /// Values that API clients store with the zone. Newer options are stored here too, so that older releases
-    /// preserve them.
+    /// Values that API clients store with the zone. Options that were added after the fields above are stored
+    /// here too, because an older release rejects an unknown field but preserves an unknown metadata key.
     pub metadata: BTreeMap<String, Vec<String>>,
 }
 
-/// Keys of the options in [`ZoneOptions::metadata`]. API clients cannot write lower-case metadata kinds, so
-/// these cannot collide with theirs.
+// Keys of the options in `ZoneOptions::metadata`. API clients cannot write lower-case keys, so these cannot
+// collide with theirs.
 const PRODUCER: &str = "producer";
 const MEMBER_OF: &str = "member-of";
 const NOTIFY_NAMESERVERS: &str = "notify-nameservers";
@@ -204,8 +206,9 @@ impl ZoneOptions {
         };
     }
 
-    /// Returns a comparable value of the options that decide which catalogs list the zone and which servers
-    /// are notified. Other metadata is left out because it changes with every serial.
+    /// Returns the options that decide which catalogs list the zone and which servers are notified. The value
+    /// is opaque: callers only compare it, to detect a change. The rest of the metadata is left out, because
+    /// some of it changes with every serial.
     pub fn distribution(&self) -> impl PartialEq {
         (
             self.visibility,
@@ -215,7 +218,7 @@ impl ZoneOptions {
         )
     }
 
-    /// Returns which zones this zone lists if it is a catalog zone, and `None` otherwise.
+    /// If this is a catalog zone (a "producer" in RFC 9432), returns which zones it lists.
     pub fn producer(&self) -> Option<CatalogScope> {
         match self.setting(PRODUCER)? {
             "project" => Some(CatalogScope::Project),

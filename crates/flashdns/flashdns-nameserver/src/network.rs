@@ -26,23 +26,25 @@ impl FromStr for Network {
 
     fn from_str(text: &str) -> Result<Self, NetworkTextError> {
         let invalid = || NetworkTextError(text.to_owned());
-        // `IpNet`'s own parser accepts leading zeros in octets, which other programs read as octal.
+        // The address is parsed separately, because `IpNet`'s parser accepts leading zeros in octets, which
+        // other programs read as octal.
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
             None => (text, None),
         };
         let address = address.parse::<IpAddr>().map_err(|_| invalid())?.to_canonical();
         let network = match prefix {
-            Some(prefix) => prefix
-                .parse()
-                .ok()
-                .and_then(|prefix| IpNet::new(address, prefix).ok()),
-            None => Some(address.into()),
+            Some(prefix) => {
+                let prefix_len: u8 = prefix.parse().map_err(|_| invalid())?;
+                IpNet::new(address, prefix_len).map_err(|_| invalid())?
+            }
+            None => IpNet::from(address),
         };
-        network
-            .filter(|network| network.trunc() == *network)
-            .map(Self)
-            .ok_or_else(invalid)
+        let has_host_bits = network.trunc() != network;
+        if has_host_bits {
+            return Err(invalid());
+        }
+        Ok(Self(network))
     }
 }
 
@@ -78,8 +80,10 @@ impl Network {
 
 /// Reads `192.0.2.1`, `192.0.2.1:53`, `2001:db8::1` or `[2001:db8::1]:53`.
 pub fn parse_address(text: &str) -> Option<SocketAddr> {
-    let with_default_port = text.parse::<IpAddr>().map(|address| (address, DNS_PORT).into());
-    with_default_port.or_else(|_| text.parse()).ok()
+    match text.parse::<IpAddr>() {
+        Ok(address) => Some(SocketAddr::new(address, DNS_PORT)),
+        Err(_) => text.parse().ok(),
+    }
 }
 
 /// Whether a listener on `wildcard` also receives what is sent to `specific`.

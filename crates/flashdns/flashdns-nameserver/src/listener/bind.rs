@@ -37,11 +37,10 @@ pub fn tcp(address: SocketAddr, others: &[SocketAddr]) -> io::Result<TcpListener
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    if address.is_ipv6()
-        && others
-            .iter()
-            .any(|other| other.is_ipv4() && other.port() == address.port())
-    {
+    let has_ipv4_listener = others
+        .iter()
+        .any(|other| other.is_ipv4() && other.port() == address.port());
+    if address.is_ipv6() && has_ipv4_listener {
         socket.set_only_v6(true)?;
     }
     let host_has_address = bind(&socket, address)?;
@@ -55,11 +54,13 @@ pub fn tcp(address: SocketAddr, others: &[SocketAddr]) -> io::Result<TcpListener
 /// Binds the socket, falling back to `IP_FREEBIND`. Returns whether the host has the address.
 fn bind(socket: &Socket, address: SocketAddr) -> io::Result<bool> {
     match socket.bind(&address.into()) {
+        Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             // Linux applies this option to IPv6 sockets too.
             setsockopt(socket, sockopt::IpFreebind, &true)?;
-            socket.bind(&address.into()).map(|()| false)
+            socket.bind(&address.into())?;
+            Ok(false)
         }
-        result => result.map(|()| true),
+        Err(error) => Err(error),
     }
 }

@@ -49,7 +49,8 @@ impl LocalAddress {
         }
     }
 
-    fn control(&self) -> ControlMessage<'_> {
+    /// Returns the control message that makes the kernel send from this address.
+    fn control_message(&self) -> ControlMessage<'_> {
         match self {
             Self::V4(info) => ControlMessage::Ipv4PacketInfo(info),
             Self::V6(info) => ControlMessage::Ipv6PacketInfo(info),
@@ -61,12 +62,13 @@ impl LocalAddress {
 #[derive(Clone, Debug)]
 pub struct ReplySocket {
     pub(super) socket: Arc<UdpSocket>,
+    /// The source address of the response. `None` unless the socket is bound to a wildcard address.
     pub(super) local: Option<LocalAddress>,
 }
 
 impl ReplySocket {
     pub fn send_to(&self, message: &[u8], peer: SocketAddr) -> io::Result<usize> {
-        let control = self.local.as_ref().map(LocalAddress::control);
+        let control = self.local.as_ref().map(LocalAddress::control_message);
         let peer = SockaddrStorage::from(peer);
         let fd = self.socket.as_raw_fd();
         Ok(sendmsg(
@@ -125,17 +127,17 @@ impl Inbox {
         let mut buffers = self.buffers.chunks_exact_mut(BUFFER_BYTES);
         let mut slices: [_; BATCH_SIZE] =
             std::array::from_fn(|_| [IoSliceMut::new(buffers.next().unwrap_or_default())]);
-        for message in recvmmsg(
+        let messages = recvmmsg(
             fd,
             &mut self.headers,
             slices.iter_mut(),
             MsgFlags::MSG_WAITFORONE,
             None,
-        )? {
-            let local = message
-                .cmsgs()
-                .ok()
-                .and_then(|mut control_messages| LocalAddress::read(&control_messages.next()?));
+        )?;
+        for message in messages {
+            // The packet info is the only control message that the socket has requested.
+            let control = message.cmsgs().ok().and_then(|mut all| all.next());
+            let local = control.as_ref().and_then(LocalAddress::read);
             self.received.push(DatagramInfo {
                 length: message.bytes,
                 peer: message.address.as_ref().and_then(socket_address),
@@ -145,9 +147,14 @@ impl Inbox {
         Ok(())
     }
 
+    /// Returns the payload, sender and local address of each datagram.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr, Option<LocalAddress>)> {
         let datagrams = self.received.iter().zip(self.buffers.chunks_exact(BUFFER_BYTES));
-        datagrams.filter_map(|(info, buffer)| Some((buffer.get(..info.length)?, info.peer?, info.local)))
+        datagrams.filter_map(|(info, buffer)| {
+            let payload = buffer.get(..info.length)?;
+            let peer = info.peer?;
+            Some((payload, peer, info.local))
+        })
     }
 }
 
@@ -193,7 +200,7 @@ impl Outbox {
         let mut done = 0;
         let mut failures = 0;
         while done < self.peers.len() {
-            match self.send_from(fd, done) {
+            match self.send_run(fd, done) {
                 Ok(sent) if sent > 0 => done += sent,
                 Err(Errno::EINTR) => {}
                 Ok(_) | Err(_) => {
@@ -207,9 +214,9 @@ impl Outbox {
         failures
     }
 
-    /// Sends the run of responses that starts at `first` and has the same source address. Returns how many
-    /// were sent.
-    fn send_from(&mut self, fd: i32, first: usize) -> Result<usize, Errno> {
+    /// Sends the response at index `first`, and the responses directly after it that have the same source
+    /// address. One `sendmmsg` call takes only one source address. Returns how many responses were sent.
+    fn send_run(&mut self, fd: i32, first: usize) -> Result<usize, Errno> {
         let local = self.locals[first];
         let count = self.locals[first..]
             .iter()
@@ -218,13 +225,17 @@ impl Outbox {
         let messages = &self.messages[first..];
         let peers = &self.peers[first..][..count];
 
-        // A single response without control data needs no message headers.
-        if let ([Some(peer)], None) = (peers, local) {
-            return sendto(fd, &messages[0], peer, MsgFlags::empty()).map(|_| 1);
+        // A single response from the socket's own address can use the simpler `sendto`.
+        if local.is_none()
+            && let [Some(peer)] = peers
+        {
+            sendto(fd, &messages[0], peer, MsgFlags::empty())?;
+            return Ok(1);
         }
+        // A fixed-size array avoids an allocation. `sendmmsg` sends only as many entries as `peers` has.
         let slices: [_; BATCH_SIZE] =
             std::array::from_fn(|index| [IoSlice::new(messages.get(index).map_or(&[], Vec::as_slice))]);
-        let control = local.as_ref().map(LocalAddress::control);
+        let control = local.as_ref().map(LocalAddress::control_message);
         sendmmsg(
             fd,
             &mut self.headers,

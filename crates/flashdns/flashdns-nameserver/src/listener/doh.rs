@@ -69,11 +69,15 @@ impl DohListener {
         for address in addresses {
             let dual_stack = SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, address.port()));
             match Self::bind(address).await {
-                // The dual-stack listener on `[::]` already accepts these IPv4 connections.
-                Err(error)
-                    if error.source.kind() == io::ErrorKind::AddrInUse
-                        && listeners.iter().any(|bound| bound.address == dual_stack) => {}
-                result => listeners.push(result?),
+                Ok(listener) => listeners.push(listener),
+                Err(error) => {
+                    // A dual-stack listener on `[::]` already accepts the IPv4 connections for its port.
+                    let is_covered = error.source.kind() == io::ErrorKind::AddrInUse
+                        && listeners.iter().any(|bound| bound.address == dual_stack);
+                    if !is_covered {
+                        return Err(error);
+                    }
+                }
             }
         }
         Ok(listeners)
@@ -97,11 +101,10 @@ pub async fn run(
         if let Some(bound) = listener {
             break bound;
         }
-        let is_stopping = tokio::time::timeout(BIND_RETRY_INTERVAL, tasks.stopping())
-            .await
-            .is_ok();
-        if is_stopping {
-            return Ok(());
+        tokio::select! {
+        biased;
+        () = tasks.stopping() => return Ok(()),
+        () = tokio::time::sleep(BIND_RETRY_INTERVAL) => {}
         }
         listener = match DohListener::bind(address).await {
             Ok(bound) => bound.listener,
@@ -192,13 +195,10 @@ async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Res
         return error_response(StatusCode::BAD_REQUEST, "not a DNS query");
     }
     shared.log_to_dnstap(&client, &reply);
-    let cache_control = format!("max-age={}", flashdns_core::freshness(&reply));
-    (
-        [
-            (CONTENT_TYPE, DNS_MESSAGE_MEDIA_TYPE.to_owned()),
-            (CACHE_CONTROL, cache_control),
-        ],
-        reply,
-    )
-        .into_response()
+    let max_age_s = flashdns_core::freshness(&reply);
+    let headers = [
+        (CONTENT_TYPE, DNS_MESSAGE_MEDIA_TYPE.to_owned()),
+        (CACHE_CONTROL, format!("max-age={max_age_s}")),
+    ];
+    (headers, reply).into_response()
 }

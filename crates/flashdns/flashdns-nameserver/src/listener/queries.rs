@@ -41,11 +41,14 @@ pub(crate) struct QueryResult {
     pub(crate) outcome: Outcome,
     /// The query had a valid cookie or TSIG signature, so it is not treated as possibly spoofed.
     pub(crate) is_verified: bool,
-    /// An external ALIAS target and address type. The caller must resolve it and then call [`answer_with_alias_addresses`].
+    /// Set if the answer needs the addresses of an external ALIAS target: the target and the address type.
+    /// The caller must then discard the reply, resolve the target and call [`answer_with_alias_addresses`].
     pub(crate) unresolved_alias: Option<(DnsName, Rtype)>,
 }
 
 impl QueryResult {
+    /// `alias_target` is the cell that was passed as [`ExternalTarget::Pending`]. Answering fills it if the
+    /// answer depends on an external ALIAS target.
     pub(crate) fn new(outcome: Outcome, is_verified: bool, alias_target: OnceCell<DnsName>) -> Self {
         let rtype = match outcome {
             Outcome::Reply { rtype, .. } => rtype,
@@ -72,14 +75,16 @@ pub(crate) fn answer_with_alias_addresses(
     outcome
 }
 
-/// The snapshot, cookie secrets and time, loaded once for a batch of queries.
+/// Answers a batch of queries. It loads the snapshot, the cookie secrets and the time once for the whole
+/// batch.
 pub(crate) struct Answerer<'a> {
     shared: &'a ServerContext,
     snapshot: Guard<Arc<Snapshot>>,
     /// The secret that issues cookies, and the others that are still accepted.
-    secrets: (Secret, Vec<Secret>),
+    cookie_secrets: (Secret, Vec<Secret>),
+    /// The system time, for cookies and TSIG.
     now_s: u64,
-    /// `now_s` on the clock for DNSSEC signatures.
+    /// The time for DNSSEC signatures, whose clock may be offset from the system clock.
     signing_time_s: u64,
 }
 
@@ -89,13 +94,13 @@ impl<'a> Answerer<'a> {
         Self {
             shared,
             snapshot: shared.published.load(),
-            secrets: shared.cookies.load().at(now_s),
+            cookie_secrets: shared.cookies.load().at(now_s),
             now_s,
             signing_time_s: shared.clock.at(now_s),
         }
     }
 
-    /// See [`Snapshot::prefetch`].
+    /// Loads the names that `queries` ask for into the CPU cache. See [`Snapshot::prefetch`].
     pub(crate) fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
         self.snapshot.prefetch(queries);
     }
@@ -137,15 +142,19 @@ impl<'a> Answerer<'a> {
         match tsig_check {
             TsigCheck::Unsigned => self.respond(query, client, external, NO_TSIG_BYTES, out),
             // `check` has already written the error reply.
-            TsigCheck::Refused => (outcome_of_reply(out, None), false),
+            TsigCheck::Refused => {
+                let is_verified = false;
+                (outcome_of_reply(out, None), is_verified)
+            }
             TsigCheck::Valid(known_key, mut signer) => {
-                let (outcome, _) =
-                    self.respond(query, client, external, known_key.key.max_signature_len(), out);
+                let tsig_bytes = known_key.key.max_signature_len();
+                let (outcome, _has_valid_cookie) = self.respond(query, client, external, tsig_bytes, out);
                 if outcome != Outcome::NoReply {
                     signer.sign(out, self.now_s);
                 }
-                // A valid signature proves that the client holds the key.
-                (outcome, true)
+                // A valid signature verifies the client even without a cookie.
+                let is_verified = true;
+                (outcome, is_verified)
             }
         }
     }
@@ -160,20 +169,21 @@ impl<'a> Answerer<'a> {
         reserved_bytes: usize,
         out: &mut Vec<u8>,
     ) -> (Outcome, bool) {
-        let (current, others) = &self.secrets;
+        let (current, others) = &self.cookie_secrets;
         let context = QueryContext {
             transport: client.protocol.transport(),
             reserved_bytes,
             cookies: Some(Cookies {
                 current,
                 others,
-                // A cookie holds the low 32 bits of the time, which is all that `from_revision` computes.
+                // A cookie holds only the low 32 bits of the time. `from_revision` performs that truncation.
                 now_s: serial::from_revision(self.now_s),
                 client: client.address,
             }),
             now_s: self.signing_time_s,
             guest: client.guest.as_ref(),
-            // This only decides which primary zones the client sees, so skip the check if there are none.
+            // `may_recurse` only decides which of the projects' primary zones the client sees. If there are
+            // no such zones, the check of the client's network is skipped.
             may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.allows_client(client),
             external_target: external,
         };
@@ -194,6 +204,8 @@ impl<'a> Answerer<'a> {
         if !outbound::may_be_transfer_request(query) {
             return self.answer(query, client, out);
         }
+
+        // IXFR is the only kind of transfer that is answered over UDP, so the metrics count all as IXFR.
         let transfer_result = |out: &[u8], is_verified| QueryResult {
             outcome: outcome_of_reply(out, Some(Rtype::IXFR)),
             is_verified,
@@ -202,7 +214,11 @@ impl<'a> Answerer<'a> {
         let (known_key, signer) = match check(self.shared, query, out) {
             TsigCheck::Unsigned => (None, None),
             TsigCheck::Valid(known_key, signer) => (Some(known_key), Some(signer)),
-            TsigCheck::Refused => return transfer_result(out, false),
+            // `check` has already written the error reply.
+            TsigCheck::Refused => {
+                let is_verified = false;
+                return transfer_result(out, is_verified);
+            }
         };
         outbound::serve_udp(self.shared, query, known_key.as_ref(), client.address, out);
         let is_verified = signer.is_some();

@@ -63,9 +63,15 @@ pub async fn run(
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let client_limiter = ClientLimiter::new(MAX_PER_CLIENT);
     loop {
+        // A slot is taken first, so that no connection is accepted while the listener is at its limit.
+        let next_connection = async {
+            let slot = slots.clone().acquire_owned().await;
+            let accepted = listener.accept().await;
+            (slot, accepted)
+        };
         let (slot, accepted) = tokio::select! {
-            () = tasks.stopping() => return Ok(()),
-            slot_and_connection = async { (slots.clone().acquire_owned().await, listener.accept().await) } => slot_and_connection,
+        () = tasks.stopping() => return Ok(()),
+        connection = next_connection => connection,
         };
         let (stream, remote) = match accepted {
             Ok(accepted) => accepted,
@@ -111,20 +117,18 @@ async fn handle_connection(
     let Some(tls) = tls else {
         return serve_stream(stream, shared, Client::new(peer, Protocol::Tcp), permit).await;
     };
-    let mut tls = (*tls.config()).clone();
-    tls.alpn_protocols = vec![ALPN.to_vec()];
-    let handshake = timeout(
-        TLS_HANDSHAKE_TIMEOUT,
-        TlsAcceptor::from(Arc::new(tls)).accept(stream),
-    )
-    .await;
+    let mut config = (*tls.config()).clone();
+    config.alpn_protocols = vec![ALPN.to_vec()];
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let handshake = timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
     let stream = handshake.map_err(|_| io::ErrorKind::TimedOut)??;
     shared.metrics.tls_sessions.inc();
     serve_stream(stream, shared, Client::new(peer, Protocol::Dot), permit).await
 }
 
-/// Reads the PROXY header of an agent or a proxy, if there is one, and returns the client that it names. Any
-/// bytes after the header remain in `input`.
+/// Reads a PROXY header, if there is one, and returns the client that it names. Such a header comes from a
+/// trusted proxy, or from the node's agent, which relays the queries of VMs. Any bytes after the header
+/// remain in `input`.
 async fn read_proxy_header(
     stream: &mut (impl AsyncRead + Unpin),
     input: &mut Vec<u8>,
@@ -173,6 +177,8 @@ async fn serve_stream<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
+    // `input` holds the received bytes that have not been handled, and `output` the framed replies that have
+    // not been sent. `reply` is reused for each single reply.
     let mut input: Vec<u8> = Vec::with_capacity(MAX_QUERY_BYTES);
     let mut output = Vec::new();
     let mut reply = Vec::new();
@@ -188,14 +194,15 @@ where
     };
     let client = proxied_client.unwrap_or(client);
     loop {
-        let mut consumed = 0;
+        let mut consumed_bytes = 0;
         let mut answered_count = 0_usize;
         let mut should_close = false;
-        // The answerer is dropped before every await, so that the next query sees the current snapshot.
+        // An `Answerer` pins one snapshot of the zones, which consecutive queries share. It is reset to
+        // `None` before every await, so that a query after the wait sees the current snapshot.
         let mut answerer = None;
-        while let Some(frame) = first_frame(input.get(consumed..).unwrap_or(&[]))? {
-            let frame_start = consumed;
-            consumed += LENGTH_PREFIX_BYTES + frame.len();
+        while let Some(frame) = first_frame(input.get(consumed_bytes..).unwrap_or(&[]))? {
+            let frame_start = consumed_bytes;
+            consumed_bytes += LENGTH_PREFIX_BYTES + frame.len();
 
             // A transfer writes directly to the stream, so the earlier replies must be sent first.
             if outbound::may_be_transfer_request(frame) {
@@ -218,35 +225,37 @@ where
             }
 
             // Answer an ordinary query from the snapshot.
-            let current = answerer.get_or_insert_with(|| Answerer::new(shared));
+            let current_answerer = answerer.get_or_insert_with(|| Answerer::new(shared));
             if answered_count.is_multiple_of(PREFETCH_BATCH_SIZE) {
                 // Load the names of the next pipelined queries into the CPU cache.
-                current.prefetch(frames(&input[frame_start..]));
+                current_answerer.prefetch(frames(&input[frame_start..]));
             }
             answered_count += 1;
             let is_signed = may_be_signed(frame);
             let result = if is_signed {
-                current.answer(frame, &client, &mut reply)
+                current_answerer.answer(frame, &client, &mut reply)
             } else {
-                current.answer_unsigned(frame, &client, &mut reply)
+                current_answerer.answer_unsigned(frame, &client, &mut reply)
             };
 
-            // Complete the answer upstream if necessary. The forwarder counts its own replies.
+            // If the local answer is incomplete, ask an upstream resolver. The replies so far are sent first,
+            // so that they do not wait for the upstream. Signed queries are never forwarded.
             let mut outcome = result.outcome;
             if !is_signed
-                && let Some(question) = shared.forwarder.query_to_forward(outcome, frame, &reply, &client)
+                && let Some(pending) = shared.forwarder.query_to_forward(outcome, frame, &reply, &client)
             {
                 answerer = None;
                 flush(&mut stream, &mut output).await?;
-                shared.forwarder.reply(question, frame, &client, &mut reply).await;
+                // The forwarder counts this reply in the metrics itself.
+                shared.forwarder.reply(pending, frame, &client, &mut reply).await;
+            } else if let Some((name, rtype)) = result.unresolved_alias {
+                answerer = None;
+                flush(&mut stream, &mut output).await?;
+                let addresses = shared.forwarder.resolve_addresses(name, rtype, &client).await;
+                outcome =
+                    queries::answer_with_alias_addresses(shared, frame, &client, &addresses, &mut reply);
+                shared.metrics.queries.count(Transport::Tcp, outcome);
             } else {
-                if let Some((name, rtype)) = result.unresolved_alias {
-                    answerer = None;
-                    flush(&mut stream, &mut output).await?;
-                    let addresses = shared.forwarder.resolve_addresses(name, rtype, &client).await;
-                    outcome =
-                        queries::answer_with_alias_addresses(shared, frame, &client, &addresses, &mut reply);
-                }
                 shared.metrics.queries.count(Transport::Tcp, outcome);
             }
 
@@ -270,9 +279,9 @@ where
 
         // Every complete message is answered. Send the replies and wait for more input.
         drop(answerer);
-        if consumed > 0 {
+        if consumed_bytes > 0 {
             deadline = Instant::now() + IDLE_TIMEOUT;
-            input.drain(..consumed);
+            input.drain(..consumed_bytes);
         }
         flush(&mut stream, &mut output).await?;
         if should_close {
@@ -304,18 +313,21 @@ fn first_frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
         return Ok(None);
     };
     let length = usize::from(u16::from_be_bytes(*length));
-    // Updates may use the full frame size. The opcode is in the third byte; until it arrives, assume an
-    // update.
-    let is_update = header::opcode(rest).is_none_or(|opcode| opcode == OPCODE_UPDATE);
-    if length > MAX_QUERY_BYTES && !is_update {
+    // Only an update may exceed the limit. Until the byte with the opcode has arrived, the message may be
+    // one.
+    let may_be_update = header::opcode(rest).is_none_or(|opcode| opcode == OPCODE_UPDATE);
+    if length > MAX_QUERY_BYTES && !may_be_update {
         return Err(io::Error::other("a query is longer than allowed"));
     }
     Ok(rest.get(..length))
 }
 
+/// Iterates over the complete messages at the start of `input`, stopping at one that is too long.
 fn frames(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let next = first_frame(input).ok()??;
+        let Ok(Some(next)) = first_frame(input) else {
+            return None;
+        };
         input = &input[LENGTH_PREFIX_BYTES + next.len()..];
         Some(next)
     })

@@ -64,9 +64,10 @@ pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks
             result_receiver.await
         }
     };
+    // The thread has finished its work, so it is detached instead of joined.
     drop(thread);
     match result {
-        Ok(result) => result.map_err(Into::into),
+        Ok(served) => served.map_err(Into::into),
         Err(_) => Err("the thread that answers UDP panicked".into()),
     }
 }
@@ -82,7 +83,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
     let address = socket.local_addr()?;
     let mut inbox = Inbox::new(address);
     let mut outbox = Outbox::new(address);
-    let mut socket = ReplySocket {
+    let mut reply_socket = ReplySocket {
         socket: socket.clone(),
         local: None,
     };
@@ -103,10 +104,11 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
         let answerer = Answerer::new(shared);
         answerer.prefetch(inbox.iter().map(|(datagram, ..)| datagram));
         for (datagram, peer, local) in inbox.iter() {
-            socket.local = local;
+            // A reply that is sent later must also come from the address at which this datagram arrived.
+            reply_socket.local = local;
             let handler = DatagramHandler {
                 shared,
-                socket: &socket,
+                socket: &reply_socket,
                 answerer: &answerer,
             };
             outbox.add(peer, local, |reply| handler.reply(peer, datagram, reply));
@@ -137,6 +139,7 @@ impl DatagramHandler<'_> {
         ) else {
             return false;
         };
+        // Without dnstap, the client does not have to be cloned.
         if self.shared.tap.is_none() {
             return self.dispatch(client, query, reply);
         }
@@ -164,28 +167,34 @@ impl DatagramHandler<'_> {
         }
 
         let is_signed_or_transfer = queries::is_signed_or_transfer(query);
-        let QueryResult {
-            mut outcome,
-            is_verified,
-            unresolved_alias,
-        } = if is_signed_or_transfer {
+        let result = if is_signed_or_transfer {
             self.answerer.answer_signed_or_transfer(query, &client, reply)
         } else {
             self.answerer.answer_unsigned(query, &client, reply)
         };
+        let QueryResult {
+            mut outcome,
+            is_verified,
+            unresolved_alias,
+        } = result;
+        // A valid cookie or signature proves the source address. For a guest (a tenant's VM), the node that
+        // relays the query vouches for the source.
+        let may_be_spoofed = !is_verified && client.guest.is_none();
 
-        // This thread must not wait for an upstream, so a query that the cache cannot complete is queued.
+        // The local answer may be incomplete: it lacks the addresses of an external ALIAS target, or the
+        // query must be forwarded. This thread must not wait for an upstream, so it uses the cache or queues
+        // the query.
         if let Some((name, rtype)) = unresolved_alias {
             if let Some(addresses) = shared.forwarder.cached_addresses(&name, rtype, &client) {
                 outcome = queries::answer_with_alias_addresses(shared, query, &client, &addresses, reply);
-            } else if is_verified || client.guest.is_some() || shared.forwarder.allows_client(&client) {
+            } else if !may_be_spoofed || shared.forwarder.allows_client(&client) {
                 shared
                     .forwarder
                     .queue(PendingLookup::Alias(name, rtype), query, socket, client);
                 return false;
             } else {
-                // The source address may be spoofed, so make the client retry over TCP. Otherwise spoofed
-                // queries could fill the forwarding queue, and deferred replies are not rate-limited.
+                // Make the client retry over TCP. Otherwise spoofed queries could fill the forwarding queue,
+                // and they would escape rate limiting, which does not apply to queued replies.
                 write_truncated(query, reply);
                 outcome = Outcome::Reply {
                     rcode: NOERROR,
@@ -193,19 +202,17 @@ impl DatagramHandler<'_> {
                 };
             }
         } else if !is_signed_or_transfer
-            && let Some(question) = shared.forwarder.query_to_forward(outcome, query, reply, &client)
+            && let Some(pending) = shared.forwarder.query_to_forward(outcome, query, reply, &client)
         {
             return shared
                 .forwarder
-                .answer_or_queue(question, query, socket, client, reply);
+                .answer_or_queue(pending, query, socket, client, reply);
         }
 
         shared.metrics.queries.count(Transport::Udp, outcome);
         if is_verified {
             shared.metrics.cookies_good.inc();
         }
-        // Guests (tenants' VMs) are exempt, because their node vouches for the source.
-        let may_be_spoofed = !is_verified && client.guest.is_none();
         if may_be_spoofed {
             match self.check_rate_limit(&client, outcome) {
                 Verdict::Send => {}

@@ -6,8 +6,9 @@
 //!   created ──> accepted only (5 minutes) ──> issues cookies (a day) ──> accepted only (until 3 newer exist)
 //! ```
 //!
-//! Every server checks hourly and adds a secret if the newest is older than a day. Without a seal key, a
-//! server uses its own in-memory secret, so its cookies are valid only on that server.
+//! Every server checks hourly and adds a secret if the newest is older than a day. The secrets are *sealed*:
+//! encrypted with the seal key that all servers share. Without a seal key, a server uses its own in-memory
+//! secret, so its cookies are valid only on that server.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -78,7 +79,8 @@ impl Secrets {
     pub fn process_local() -> Result<Self, std::io::Error> {
         let mut secret = [0; 16];
         rand::fill(&mut secret).map_err(|_| std::io::Error::other("no randomness"))?;
-        Ok(Self(vec![(0, secret)]))
+        let created_s = 0;
+        Ok(Self(vec![(created_s, secret)]))
     }
 
     pub fn parse(sealer: Option<&Sealer>, value: &[u8]) -> Result<Self, SecretsError> {
@@ -86,11 +88,13 @@ impl Secrets {
         let stored: StoredSecrets = serde_json::from_slice(value)?;
         let sealer = sealer.ok_or(SecretsError::NoSealKey)?;
         let mut secrets = Vec::with_capacity(stored.secrets.len());
-        for stored in stored.secrets {
-            let sealed = record::unhex(&stored.secret).ok_or(RecordError::Hex)?;
-            let plaintext = sealer.open(SEAL_PURPOSE.as_bytes(), &sealed);
-            let secret = plaintext.and_then(|secret| secret.try_into().ok());
-            secrets.push((stored.created_s, secret.ok_or(SecretsError::Sealed)?));
+        for entry in stored.secrets {
+            let sealed = record::unhex(&entry.secret).ok_or(RecordError::Hex)?;
+            let plaintext = sealer
+                .open(SEAL_PURPOSE.as_bytes(), &sealed)
+                .ok_or(SecretsError::Sealed)?;
+            let secret: Secret = plaintext.try_into().map_err(|_| SecretsError::Sealed)?;
+            secrets.push((entry.created_s, secret));
         }
         if secrets.is_empty() {
             return Err(SecretsError::Sealed);
@@ -114,7 +118,8 @@ impl Secrets {
     }
 }
 
-/// The cookie parameters for answering one client.
+/// Returns the cookie parameters for answering one client. `secrets` is the result of [`Secrets::at`]. The
+/// result is always `Some`; it has the type that the reply writer takes.
 pub(crate) fn for_client(secrets: &(Secret, Vec<Secret>), client: IpAddr) -> Option<Cookies<'_>> {
     let (current, others) = secrets;
 
@@ -155,37 +160,43 @@ async fn rotate_if_due(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(
         return Err(newer.into());
     }
     // Any other unreadable value is replaced. An invalidated cookie costs its client only one extra query.
-    let usable = existing
-        .as_ref()
-        .filter(|kv| Secrets::parse(Some(sealer), &kv.value).is_ok());
-    let stored = usable.and_then(|kv| serde_json::from_slice::<StoredSecrets>(&kv.value).ok());
-    let mut secrets = stored.map_or_else(Vec::new, |stored| stored.secrets);
-    if secrets
-        .last()
-        .is_some_and(|newest| now_s < newest.created_s + LIFETIME_S)
+    let mut secrets = Vec::new();
+    if let Some(kv) = &existing
+        && Secrets::parse(Some(sealer), &kv.value).is_ok()
+        && let Ok(stored) = serde_json::from_slice::<StoredSecrets>(&kv.value)
     {
+        secrets = stored.secrets;
+    }
+    let is_fresh = secrets
+        .last()
+        .is_some_and(|newest| now_s < newest.created_s + LIFETIME_S);
+    if is_fresh {
         return Ok(());
     }
+
     let mut secret = [0; 16];
     rand::fill(&mut secret).map_err(|_| "no randomness")?;
     let sealed = sealer
         .seal(SEAL_PURPOSE.as_bytes(), &secret)
         .ok_or("no randomness")?;
+    // Backdate the first secret so that it is used at once, because there is no older one to use meanwhile.
+    let created_s = if secrets.is_empty() {
+        now_s.saturating_sub(PROPAGATION_DELAY_S)
+    } else {
+        now_s
+    };
     secrets.push(StoredSecret {
-        // Backdate the first secret so that it is used at once, because there is no older one to use
-        // meanwhile.
-        created_s: if secrets.is_empty() {
-            now_s.saturating_sub(PROPAGATION_DELAY_S)
-        } else {
-            now_s
-        },
+        created_s,
         secret: record::hex(&sealed),
     });
-    secrets.drain(..secrets.len().saturating_sub(MAX_SECRETS));
+    let excess_count = secrets.len().saturating_sub(MAX_SECRETS);
+    secrets.drain(..excess_count);
+
     let value = serde_json::to_vec(&StoredSecrets {
         version: VERSION,
         secrets,
     })?;
+    // Revision 0 means that the key does not exist.
     let unchanged = Compare::mod_revision(KEY).equal(existing.map_or(0, |kv| kv.mod_revision));
     // The comparison lets only one of several racing servers add a secret. The others receive it through the
     // watch.
@@ -205,6 +216,7 @@ mod tests {
 
     #[test]
     fn secret_issues_cookies_only_after_the_propagation_delay() {
+        // Secret number N consists of the byte N. Each takes over 300 seconds after its creation.
         let secrets = Secrets(vec![(0, [1; 16]), (1000, [2; 16]), (90_000, [3; 16])]);
         for (now_s, expected) in [
             (0, 1),

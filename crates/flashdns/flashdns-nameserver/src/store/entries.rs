@@ -74,6 +74,7 @@ fn pack(entries: &[Entry]) -> Bytes {
 fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
     let page = Page::decode(page).ok()?;
     let mut suffixes = page.suffixes.as_slice();
+    // The expanded rows are larger than their suffixes. The factor is only an estimate.
     let mut buffer = Vec::with_capacity(4 * suffixes.len());
     // Appends a key or a value to the buffer and returns its range. `previous` is the range of the same field
     // in the previous row, from which the prefix is copied.
@@ -159,8 +160,11 @@ impl Entries {
 
     /// Returns the entries whose keys start with `prefix`.
     pub(crate) fn with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
-        let first = self.page_of(prefix).map_or(prefix, |(first, _)| first);
-        let pages = self.pages.range::<[u8], _>((Included(first), Unbounded));
+        let first_key = match self.page_of(prefix) {
+            Some((first_key, _)) => &first_key[..],
+            None => prefix,
+        };
+        let pages = self.pages.range::<[u8], _>((Included(first_key), Unbounded));
         pages
             .flat_map(|(_, page)| entries_of(page))
             .skip_while(|entry| *entry.key < *prefix)
@@ -170,17 +174,21 @@ impl Entries {
     /// Returns the entries whose keys do not start with `prefix`. Pages that lie entirely within the prefix
     /// are not unpacked.
     pub(crate) fn without_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
-        // A page is entirely within the prefix if both its first key and that of the next page are.
-        let is_next_within = self
+        // Keys are sorted, so a page is entirely within the prefix if both its own first key and that of the
+        // next page are. The last page has no next page, and is always unpacked.
+        let next_page_matches = self
             .pages
             .keys()
             .skip(1)
-            .map(|next| next.starts_with(prefix))
+            .map(|first_key| first_key.starts_with(prefix))
             .chain([false]);
         self.pages
             .iter()
-            .zip(is_next_within)
-            .filter(|((first, _), is_next_within)| !(first.starts_with(prefix) && *is_next_within))
+            .zip(next_page_matches)
+            .filter(|((first_key, _), next_matches)| {
+                let is_entirely_within = first_key.starts_with(prefix) && *next_matches;
+                !is_entirely_within
+            })
             .flat_map(|((_, page), _)| entries_of(page))
             .filter(|entry| !entry.key.starts_with(prefix))
     }
@@ -191,12 +199,20 @@ impl Entries {
 
     /// Stores `entry` at `key`, or removes the key if `entry` is `None`. Returns the previous entry.
     pub fn replace(&mut self, key: &[u8], entry: Option<Entry>) -> Option<Entry> {
-        let first = self.page_of(key).map(|(first, _)| first.clone());
-        let page = first.and_then(|first| self.pages.remove(&first));
+        // Take the page out of the map, because the edit may change its first key.
+        let first_key = self.page_of(key).map(|(first_key, _)| first_key.clone());
+        let page = first_key.and_then(|first_key| self.pages.remove(&first_key));
         let mut entries = page.as_ref().map(entries_of).unwrap_or_default();
-        let start = entries.partition_point(|entry| *entry.key < *key);
-        let end = entries.partition_point(|entry| *entry.key <= *key);
-        let old = entries.splice(start..end, entry).next();
+
+        let position = entries.partition_point(|existing| *existing.key < *key);
+        let is_present = entries
+            .get(position)
+            .is_some_and(|existing| *existing.key == *key);
+        let old = is_present.then(|| entries.remove(position));
+        if let Some(entry) = entry {
+            entries.insert(position, entry);
+        }
+
         if fills_pages(&entries, 2) {
             let (left, right) = entries.split_at(entries.len() / 2);
             self.add_page(left);
@@ -207,6 +223,7 @@ impl Entries {
         old
     }
 
+    /// Packs `entries` into a new page. Does nothing if there are none.
     fn add_page(&mut self, entries: &[Entry]) {
         if let Some(first) = entries.first() {
             // Copy the key, because it may be a slice that would keep a whole Chainfire response in memory.
@@ -219,27 +236,26 @@ impl Entries {
 impl Extend<Entry> for Entries {
     /// Fast for entries that arrive in key order and sort after all existing ones.
     fn extend<I: IntoIterator<Item = Entry>>(&mut self, entries: I) {
-        let last = self
-            .pages
-            .values()
-            .next_back()
-            .and_then(|page| entries_of(page).pop());
-        let mut last = last.map(|entry| entry.key);
-        let mut page = Vec::new();
+        let last_page = self.pages.values().next_back();
+        let last_entry = last_page.and_then(|page| entries_of(page).pop());
+        let mut greatest_key = last_entry.map(|entry| entry.key);
+        // Entries that arrive in order are collected here until they fill a page.
+        let mut pending = Vec::new();
         for entry in entries {
-            let sorts_last = last.as_ref().is_none_or(|last| *last < entry.key);
-            if !sorts_last || fills_pages(&page, 1) {
-                self.add_page(&page);
-                page.clear();
+            let is_in_order = greatest_key.as_ref().is_none_or(|greatest| *greatest < entry.key);
+            // An entry that is out of order may belong among the pending ones, so they are stored first.
+            if !is_in_order || fills_pages(&pending, 1) {
+                self.add_page(&pending);
+                pending.clear();
             }
-            if sorts_last {
-                last = Some(entry.key.clone());
-                page.push(entry);
+            if is_in_order {
+                greatest_key = Some(entry.key.clone());
+                pending.push(entry);
             } else {
                 self.insert(entry);
             }
         }
-        self.add_page(&page);
+        self.add_page(&pending);
     }
 }
 
@@ -269,17 +285,20 @@ mod tests {
 
     use super::*;
 
-    fn entry(key: &str, length: usize) -> Entry {
+    /// Returns an entry whose value is its key, repeated `repeats` times.
+    fn entry(key: &str, repeats: usize) -> Entry {
         Entry {
             key: key.to_owned().into(),
-            value: key.repeat(length).into(),
-            mod_revision: length.try_into().unwrap(),
+            value: key.repeat(repeats).into(),
+            mod_revision: repeats.try_into().unwrap(),
         }
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
+        // An edit is a key with its value's repeat count, or `None` to delete the key. The rare count of 5000
+        // makes a value so large that its page is split by size.
         #[test]
         fn behaves_like_a_map_and_clones_are_unaffected_by_edits(
             mut initial_keys in vec("[a-d]{0,5}", 0..200),
@@ -293,8 +312,8 @@ mod tests {
             let mut entries: Entries = initial_keys.iter().map(|key| entry(key, 1)).collect();
             let snapshot = entries.clone();
             let snapshot_model = model.clone();
-            for (key, length) in edits {
-                let new = length.map(|length| entry(&key, length));
+            for (key, repeats) in edits {
+                let new = repeats.map(|repeats| entry(&key, repeats));
                 prop_assert_eq!(entries.replace(key.as_bytes(), new.clone()), model.remove(&key));
                 prop_assert_eq!(&entries.get(key.as_bytes()), &new);
                 if let Some(new) = new {
@@ -303,7 +322,8 @@ mod tests {
                 let within = model.values().filter(|entry| entry.key.starts_with(key.as_bytes()));
                 prop_assert!(entries.with_prefix(key.as_bytes()).eq(within.cloned()));
             }
-            prop_assert!(Entries::from_pages(entries.pages().cloned().collect()).unwrap().iter().eq(model.into_values()));
+            let reloaded = Entries::from_pages(entries.pages().cloned().collect()).unwrap();
+            prop_assert!(reloaded.iter().eq(model.into_values()));
             prop_assert!(snapshot.iter().eq(snapshot_model.into_values()));
         }
     }

@@ -1,5 +1,5 @@
-//! Watches Chainfire and feeds the state task: first the contents as of an hour ago, then every change since,
-//! then live changes.
+//! Watches Chainfire and feeds the state task: first the contents as of about an hour ago, then every change
+//! since, then live changes. An hour is how much history Chainfire keeps.
 //!
 //! ```text
 //!   list ── watch from an hour ago ── undo changes ──> past contents ── replay in order ──> present ── keep watching
@@ -8,12 +8,18 @@
 //! Replaying the last hour gives every server the same IXFR journal, regardless of when it was started (see
 //! `replay`). If the watch cannot resume, the feed starts over.
 //!
-//! The two sources (records and VM names) are watched separately. A change waits briefly until the other
-//! source has reached its revision. Arrays of two values are indexed by [`Source`].
+//! The two sources (zones' records and VM names) are watched separately. To pass changes on in revision
+//! order, a change waits briefly until the other source has reached its revision. Arrays of two values are
+//! indexed by [`Source`].
 //!
-//! This file also has the tasks that write the keys which keep the servers' serials equal (see `state`). The serial is
-//! a Chainfire revision. The *serial marker* preserves the revision of a deletion, which leaves no entry. The
-//! *settle key* is written only to get a new revision, after changes have arrived out of order.
+//! The zones' serial is a Chainfire revision, and must be the same on all servers (see `state`). The tasks at
+//! the end of this file write three keys for that purpose:
+//!
+//! - [`SERIAL_KEY`], the *serial marker*, preserves the revision of a deletion. A deletion leaves no entry,
+//!   so a server that starts later would otherwise compute a lower serial.
+//! - [`SETTLE_KEY`] is written after changes have arrived out of order. Its value does not matter; the
+//!   revision of the write becomes the serial on all servers.
+//! - [`SERVED_KEY`] holds the configured zones, so that a change of the configuration raises the serial.
 
 use std::time::{Duration, Instant};
 
@@ -72,8 +78,10 @@ async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
     let mut failures = 0;
     // The channel closes when the state task ends, which also ends the process.
     while !events.is_closed() {
-        let Err(error) = list_and_watch(client, events, &mut failures).await else {
-            continue;
+        let error = match list_and_watch(client, events, &mut failures).await {
+            // The feed starts over at once.
+            Ok(()) => continue,
+            Err(error) => error,
         };
         // Log once per outage. Queries are still answered from the last known state.
         if failures == 0 {
@@ -90,7 +98,7 @@ async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
 struct SourceWatch {
     watcher: Watcher,
     /// Only changes after this revision are passed on.
-    base: i64,
+    base_revision: i64,
     /// Every change up to this revision has been received.
     synced_revision: i64,
     /// When the watch last delivered an event or a progress notification.
@@ -101,25 +109,31 @@ struct SourceWatch {
 }
 
 impl SourceWatch {
-    fn new(client: &Client, source: Source, base: i64) -> Self {
-        // Start at `base`, not `base + 1`. A watch on a future revision gets no progress responses, so an
-        // idle Chainfire would look disconnected.
-        let options = WatchOptions::prefix(source.prefix()).from_revision(base);
+    fn new(client: &Client, source: Source, base_revision: i64) -> Self {
+        // Start at the base revision, not the one after it. A watch on a future revision gets no progress
+        // responses, so an idle Chainfire would look disconnected.
+        let options = WatchOptions::prefix(source.prefix()).from_revision(base_revision);
         let now = Instant::now();
         Self {
             watcher: client.watch_with(options.with_prev()),
-            base,
-            synced_revision: base,
+            base_revision,
+            synced_revision: base_revision,
             last_update_at: now,
             progress_requested_at: now,
             progress_requested_for: 0,
         }
     }
 
+    /// Asks Chainfire to confirm that the watch has reached `revision`.
     fn request_progress(&mut self, revision: i64) {
         self.watcher.request_progress();
         self.progress_requested_at = Instant::now();
         self.progress_requested_for = revision;
+    }
+
+    /// Returns when the watch will have been idle for `idle_timeout`, and needs a progress request.
+    fn progress_due_at(&self, idle_timeout: Duration) -> Instant {
+        self.last_update_at.max(self.progress_requested_at) + idle_timeout
     }
 
     fn is_live(&self) -> bool {
@@ -143,33 +157,33 @@ async fn next_update(
     idle_timeout: Duration,
     deadline: Option<Instant>,
 ) -> Result<WatchResult, Error> {
-    let progress_due_at = |source_watch: &SourceWatch| {
-        source_watch
-            .last_update_at
-            .max(source_watch.progress_requested_at)
-            + idle_timeout
-    };
-    let wake_at = watches.iter().map(progress_due_at).chain(deadline).min();
-    let wake_at = wake_at.unwrap_or_else(Instant::now);
     let [zones, names] = watches;
+    let progress_due_at = zones
+        .progress_due_at(idle_timeout)
+        .min(names.progress_due_at(idle_timeout));
+    let wake_at = match deadline {
+        Some(deadline) => deadline.min(progress_due_at),
+        None => progress_due_at,
+    };
     let (source_watch, update) = tokio::select! {
         update = zones.watcher.next() => (zones, update?),
         update = names.watcher.next() => (names, update?),
         () = sleep_until(wake_at.into()) => {
             let now = Instant::now();
             for source_watch in [zones, names] {
-                if progress_due_at(source_watch) <= now {
+                if source_watch.progress_due_at(idle_timeout) <= now {
                     source_watch.request_progress(source_watch.synced_revision);
                 }
             }
             return Ok(WatchResult::NoEvents);
         }
     };
+
     source_watch.last_update_at = Instant::now();
     match update {
         WatchUpdate::Events { revision, mut events } => {
             source_watch.synced_revision = source_watch.synced_revision.max(revision);
-            events.retain(|event| replay::revision(event) > source_watch.base);
+            events.retain(|event| replay::revision(event) > source_watch.base_revision);
             Ok(WatchResult::Events(events))
         }
         WatchUpdate::Progress { revision } => {
@@ -190,7 +204,7 @@ async fn list_and_watch(
     events: &mpsc::Sender<Event>,
     failures: &mut u32,
 ) -> Result<(), Error> {
-    let (cluster, base) = replay_start(client).await?;
+    let (cluster, base_revision) = replay_start(client).await?;
     let mut current = Entries::default();
     let mut list_revisions = [0; 2];
     for source in Source::ALL {
@@ -199,26 +213,26 @@ async fn list_and_watch(
     }
     *failures = 0;
 
-    // Collect the changes since `base`, and undo them to get the contents at `base`.
-    let mut watches = Source::ALL.map(|source| SourceWatch::new(client, source, base));
+    // Collect the changes since the base revision, and undo them to get the contents at that revision.
+    let mut watches = Source::ALL.map(|source| SourceWatch::new(client, source, base_revision));
     let Some(changes) = catch_up(&mut watches, list_revisions).await? else {
         // The history was compacted meanwhile, so the caller must list again.
         return Ok(());
     };
     let mut reorder_buffer = ReorderBuffer::default();
-    // Do not rewind with incomplete history: if only deletions were missing, it would be mistaken for the
-    // complete history.
+    // A watch that is still behind has not delivered the whole history. `rewind` cannot notice missing
+    // deletions, so it would accept such a history and produce wrong contents.
     let rewound = if is_behind(&watches, list_revisions) {
         None
     } else {
-        rewind(current.clone(), list_revisions, base, &changes)
+        rewind(current.clone(), list_revisions, base_revision, &changes)
     };
     let (revision, entries) = match rewound {
         Some(entries) => {
             for event in changes {
                 reorder_buffer.push(event);
             }
-            (base, entries)
+            (base_revision, entries)
         }
         None => {
             tracing::info!("recent history is unavailable in Chainfire; secondaries get full transfers");
@@ -232,7 +246,7 @@ async fn list_and_watch(
     };
     drop(current);
 
-    tracing::info!(base, revision, "listed");
+    tracing::info!(base = base_revision, revision, "listed");
     let initial_state = Event::Listed {
         cluster,
         revision,
@@ -255,17 +269,22 @@ async fn replay_start(client: &Client) -> Result<(u64, i64), Error> {
 
     // Revision 0 reads the current revision.
     let header = client.range(range_at(0)).await?.header.unwrap_or_default();
-    let target = (header.revision - MAX_REPLAY_REVISIONS).max(1);
-    let base = match client.range(range_at(target)).await {
-        Ok(_) => target,
-        // A watch on a compacted revision reports the compaction revision.
-        Err(Error::Compacted) => match timeout(IDLE_TIMEOUT, client.watch(SERIAL_KEY, target).next()).await {
-            Ok(Ok(WatchUpdate::Compacted { revision })) => revision,
-            _ => header.revision,
-        },
+    let oldest_wanted = (header.revision - MAX_REPLAY_REVISIONS).max(1);
+    // Reading at that revision shows whether it has been compacted.
+    let base_revision = match client.range(range_at(oldest_wanted)).await {
+        Ok(_) => oldest_wanted,
+        Err(Error::Compacted) => {
+            // A watch on a compacted revision reports the oldest revision that is still available.
+            let update = timeout(IDLE_TIMEOUT, client.watch(SERIAL_KEY, oldest_wanted).next()).await;
+            match update {
+                Ok(Ok(WatchUpdate::Compacted { revision })) => revision,
+                // Without that report, nothing is replayed.
+                _ => header.revision,
+            }
+        }
         Err(error) => return Err(error),
     };
-    Ok((header.cluster_id, base))
+    Ok((header.cluster_id, base_revision))
 }
 
 /// Returns whether either watch has not yet reached the revision at which its source was listed.
@@ -276,11 +295,12 @@ fn is_behind(watches: &[SourceWatch; 2], list_revisions: [i64; 2]) -> bool {
 
 /// Returns the approximate memory used by an event.
 fn event_bytes(event: &WatchEvent) -> usize {
-    let (value, prev) = match event {
+    let (value_bytes, previous) = match event {
         WatchEvent::Put { kv, prev } => (kv.value.len(), prev),
         WatchEvent::Delete { prev, .. } => (0, prev),
     };
-    size_of::<WatchEvent>() + value + prev.as_ref().map_or(0, |kv| kv.value.len())
+    let previous_bytes = previous.as_ref().map_or(0, |kv| kv.value.len());
+    size_of::<WatchEvent>() + value_bytes + previous_bytes
 }
 
 /// Collects the changes up to the list revisions, and possibly a few later ones. Stops early if the time or
@@ -306,8 +326,8 @@ async fn catch_up(
     Ok(Some(changes))
 }
 
-/// Asks each watch that is behind `revision` for progress, once, so that buffered changes need not wait for
-/// their deadline.
+/// Asks each watch that is behind `revision` for progress, once per revision. The reply lets the reorder
+/// buffer release its changes before their deadline.
 fn request_progress_if_behind(watches: &mut [SourceWatch; 2], revision: i64) {
     for source_watch in watches {
         if source_watch.synced_revision < revision && source_watch.progress_requested_for < revision {
@@ -324,24 +344,22 @@ async fn follow(
     events: &mpsc::Sender<Event>,
 ) -> Result<(), Error> {
     let mut sent_revision = 0;
-    let mut live = NO_SOURCE_LIVE;
+    let mut sent_liveness = NO_SOURCE_LIVE;
     let mut is_caught_up = false;
     loop {
-        let synced_revision = watches
-            .iter()
-            .map(|source_watch| source_watch.synced_revision)
-            .min()
-            .unwrap_or(0);
+        // Send the changes up to the revision that both sources have reached, and any change of liveness.
+        let [zones, names] = &*watches;
+        let synced_revision = zones.synced_revision.min(names.synced_revision);
         let (revision, changes) = reorder_buffer.take(synced_revision, Instant::now());
         let mut outgoing = Vec::new();
         if !changes.is_empty() || revision > sent_revision {
             outgoing.push(Event::Changed { revision, changes });
             sent_revision = sent_revision.max(revision);
         }
-        let now_live = watches.each_ref().map(SourceWatch::is_live);
-        if now_live != live {
-            outgoing.push(Event::Live(now_live));
-            live = now_live;
+        let liveness = watches.each_ref().map(SourceWatch::is_live);
+        if liveness != sent_liveness {
+            outgoing.push(Event::Live(liveness));
+            sent_liveness = liveness;
         }
         // `catch_up` has already buffered the history, so the first pass reaches the present.
         if !is_caught_up {
@@ -354,6 +372,7 @@ async fn follow(
             }
         }
 
+        // Wait for more changes, or until the buffered ones are overdue.
         if let Some(newest) = reorder_buffer.newest_revision() {
             request_progress_if_behind(watches, newest);
         }
@@ -372,23 +391,24 @@ async fn follow(
     }
 }
 
-/// Advances the serial marker to each revision published on `due`, unless another server has already done so.
+/// Raises the serial marker to each revision that the state task publishes on `due_revision`, unless another
+/// server has already done so.
 #[hearth_service::boxed]
 pub async fn run_serial_marker(
     client: Client,
-    mut due: watch::Receiver<i64>,
+    mut due_revision: watch::Receiver<i64>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     loop {
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            changed = due.changed() => changed,
+            changed = due_revision.changed() => changed,
         };
         if changed.is_err() {
             return Ok(());
         }
         tokio::time::sleep(MARKER_DEBOUNCE).await;
-        let revision = *due.borrow_and_update();
+        let revision = *due_revision.borrow_and_update();
         if let Err(error) = write_serial_marker(&client, revision).await {
             // The next deletion or listing triggers another attempt.
             tracing::warn!(error = %chain(&error), "cannot write the serial marker");
@@ -460,18 +480,18 @@ async fn put_zones_if_changed(client: &Client, value: &[u8]) -> Result<(), Error
 /// another server wrote after the read.
 async fn write_serial_marker(client: &Client, revision: i64) -> Result<(), Error> {
     let existing = client.get(SERIAL_KEY).await?;
-    let stored = existing
-        .as_ref()
-        .and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse().ok());
-    if stored.is_some_and(|stored: i64| stored >= revision) {
+    if let Some(kv) = &existing
+        && let Ok(text) = std::str::from_utf8(&kv.value)
+        && let Ok(stored_revision) = text.parse::<i64>()
+        && stored_revision >= revision
+    {
         return Ok(());
     }
+    // Revision 0 means that the key does not exist.
     let unchanged = Compare::mod_revision(SERIAL_KEY).equal(existing.map_or(0, |kv| kv.mod_revision));
     let put = Op::put(SERIAL_KEY, revision.to_string());
     // Losing the race is harmless: the winner's marker arrives through the watch and shows whether another
     // write is needed.
-    client
-        .txn(Txn::new().when([unchanged]).then([put]))
-        .await
-        .map(|_| ())
+    client.txn(Txn::new().when([unchanged]).then([put])).await?;
+    Ok(())
 }

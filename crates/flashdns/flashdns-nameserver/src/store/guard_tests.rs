@@ -25,6 +25,8 @@ use super::{
 use crate::{config::Zones, metrics::Metrics, model::ZoneOptions};
 
 const SECRET: [u8; 32] = [1; 32];
+/// A stored value that is not valid JSON.
+const UNREADABLE: &[u8] = b"{";
 
 fn name(text: &str) -> DnsName {
     text.parse().unwrap()
@@ -38,6 +40,7 @@ fn sealer() -> Sealer {
     Sealer::new([7; 32])
 }
 
+/// Returns the Chainfire value of a new TSIG key named `key`.
 fn stored_key(key: &str, owner: &str) -> Vec<u8> {
     let may_transfer = false;
     keys::value(
@@ -82,6 +85,7 @@ fn a_key_with_an_unknown_limit_is_not_used() {
     };
     assert!(is_accepted(&key));
 
+    // `expires_s` stands for a limit that a later release adds, either to the key or to its scope.
     let mut expiring = key.clone();
     expiring["expires_s"] = 1.into();
     assert!(!is_accepted(&expiring));
@@ -113,20 +117,28 @@ fn key_is_orphaned_without_a_readable_source_or_its_original_parent() {
         };
         Bytes::from(serde_json::to_vec(&source).unwrap())
     };
-    let attach = |value: Bytes| {
-        let child_source = key_source::key(&name("child."));
-        let mut attached = key_source::attach(&keyring, |key| (key == child_source).then(|| value.clone()));
+    // Returns the child key as it is when `stored_source` is stored as its source.
+    let child_with_source = |stored_source: Bytes| {
+        let source_key = key_source::key(&name("child."));
+        let lookup = |key: &str| (key == source_key).then(|| stored_source.clone());
+        let mut attached = key_source::attach(&keyring, lookup);
         attached.remove(&name("child.")).unwrap()
     };
 
-    assert!(!attach(source(&child, None)).is_orphaned);
-    assert!(!attach(source(&child, Some(&parent))).is_orphaned);
-    assert!(attach(source(&child, Some(&earlier_parent))).is_orphaned);
-    assert!(attach(Bytes::from_static(b"{")).is_orphaned);
+    let no_parent = None;
+    assert!(!child_with_source(source(&child, no_parent)).is_orphaned);
+    assert!(!child_with_source(source(&child, Some(&parent))).is_orphaned);
+    assert!(child_with_source(source(&child, Some(&earlier_parent))).is_orphaned);
+    assert!(child_with_source(Bytes::from_static(UNREADABLE)).is_orphaned);
 
-    // A source that was left behind by an earlier key of the same name is ignored.
-    assert!(attach(source(&child, None)).delegation.is_some());
-    assert!(attach(source(&earlier_child, None)).delegation.is_none());
+    // The key inherits the delegation in its own source. A source that was left behind by an earlier key of
+    // the same name is ignored.
+    assert!(child_with_source(source(&child, no_parent)).delegation.is_some());
+    assert!(
+        child_with_source(source(&earlier_child, no_parent))
+            .delegation
+            .is_none()
+    );
 }
 
 #[test]
@@ -142,9 +154,10 @@ fn each_scope_limit_is_enforced_independently() {
     };
     assert!(scope.allows_owner(Some(own_project)));
     assert!(!scope.allows_owner(Some(other_project)));
+    // `None` stands for the cluster's own resources.
     assert!(!scope.allows_owner(None));
     assert!(scope.allows_zone("a.example."));
-    // Project `p`'s private zone of the same name is another zone.
+    // `NAME@PROJECT` refers to a project's private zone, which is distinct from the public zone of that name.
     assert!(!scope.allows_zone("a.example.@p"));
     assert!(!scope.allows_zone("sub.a.example."));
     assert!(scope.allows_type(Rtype::TXT));
@@ -156,6 +169,8 @@ fn each_scope_limit_is_enforced_independently() {
     ] {
         assert_eq!(scope.may_match_in_zone(&name(zone)), expected, "{zone}");
     }
+
+    // A key for "the zones that list it" matches no zone by name, and may only change records.
     assert!(!KeyScope::only_zones_listing_key().allows_zone("a.example."));
     assert!(KeyScope::only_zones_listing_key().limits_records());
 }
@@ -185,13 +200,21 @@ fn a_zone_lists_a_key_by_name_and_owner() {
 #[test]
 fn unreadable_transfer_options_do_not_leave_the_earlier_ones_in_force() {
     let zone = name("example.");
+    // The "onward" settings of a secondary zone say who may transfer it from this server.
     let key = secondary::onward_key(&zone);
     let value = serde_json::to_vec(&OutboundTransferConfig::default()).unwrap();
     let mut settings = Settings::default();
-    settings.set(key.as_bytes(), Some((value.as_slice(), 1))).unwrap();
+    let mod_revision = 1;
+    settings
+        .set(key.as_bytes(), Some((value.as_slice(), mod_revision)))
+        .unwrap();
     assert!(settings.onward.contains_key(&zone));
 
-    assert!(settings.set(key.as_bytes(), Some(("{".as_bytes(), 2))).is_err());
+    assert!(
+        settings
+            .set(key.as_bytes(), Some((UNREADABLE, mod_revision + 1)))
+            .is_err()
+    );
     assert!(!settings.onward.contains_key(&zone));
 }
 
@@ -210,6 +233,7 @@ fn keyring_disables_a_key_whose_record_or_source_becomes_unreadable() {
     let initial_state = state.rebuild_at(cluster_id, revision, Entries::default());
     state.replace(initial_state);
     let key = name("a.");
+    // Applies a Chainfire put, and returns the resulting keyring.
     let mut put = |storage_key: String, value: Vec<u8>, mod_revision: i64| {
         let entry = Entry {
             key: storage_key.into(),
@@ -220,10 +244,10 @@ fn keyring_disables_a_key_whose_record_or_source_becomes_unreadable() {
         state.take_keys().unwrap()
     };
 
-    let keyring = put(keys::key(&key), stored_key("a.", "ada"), 11);
+    let keyring = put(keys::key(&key), stored_key("a.", "ada"), revision + 1);
     assert!(!keyring[&key].is_orphaned);
-    let keyring = put(key_source::key(&key), b"{".to_vec(), 12);
+    let keyring = put(key_source::key(&key), UNREADABLE.to_vec(), revision + 2);
     assert!(keyring[&key].is_orphaned);
-    let keyring = put(keys::key(&key), b"{".to_vec(), 13);
+    let keyring = put(keys::key(&key), UNREADABLE.to_vec(), revision + 3);
     assert!(keyring.is_empty());
 }

@@ -5,9 +5,10 @@
 //! /flashdns/history/v1/ZONE/ID   JSON (StoredChange)
 //! ```
 //!
-//! ZONE is the zone's name, or a primary zone's ID. ID is hexadecimal: the Unix time in milliseconds, a
-//! sequence byte, and three random bytes. The history is outside the watched prefix. The last `MAX_CHANGES_PER_ZONE` changes
-//! of each zone are retained.
+//! ZONE is the name of a built-in zone, or the ID of a project's primary zone. ID is hexadecimal: the Unix
+//! time in milliseconds, a sequence byte, and three random bytes. The history lies outside the prefix that
+//! the name servers watch, so they do not hold it in memory. The last [`MAX_CHANGES_PER_ZONE`] changes of
+//! each zone are retained.
 
 use std::{
     collections::BTreeMap,
@@ -43,8 +44,10 @@ const MAX_ENTRY_BYTES: usize = 256 * 1024;
 /// How often a server deletes the entries beyond [`MAX_CHANGES_PER_ZONE`].
 const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
 const MAX_DELETES_PER_TXN: usize = 100;
-/// A change with this many edits, at 64 bytes each, would not fit into an entry.
-const MAX_EDITS: usize = MAX_ENTRY_BYTES / 64;
+/// A lower bound for the size of one stored edit.
+const MIN_EDIT_BYTES: usize = 64;
+/// A change with this many edits cannot fit into an entry.
+const MAX_EDITS: usize = MAX_ENTRY_BYTES / MIN_EDIT_BYTES;
 /// Number of hexadecimal digits at the start of an ID that hold its time.
 const TIMESTAMP_DIGITS: usize = 12;
 
@@ -124,8 +127,8 @@ pub fn prefix(zone: &str) -> String {
     format!("{PREFIX}{zone}/")
 }
 
-/// Returns the entry `value` with `rename` applied to its names, or `None` if it is unreadable or a rename
-/// fails.
+/// Rewrites the stored entry `value`, passing the DNS name of each edit through `rename`. Returns `None` if
+/// the entry is unreadable or `rename` returns `None`.
 pub fn with_names(value: &[u8], rename: &dyn Fn(&str) -> Option<String>) -> Option<Vec<u8>> {
     let mut stored: StoredChange = serde_json::from_slice(value).ok()?;
     for edit in &mut stored.edits {
@@ -136,29 +139,37 @@ pub fn with_names(value: &[u8], rename: &dyn Fn(&str) -> Option<String>) -> Opti
 
 /// Returns the Unix time in milliseconds at which the entry with this key was written.
 pub fn written_ms(key: &str) -> Option<u64> {
-    u64::from_str_radix(key.rsplit('/').next()?.get(..TIMESTAMP_DIGITS)?, 16).ok()
+    let id = key.rsplit('/').next()?;
+    let timestamp_hex = id.get(..TIMESTAMP_DIGITS)?;
+    u64::from_str_radix(timestamp_hex, 16).ok()
 }
 
+/// Converts a name's data to the JSON in which records are stored. A name without data becomes `None`.
 fn pack(data: &NameData) -> Result<Option<serde_json::Value>, HistoryError> {
     if data.is_empty() {
         return Ok(None);
     }
-    Ok(Some(serde_json::from_slice(&record::value(data)?)?))
+    let encoded = record::value(data)?;
+    Ok(Some(serde_json::from_slice(&encoded)?))
 }
 
+/// The inverse of [`pack`].
 fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
-    match value {
-        Some(value) => Ok(record::parse_value(&serde_json::to_vec(value)?)?),
-        None => Ok(NameData::default()),
-    }
+    let Some(value) = value else {
+        return Ok(NameData::default());
+    };
+    let encoded = serde_json::to_vec(value)?;
+    Ok(record::parse_value(&encoded)?)
 }
 
 /// Returns a sequence number within the millisecond, so that the changes of one transaction sort in order.
 fn next_sequence_number(timestamp_ms: u64) -> u8 {
-    // The low byte counts, and the bits above it hold the latest time. A later time resets the count.
+    // `NEXT` holds the latest timestamp in its upper bits and the count in its low byte. For a later
+    // timestamp, `fetch_max` replaces the whole value, which resets the count to 0.
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_max(timestamp_ms << 8, Relaxed);
-    NEXT.fetch_add(1, Relaxed).to_le_bytes()[0]
+    let [low_byte, ..] = NEXT.fetch_add(1, Relaxed).to_le_bytes();
+    low_byte
 }
 
 /// Returns an ID made of the time, a sequence byte and three random bytes.
@@ -236,8 +247,10 @@ fn parse_entry(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryEr
     })
 }
 
-/// Changes of a zone, newest first, older than `before`. Unreadable entries are logged and skipped. If more
-/// follow, also returns the ID to continue from.
+/// Returns up to `limit` changes of a zone, newest first. With `before`, only changes older than the change
+/// with that ID are returned. Unreadable entries are logged and skipped.
+///
+/// If there are more changes, also returns the ID to pass as `before` for the next page.
 #[hearth_service::boxed]
 pub async fn list(
     client: &Client,
@@ -259,14 +272,19 @@ pub async fn list(
         ..RangeRequest::default()
     };
     let reply = client.range(request).await?;
-    let change = |kv: &chainfire_client::wire::mvccpb::KeyValue| match parse_entry(zone, &kv.key, &kv.value) {
-        Ok(change) => Some(change),
-        Err(error) => {
-            let key = String::from_utf8_lossy(&kv.key);
-            tracing::warn!(%key, error = %chain(&error), "cannot read a history entry");
-            None
+
+    let mut changes = Vec::new();
+    for kv in &reply.kvs {
+        match parse_entry(zone, &kv.key, &kv.value) {
+            Ok(change) => changes.push(change),
+            Err(error) => {
+                let key = String::from_utf8_lossy(&kv.key);
+                tracing::warn!(%key, error = %chain(&error), "cannot read a history entry");
+            }
         }
-    };
+    }
+
+    // The ID comes from the last key, because the last entry may have been unreadable.
     let mut next_id = None;
     if reply.more
         && let Some(last) = reply.kvs.last()
@@ -274,10 +292,11 @@ pub async fn list(
     {
         next_id = key.rsplit('/').next().map(str::to_owned);
     }
-    Ok((reply.kvs.iter().filter_map(change).collect(), next_id))
+    Ok((changes, next_id))
 }
 
-/// Returns the change with the given ID, if it exists.
+/// Returns the change with the given ID, or `None` if it does not exist. The inner error means that the entry
+/// exists but is unreadable.
 #[hearth_service::boxed]
 pub async fn find(
     client: &Client,
@@ -312,18 +331,18 @@ async fn trim(client: &Client, max_entries: usize) -> Result<(), chainfire_clien
         ..RangeRequest::default()
     };
     let reply = client.range(request).await?;
-    let mut zones: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
+    let mut keys_by_zone: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
     for kv in &reply.kvs {
         let last_slash = kv.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
         let zone_prefix = kv.key.get(..last_slash).unwrap_or(&[]);
-        zones.entry(zone_prefix).or_default().push(&kv.key);
+        keys_by_zone.entry(zone_prefix).or_default().push(&kv.key);
     }
     // The keys are sorted, so each zone's oldest entries come first.
-    let expired = zones.values().flat_map(|keys| {
-        let end = keys.len().saturating_sub(max_entries);
-        keys.get(..end).unwrap_or(&[])
-    });
-    let expired: Vec<&&[u8]> = expired.collect();
+    let mut expired: Vec<&[u8]> = Vec::new();
+    for keys in keys_by_zone.values() {
+        let excess_count = keys.len().saturating_sub(max_entries);
+        expired.extend_from_slice(&keys[..excess_count]);
+    }
     for batch in expired.chunks(MAX_DELETES_PER_TXN) {
         let deletes = batch.iter().map(Op::delete);
         client.txn(chainfire_client::Txn::new().then(deletes)).await?;
@@ -371,6 +390,8 @@ mod tests {
         assert_eq!(change.id.as_str(), "000000000005aabbccdd");
         assert_eq!(change.timestamp_ms, 5);
         assert_eq!(change.edits, Some(vec![edit.clone()]));
+
+        // Recording the edit gives one put for its one zone, and an ID of the documented length.
         let (ops, id) = entry_ops([(zone, &[edit][..])], &author).unwrap();
         assert_eq!(ops.len(), 1);
         assert_eq!(id.len(), 20);

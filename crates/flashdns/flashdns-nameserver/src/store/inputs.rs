@@ -28,7 +28,8 @@ pub const ALIAS_TARGETS: &str = "alias-targets";
 /// The metadata key that enables answering queries with the NSEC or NSEC3 chain.
 const NSEC_CHAIN: &str = "nsec-chain";
 
-/// The metadata key that holds the last serial written by a release with deterministic signatures.
+/// The metadata key that holds the last serial that was written by a release which renders zones from these
+/// inputs. See [`Head::is_rendered`].
 const RENDERED_SERIAL: &str = "rendered-serial";
 
 /// The addresses of each external ALIAS target.
@@ -57,8 +58,8 @@ impl TreeId {
         })
     }
 
-    /// Returns the trees that may have changed since `last_seen` and that match `is_relevant`, before or after the
-    /// change. Updates `last_seen` to the current zones.
+    /// Returns the relevant trees that may have changed since `last_seen`, and updates `last_seen` to the
+    /// current zones. A tree is relevant if `is_relevant` accepts its old or its new version.
     pub fn changed(
         shared: &ServerContext,
         last_seen: &mut Arc<PrimaryZones>,
@@ -101,22 +102,24 @@ struct StoredInputs {
 
 /// Parses target lines. An unreadable line is skipped, so its target is resolved again.
 fn parse_target_lines(lines: &[String]) -> Targets {
-    let parse_line = |line: &String| {
-        let mut words = line.split(' ');
-        let name = words.next()?.parse().ok()?;
-        let addresses = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
-        Some((name, addresses))
-    };
-    lines.iter().filter_map(parse_line).collect()
+    lines.iter().filter_map(|line| parse_target_line(line)).collect()
+}
+
+fn parse_target_line(line: &str) -> Option<(DnsName, Vec<IpAddr>)> {
+    let mut words = line.split(' ');
+    let name: DnsName = words.next()?.parse().ok()?;
+    let addresses: Result<Vec<IpAddr>, _> = words.map(str::parse).collect();
+    Some((name, addresses.ok()?))
 }
 
 fn format_target_lines(targets: &Targets) -> Vec<String> {
-    let line = |(name, addresses): (&DnsName, &Vec<IpAddr>)| {
-        addresses
-            .iter()
-            .fold(name.to_string(), |line, address| format!("{line} {address}"))
-    };
-    targets.iter().map(line).collect()
+    let mut lines = Vec::new();
+    for (name, addresses) in targets {
+        let mut words = vec![name.to_string()];
+        words.extend(addresses.iter().map(IpAddr::to_string));
+        lines.push(words.join(" "));
+    }
+    lines
 }
 
 /// Decodes the value of [`KEY`]. An unreadable value is treated as absent, so it is written again.
@@ -160,8 +163,9 @@ impl Head {
 
     /// Returns whether the current serial was written by a release that renders zones from these inputs.
     ///
-    /// An earlier release raises the serial without updating [`RENDERED_SERIAL`]. Its secondaries have other
-    /// signatures and no ALIAS addresses, so an incremental transfer cannot start from that serial.
+    /// An earlier release raises the serial without updating [`RENDERED_SERIAL`]. A secondary that
+    /// transferred such a serial holds different signatures and no ALIAS addresses, so it cannot be updated
+    /// incrementally.
     pub(crate) fn is_rendered(&self) -> bool {
         self.options
             .metadata

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct KeyScope {
     pub project: Option<ProjectId>,
     pub project_name: Option<Name>,
-    /// Zone references, in the form that the API uses.
+    /// Zones as the API refers to them: `NAME`, or `NAME@PROJECT` for a private zone.
     pub zones: Vec<String>,
     /// Name patterns; see [`matches`].
     #[serde(with = "crate::store::serde_names::list")]
@@ -18,9 +18,10 @@ pub struct KeyScope {
     pub types: Vec<u16>,
 }
 
-/// The kind of zone metadata that lists keys for dynamic updates, as in PowerDNS.
+/// The key of the zone metadata in which a zone lists the TSIG keys that may update it, as in PowerDNS.
 pub const UPDATE_KEYS: &str = "TSIG-ALLOW-DNSUPDATE";
-/// Placeholder in `zones` that means "the zones that list this key". It is not a valid zone name.
+/// Placeholder in `zones` that means "the zones that list this key". It is not a valid zone name, so
+/// [`KeyScope::allows_zone`] accepts no zone; the zone's own list is checked separately.
 const LISTING_ZONES: &str = "(zones that list the key)";
 
 impl KeyScope {
@@ -54,16 +55,7 @@ impl KeyScope {
 
     /// Returns whether the key's name patterns may match any name in `zone`.
     pub fn may_match_in_zone(&self, zone: &DnsName) -> bool {
-        // Either the pattern lies in the zone, or its `*` can expand to reach the zone, as `*.org` reaches `a.org`.
-        let overlaps_zone = |pattern: &DnsName| {
-            let wildcard_ancestor =
-                std::iter::successors(Some(pattern.clone()), DnsName::parent).find(DnsName::is_wildcard);
-            pattern.is_within(zone)
-                || wildcard_ancestor
-                    .and_then(|star| star.parent())
-                    .is_some_and(|base| zone.is_within(&base))
-        };
-        self.names.is_empty() || self.names.iter().any(overlaps_zone)
+        self.names.is_empty() || self.names.iter().any(|pattern| may_match_in(pattern, zone))
     }
 
     pub fn allows_name(&self, name: &DnsName) -> bool {
@@ -73,6 +65,20 @@ impl KeyScope {
     pub fn allows_type(&self, rtype: Rtype) -> bool {
         self.types.is_empty() || self.types.contains(&rtype.0)
     }
+}
+
+/// Returns whether `pattern` may match a name in `zone`: either the pattern lies in the zone, or its `*` can
+/// expand to reach the zone, as `*.org` reaches `a.org`.
+fn may_match_in(pattern: &DnsName, zone: &DnsName) -> bool {
+    if pattern.is_within(zone) {
+        return true;
+    }
+    // For `x.*.org`, the wildcard is `*.org`, and its parent is `org`.
+    let mut ancestors = std::iter::successors(Some(pattern.clone()), DnsName::parent);
+    let Some(wildcard) = ancestors.find(DnsName::is_wildcard) else {
+        return false;
+    };
+    wildcard.parent().is_some_and(|parent| zone.is_within(&parent))
 }
 
 /// Matches `name` against `pattern`. A `*` label matches any number of labels, or at least one if it starts
@@ -85,6 +91,7 @@ fn matches(pattern: &DnsName, name: &DnsName) -> bool {
     };
     let before = &pattern[..star];
     let after = &pattern[star + 1..];
+    // A leading `*` takes at least one label. Otherwise it may take none, but the two ends must not overlap.
     let min_labels = before.len().max(1) + after.len();
     name.len() >= min_labels && name.starts_with(before) && name.ends_with(after)
 }

@@ -1,5 +1,5 @@
-//! The credential that a TSIG key was created with. It limits the key's permissions, and the key stops
-//! working when it is revoked.
+//! The *source* of a TSIG key: the credential that the key was created with. The source limits the key's
+//! permissions, and the key stops working when that credential is revoked.
 //!
 //! ```text
 //! /flashdns/v1/keysources/NAME   JSON (KeySource)
@@ -18,8 +18,8 @@ pub(crate) const PREFIX: &str = "/flashdns/v1/keysources/";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeySource {
-    /// The [`KnownKey::id`] of the key that this source belongs to. It differs from the current ID if an
-    /// earlier release replaced the key.
+    /// The [`KnownKey::id`] of the key that this source belongs to. An earlier release can replace a key
+    /// without touching its source, and the IDs then differ.
     pub key: String,
     /// The limits that the key inherits from the credential.
     pub delegation: Delegation,
@@ -38,20 +38,26 @@ pub fn key(name: &DnsName) -> String {
 pub(crate) fn attach(keyring: &Keyring, lookup: impl Fn(&str) -> Option<bytes::Bytes>) -> Keyring {
     let mut attached = keyring.clone();
     for (name, known_key) in &mut attached {
-        match lookup(&key(name)).map(|value| serde_json::from_slice::<KeySource>(&value)) {
-            Some(Ok(source)) if source.key == known_key.id => {
-                known_key.delegation = Some(source.delegation.into());
-                known_key.is_orphaned = source
-                    .parent
-                    .is_some_and(|parent| keyring.values().all(|other| other.id != parent));
-            }
-            Some(Err(error)) => {
+        // A key that an earlier release created has no source, and inherits no limits.
+        let Some(value) = lookup(&key(name)) else {
+            continue;
+        };
+        let source: KeySource = match serde_json::from_slice(&value) {
+            Ok(source) => source,
+            Err(error) => {
                 tracing::error!(%name, %error, "cannot read the source of the TSIG key; the key grants nothing");
                 known_key.is_orphaned = true;
+                continue;
             }
-            // An earlier release created or replaced the key and recorded no source, so nothing is inherited.
-            Some(Ok(_)) | None => {}
+        };
+        // The source was left behind by a previous key of the same name.
+        if source.key != known_key.id {
+            continue;
         }
+        known_key.delegation = Some(source.delegation.into());
+        known_key.is_orphaned = source
+            .parent
+            .is_some_and(|parent_id| !keyring.values().any(|other| other.id == parent_id));
     }
     attached
 }
@@ -69,21 +75,20 @@ impl KnownKey {
         authorizer.delegate(&self.owner, &self.inherited_delegation()?)
     }
 
-    /// Whether the key's owner may read the records of a project or of the cluster. The last known policy decides, so that
-    /// secondaries keep their zones through an outage of Chainfire.
+    /// Returns whether the key's owner may read the records of `resource`, which is a project or the cluster.
+    /// The last known policy decides, so that secondaries keep their zones through an outage of Chainfire.
     pub(crate) fn may_read(&self, authorizer: &Authorizer, resource: &ResourceRef) -> bool {
         // A workload is identified by its certificate and has no account that could be revoked.
         if matches!(self.owner, Subject::Workload(_)) {
             return true;
         }
-        let actor = self
-            .inherited_delegation()
-            .and_then(|inherited| authorizer.last_known_delegate(&self.owner, &inherited));
-        actor.is_ok_and(|actor| {
-            authorizer
-                .explain(&self.owner, "dns.record.list", resource, actor.context())
-                .decision
-                .allowed
-        })
+        let Ok(inherited) = self.inherited_delegation() else {
+            return false;
+        };
+        let Ok(actor) = authorizer.last_known_delegate(&self.owner, &inherited) else {
+            return false;
+        };
+        let explanation = authorizer.explain(&self.owner, "dns.record.list", resource, actor.context());
+        explanation.decision.allowed
     }
 }

@@ -3,8 +3,10 @@
 //! ```text
 //! /flashdns/v1/keys/NAME   JSON: algorithm, sealed secret, owner, whether it may transfer zones (StoredKey)
 //! ```
-//! A key has the permissions of the principal that created it, within its limits (see `key_scope`) and those of the
-//! credential that it was created with (see `key_source`).
+//! The secret is *sealed*: encrypted with the seal key that all servers share.
+//!
+//! A key has the permissions of the principal that created it, within its own limits (see `key_scope`) and
+//! those of its *source*, the credential that it was created with (see `key_source`).
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -62,7 +64,8 @@ pub struct KnownKey {
     /// The limits inherited from the credential that created the key. `None` if no source is recorded, as for
     /// a key created by an earlier release.
     pub delegation: Option<Arc<Delegation>>,
-    /// The parent key has been deleted, or this key's source is unreadable.
+    /// The key grants nothing, because its source is unreadable or was another TSIG key that has been
+    /// deleted.
     pub(crate) is_orphaned: bool,
     /// SHA-256 of the secret.
     digest: [u8; 32],
@@ -71,10 +74,11 @@ pub struct KnownKey {
 impl KnownKey {
     /// Returns whether `candidate` is the key's secret in base64. The comparison takes constant time.
     pub fn matches_secret(&self, candidate: &str) -> bool {
-        let candidate = STANDARD
-            .decode(candidate)
-            .map(|candidate| digest(&SHA256, &candidate));
-        candidate.is_ok_and(|candidate| verify_slices_are_equal(candidate.as_ref(), &self.digest).is_ok())
+        let Ok(secret) = STANDARD.decode(candidate) else {
+            return false;
+        };
+        let candidate_digest = digest(&SHA256, &secret);
+        verify_slices_are_equal(candidate_digest.as_ref(), &self.digest).is_ok()
     }
 }
 
@@ -100,6 +104,7 @@ pub(crate) enum KeyError {
     Sealed,
 }
 
+/// Returns the Chainfire key under which the TSIG key `name` is stored.
 pub fn key(name: &DnsName) -> String {
     format!("{PREFIX}{name}")
 }
@@ -138,7 +143,7 @@ pub fn value(
     algorithm: tsig::Algorithm,
     secret: &[u8],
     owner: KeyOwner<'_>,
-    transfer: bool,
+    may_transfer: bool,
     scope: KeyScope,
 ) -> Option<Vec<u8>> {
     let sealed = sealer.seal(seal_purpose(name).as_bytes(), secret)?;
@@ -148,7 +153,7 @@ pub fn value(
         secret: record::hex(&sealed),
         owner: owner.subject.clone(),
         owner_name: owner.name.to_owned(),
-        transfer,
+        transfer: may_transfer,
         scope,
     })
     .ok()
@@ -160,7 +165,7 @@ pub fn id(value: &[u8]) -> String {
     record::hex(digest(&SHA256, value).as_ref())
 }
 
-/// Reads a stored key.
+/// Reads a stored key. Its source is stored separately; `key_source::attach` applies it afterwards.
 pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Result<KnownKey, KeyError> {
     FORMAT.check_json("", "version", value)?;
     let stored: StoredKey = serde_json::from_slice(value)?;

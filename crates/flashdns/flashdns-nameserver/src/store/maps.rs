@@ -69,24 +69,15 @@ mod tests {
     #[test]
     fn one_change_among_many_entries_compares_few() {
         let comparisons = Cell::new(0);
-        let old: OrdMap<u32, CountingValue<'_>> = (0..20_000_u32)
-            .map(|key| {
-                (
-                    key,
-                    CountingValue {
-                        comparisons: &comparisons,
-                        is_changed: false,
-                    },
-                )
-            })
-            .collect();
-        let new = old.update(
-            12_345,
-            CountingValue {
-                comparisons: &comparisons,
-                is_changed: true,
-            },
-        );
+        let value = |is_changed| CountingValue {
+            comparisons: &comparisons,
+            is_changed,
+        };
+        let unchanged = value(false);
+        let changed = value(true);
+        let old: OrdMap<u32, CountingValue<'_>> =
+            (0..20_000_u32).map(|key| (key, unchanged.clone())).collect();
+        let new = old.update(12_345, changed);
         assert_eq!(changes(&old, &new).len(), 1);
         assert!(comparisons.get() < 200, "{comparisons:?}");
     }

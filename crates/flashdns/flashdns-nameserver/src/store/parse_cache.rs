@@ -26,7 +26,8 @@ const FILE: &str = "parsed";
 /// Below this number of pages (about ten thousand entries), parsing is faster than writing the cache.
 const MIN_PAGES: usize = 300;
 
-/// The catalog that was built from the entries, and the zones that it was built for.
+/// The records that were parsed from the Chainfire entries, and the configured zones that they were parsed
+/// for. A [`Catalog`] is the in-memory store of names, not a catalog zone.
 pub(crate) struct ParsedCatalog {
     pub(crate) zones: Arc<Zones>,
     pub(crate) catalog: Catalog,
@@ -58,14 +59,22 @@ fn chunk_header(chunk: &[u8]) -> io::Result<[[u8; 4]; 2]> {
     Ok([length, checksum.finalize().to_be_bytes()])
 }
 
+/// Reads the next chunk. Returns `None` if it is missing, truncated or corrupt.
 fn read_chunk(file: &mut File) -> Option<Vec<u8>> {
     let mut header = [[0; 4]; 2];
-    let mut chunk = Vec::new();
     file.read_exact(header.as_flattened_mut()).ok()?;
-    file.take(u32::from_be_bytes(header[0]).into())
-        .read_to_end(&mut chunk)
-        .ok()?;
-    (chunk_header(&chunk).ok()? == header).then_some(chunk)
+    let [length_bytes, _checksum] = header;
+    let length = u32::from_be_bytes(length_bytes);
+
+    let mut chunk = Vec::new();
+    file.take(length.into()).read_to_end(&mut chunk).ok()?;
+    let is_intact = chunk_header(&chunk).ok()? == header;
+    is_intact.then_some(chunk)
+}
+
+fn write_chunk(file: &mut File, chunk: &[u8]) -> io::Result<()> {
+    let header = chunk_header(chunk)?;
+    file.write_all(&[header.as_flattened(), chunk].concat())
 }
 
 /// Replaces the cache file, or removes it if `parsed` is `None`.
@@ -79,10 +88,12 @@ pub(crate) fn store(dir: &Path, entries: &Entries, parsed: Option<ParsedCatalog>
         return Ok(());
     };
     let mut file = File::create(path)?;
-    let mut write = |chunk: &[u8]| file.write_all(&[chunk_header(chunk)?.as_flattened(), chunk].concat());
-    write(inputs_digest(&zones, entries).as_ref())?;
-    catalog.all_stored().try_for_each(|rows| write(rows.bytes()))?;
-    write(&[])
+    write_chunk(&mut file, inputs_digest(&zones, entries).as_ref())?;
+    for rows in catalog.all_stored() {
+        write_chunk(&mut file, rows.bytes())?;
+    }
+    // An empty chunk marks the end.
+    write_chunk(&mut file, &[])
 }
 
 /// Loads the cached catalog. Returns `None` if the file is missing, damaged, or was built from other inputs.
@@ -94,7 +105,8 @@ pub fn load(dir: &Path, zones: &Zones, entries: &Entries) -> Option<Catalog> {
     }
     let mut catalog = Catalog::new();
     zones.add_to(&mut catalog).ok()?;
-    catalog.reserve(file.metadata().ok()?.len().try_into().ok()?);
+    let file_bytes = file.metadata().ok()?.len();
+    catalog.reserve(file_bytes.try_into().ok()?);
     loop {
         let chunk = read_chunk(&mut file)?;
         if chunk.is_empty() {

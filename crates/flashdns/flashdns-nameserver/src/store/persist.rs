@@ -30,7 +30,7 @@ const JSON_MAGIC: &str = "flashdns-state 1";
 pub struct SavedState {
     /// Chainfire's cluster ID. Revisions are comparable only within one cluster.
     pub cluster: u64,
-    /// Revision that the serial has reached.
+    /// The Chainfire revision from which the zones' serial is derived.
     pub serial_revision: i64,
     pub entries: Entries,
 }
@@ -62,6 +62,7 @@ impl SavedRecord {
 struct SavedAsJson {
     cluster: u64,
     serial_revision: i64,
+    /// The key, value and modification revision of each entry.
     entries: Vec<(String, String, i64)>,
 }
 
@@ -98,14 +99,19 @@ pub enum LoadError {
 /// Reads the saved state. Returns `None` if the file does not exist.
 pub fn load(dir: &Path) -> Result<Option<SavedState>, LoadError> {
     let path = dir.join(FILE);
-    let saved = match read(&path, MAGIC) {
+    let decoded = match read(&path, MAGIC) {
+        Ok(Some(body)) => SavedRecord::read(body),
+        Ok(None) => return Ok(None),
         // A file in the older format has another magic, so it first appears to be damaged.
-        Err(LoadError::Damaged(_)) => read(&path, JSON_MAGIC)?.map(SavedAsJson::read),
-        body => body?.map(SavedRecord::read),
+        Err(LoadError::Damaged(_)) => match read(&path, JSON_MAGIC)? {
+            Some(body) => SavedAsJson::read(body),
+            None => return Ok(None),
+        },
+        Err(error) => return Err(error),
     };
-    saved
-        .map(|saved| saved.ok_or(LoadError::UnknownFormat))
-        .transpose()
+    // The checksum was correct, so a body that cannot be decoded is in an unknown format.
+    let saved = decoded.ok_or(LoadError::UnknownFormat)?;
+    Ok(Some(saved))
 }
 
 /// Reads and verifies the body of a file created by [`write`]. Returns `None` if the file does not exist.
@@ -115,16 +121,16 @@ pub(crate) fn read(path: &Path, magic: &str) -> Result<Option<Vec<u8>>, LoadErro
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(LoadError::Read(error)),
     };
-    let end = bytes
+    let newline_at = bytes
         .iter()
         .position(|byte| *byte == b'\n')
         .ok_or(LoadError::Damaged("no header"))?;
-    let (header, body) = bytes.split_at(end);
-    let body = body.get(1..).unwrap_or(&[]);
+    let header = &bytes[..newline_at];
+    let body = &bytes[newline_at + 1..];
     if header != header_of(magic, body).as_bytes() {
         return Err(LoadError::Damaged("length or checksum do not match"));
     }
-    bytes.drain(..=end);
+    bytes.drain(..=newline_at);
     Ok(Some(bytes))
 }
 
@@ -192,6 +198,7 @@ mod tests {
         store(dir.path(), &saved).unwrap();
         assert_eq!(load(dir.path()).unwrap(), Some(saved.clone()));
 
+        // A file in the older JSON format gives the same state.
         let legacy_json = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
         write(&path, "flashdns-state 1", legacy_json).unwrap();
         assert_eq!(load(dir.path()).unwrap(), Some(saved));
@@ -199,6 +206,8 @@ mod tests {
 
     #[test]
     fn the_saved_state_survives_a_power_cut() {
+        // `begin` runs this test again under `strace`, and checks that everything is durable whenever a step
+        // is acknowledged. It returns the scenario only in the traced process.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

@@ -14,12 +14,16 @@ use time::{OffsetDateTime, macros::format_description};
 
 use super::{DnssecError, StoredZone};
 
-/// Returns the timing metadata that makes another signer treat the key as FlashDNS does.
+/// Returns BIND's timing metadata, such as `Activate: 20260101000000`, which makes another signer treat the
+/// key as FlashDNS does. Only the start of the key's current phase is known, so every past event gets that
+/// time.
 fn timing_metadata(state: &Keys, key: &Key) -> Option<String> {
-    let since = OffsetDateTime::from_unix_timestamp(key.since_s.try_into().ok()?).ok()?;
-    let since = since
+    let since_s: i64 = key.since_s.try_into().ok()?;
+    let since = OffsetDateTime::from_unix_timestamp(since_s).ok()?;
+    let timestamp = since
         .format(format_description!("[year][month][day][hour][minute][second]"))
         .ok()?;
+
     let is_published = state.is_published(key);
     let signs = state.is_data_signer(key) || (is_published && key.role == Role::Ksk);
     let is_retired = !signs && key.phase == Phase::Retired;
@@ -29,13 +33,9 @@ fn timing_metadata(state: &Keys, key: &Key) -> Option<String> {
         ("Activate", signs || is_retired),
         ("Inactive", is_retired),
     ];
-    Some(
-        events
-            .iter()
-            .filter(|(_, is_past)| *is_past)
-            .map(|(event, _)| format!("{event}: {since}\n"))
-            .collect(),
-    )
+    let past_events = events.iter().filter(|(_, is_past)| *is_past);
+    let lines = past_events.map(|(event, _)| format!("{event}: {timestamp}\n"));
+    Some(lines.collect())
 }
 
 impl StoredZone {
@@ -51,7 +51,7 @@ impl StoredZone {
                 "{zone} IN DNSKEY {}\n",
                 text::format_rdata(Rtype::DNSKEY, &dnskey)
             );
-            if !stored.private.is_empty() {
+            if stored.has_private_key() {
                 let pair = stored.unseal(zone, sealer)?;
                 let secret = pair.to_key_file().ok_or(DnssecError::Key(key.tag))?;
                 let timing = timing_metadata(&state, key).ok_or(DnssecError::Key(key.tag))?;

@@ -13,6 +13,8 @@ use super::{DnssecError, StoredKey, StoredPhase, StoredZone, VERSION, pair::Dnss
 
 /// Maximum number of keys in a zone. Its DNSKEY set must fit in a response.
 pub const MAX_KEYS: usize = 16;
+/// The flags, protocol and algorithm that precede the public key in a DNSKEY record.
+const DNSKEY_HEADER_BYTES: usize = 4;
 
 /// A key from another server.
 #[derive(Debug)]
@@ -75,9 +77,9 @@ impl StoredZone {
             let algorithm = keys::algorithm(&key.dnskey);
             let is_ksk = keys::is_secure_entry_point(&key.dnskey);
 
-            // The key follows the flags, protocol and algorithm. Only the key is stored, so the record must
-            // be reproducible from it.
-            let public = key.dnskey.get(4..).unwrap_or(&[]);
+            // The flags are not stored, but derived from the key's role. A record that cannot be rebuilt in
+            // that way has unsupported flags.
+            let public = key.dnskey.get(DNSKEY_HEADER_BYTES..).unwrap_or(&[]);
             if dnskey_with_algorithm(is_ksk, algorithm, public) != key.dnskey {
                 return Err(ImportError::Flags(tag));
             }
@@ -88,7 +90,8 @@ impl StoredZone {
                 if existing.dnskey()? != key.dnskey {
                     return Err(ImportError::Tag(tag));
                 }
-                let adds_private_key = key.pair.is_some() && existing.private.is_empty();
+                // The key is already known. It is replaced only if the import brings its missing private key.
+                let adds_private_key = key.pair.is_some() && !existing.has_private_key();
                 if !adds_private_key {
                     continue;
                 }
@@ -110,7 +113,7 @@ impl StoredZone {
         if self.keys.len() > MAX_KEYS {
             return Err(ImportError::TooMany);
         }
-        let signs_keys = |key: &StoredKey| key.role() == Role::Ksk && !key.private.is_empty();
+        let signs_keys = |key: &StoredKey| key.role() == Role::Ksk && key.has_private_key();
         if !self.keys.iter().any(signs_keys) || !self.keys().is_valid() {
             return Err(ImportError::NoKsk);
         }
@@ -120,14 +123,21 @@ impl StoredZone {
     /// Returns the initial phase of an imported key. Resolvers already know the key, so it may sign at once.
     /// A retired key stays published for as long as its signatures may be cached.
     fn phase_for(&self, key: &ForeignKey, role: Role) -> StoredPhase {
-        let is_signing =
-            |existing: &StoredKey| existing.role() == Role::Zsk && existing.phase() == Phase::Active;
+        if key.pair.is_none() {
+            return StoredPhase::Retired;
+        }
+        if role == Role::Ksk {
+            return StoredPhase::Active;
+        }
         // Only one ZSK may be active, so any further ones are retired.
-        match role {
-            _ if key.pair.is_none() => StoredPhase::Retired,
-            Role::Ksk => StoredPhase::Active,
-            Role::Zsk if key.is_inactive || self.keys.iter().any(is_signing) => StoredPhase::Retired,
-            Role::Zsk => StoredPhase::Active,
+        let has_active_zsk = self
+            .keys
+            .iter()
+            .any(|existing| existing.role() == Role::Zsk && existing.phase() == Phase::Active);
+        if key.is_inactive || has_active_zsk {
+            StoredPhase::Retired
+        } else {
+            StoredPhase::Active
         }
     }
 }

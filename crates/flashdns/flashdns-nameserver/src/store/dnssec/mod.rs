@@ -3,9 +3,12 @@
 //! ```text
 //! /flashdns/v1/dnssec/ZONE   JSON: keys with their phases, private parts sealed (StoredZone)
 //! ```
-//! A primary zone stores the same record in its head. A zone is signed if it has such a record. If the record
-//! is unusable (a different seal key, a newer version, corruption), queries with the DO bit get SERVFAIL,
-//! never an unsigned answer. Private keys are sealed: encrypted with the seal key that all servers share.
+//! A built-in zone has such an entry of its own. A project's primary zone embeds the same JSON in its head,
+//! the entry that holds the zone's settings. A zone is signed if it has a key set.
+//!
+//! Private keys are *sealed*: encrypted with the seal key that all servers share. If a key set is unusable (a
+//! different seal key, a newer version, corruption), queries with the DO bit get SERVFAIL, never an unsigned
+//! answer.
 
 mod algorithm;
 mod export;
@@ -20,7 +23,7 @@ use chainfire_client::{Client, Table};
 use flashdns_core::{
     DnsName,
     dnssec::{
-        self, ALGORITHM, Denial,
+        self, ALGORITHM as DEFAULT_ALGORITHM, Denial,
         keys::{DsRequest, dnskey_with_algorithm, ds, tag},
         nsec3,
         roll::{Key, Keys, Phase, Role, Unsigning},
@@ -98,7 +101,8 @@ struct StoredKey {
     public: String,
     /// The sealed private key, hex-encoded. Empty for a key that is published but cannot sign.
     private: String,
-    /// If present, `private` is in PKCS #8 format. If absent, `private` is the scalar of a P-256 key.
+    /// If this is set, the sealed key is in PKCS #8 format. `None` is the representation of format version 1:
+    /// the algorithm is [`DEFAULT_ALGORITHM`] (ECDSA P-256), and the sealed key is a bare scalar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     algorithm: Option<u8>,
 }
@@ -140,8 +144,8 @@ pub struct StoredZone {
     /// `None` selects compact denial of existence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     denial: Option<StoredDenial>,
-    /// Earlier releases reject a key set that has this field, so they cannot run the rollover's steps in the
-    /// wrong order.
+    /// Set only during an algorithm rollover. Releases that do not know such rollovers then reject the
+    /// record, instead of running the rollover's steps in the wrong order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     algorithm_rollover: Option<StoredRollover>,
 }
@@ -160,7 +164,8 @@ pub fn key(zone: &DnsName) -> String {
 pub(crate) fn parse_key(key: &[u8]) -> Option<DnsName> {
     let text = std::str::from_utf8(key).ok()?;
     let zone: DnsName = text.strip_prefix(PREFIX)?.parse().ok()?;
-    (self::key(&zone) == text).then_some(zone)
+    let is_canonical = self::key(&zone) == text;
+    is_canonical.then_some(zone)
 }
 
 /// Returns the purpose string that a private key is sealed with. It prevents the ciphertext from being moved
@@ -186,13 +191,15 @@ impl StoredKey {
         }
     }
 
+    fn has_private_key(&self) -> bool {
+        !self.private.is_empty()
+    }
+
+    /// Returns the RDATA of the key's DNSKEY record, after checking it against the stored tag.
     fn dnskey(&self) -> Result<Box<[u8]>, DnssecError> {
         let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
-        let dnskey = dnskey_with_algorithm(
-            self.role() == Role::Ksk,
-            self.algorithm.unwrap_or(ALGORITHM),
-            &public,
-        );
+        let is_ksk = self.role() == Role::Ksk;
+        let dnskey = dnskey_with_algorithm(is_ksk, self.algorithm.unwrap_or(DEFAULT_ALGORITHM), &public);
         if tag(&dnskey) == self.tag {
             Ok(dnskey)
         } else {
@@ -200,6 +207,8 @@ impl StoredKey {
         }
     }
 
+    /// Seals `secret`, the private key, whose format must match [`Self::algorithm`]. Without `secret`, the
+    /// key can only be published.
     fn new(
         zone: &DnsName,
         role: Role,
@@ -208,11 +217,9 @@ impl StoredKey {
         secret: Option<&[u8]>,
         sealer: &Sealer,
     ) -> Result<Self, DnssecError> {
-        let tag = tag(&dnskey_with_algorithm(
-            role == Role::Ksk,
-            algorithm.unwrap_or(ALGORITHM),
-            public,
-        ));
+        let is_ksk = role == Role::Ksk;
+        let dnskey = dnskey_with_algorithm(is_ksk, algorithm.unwrap_or(DEFAULT_ALGORITHM), public);
+        let tag = tag(&dnskey);
         let sealed = match secret {
             Some(secret) => sealer
                 .seal(seal_purpose(zone, tag).as_bytes(), secret)
@@ -237,7 +244,7 @@ impl StoredKey {
     fn generate(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
         let pair = DnssecKeyPair::generate(algorithm).ok_or(DnssecError::Randomness)?;
         // P-256 keys keep the representation of format version 1: a bare scalar and no algorithm field.
-        if algorithm == ALGORITHM {
+        if algorithm == DEFAULT_ALGORITHM {
             let scalar = pair.scalar().ok_or(DnssecError::Randomness)?;
             return Self::new(zone, role, None, &pair.public(), Some(&scalar), sealer);
         }
@@ -264,8 +271,10 @@ impl StoredKey {
                 pair.ok().map(DnssecKeyPair::from)
             }
         };
-        pair.filter(|pair| *pair.public() == *public)
-            .ok_or(DnssecError::Key(self.tag))
+        match pair {
+            Some(pair) if *pair.public() == *public => Ok(pair),
+            _ => Err(DnssecError::Key(self.tag)),
+        }
     }
 }
 
@@ -284,13 +293,13 @@ impl StoredZone {
         self.keys
             .last()
             .and_then(|key| key.algorithm)
-            .unwrap_or(ALGORITHM)
+            .unwrap_or(DEFAULT_ALGORITHM)
     }
 
     pub fn has_algorithm(&self, algorithm: u8) -> bool {
         self.keys
             .iter()
-            .any(|key| key.algorithm.unwrap_or(ALGORITHM) == algorithm)
+            .any(|key| key.algorithm.unwrap_or(DEFAULT_ALGORITHM) == algorithm)
     }
 
     /// Returns when signing was enabled, in Unix seconds.
@@ -359,20 +368,21 @@ impl StoredZone {
         }
     }
 
+    /// Encodes the record as a Chainfire value.
     pub fn value(&self) -> Result<Vec<u8>, DnssecError> {
         Ok(serde_json::to_vec(self)?)
     }
 
     /// Returns the rollover state of the keys.
     pub fn keys(&self) -> Keys {
-        let key = |key: &StoredKey| Key {
+        let to_key = |key: &StoredKey| Key {
             tag: key.tag,
             role: key.role(),
             phase: key.phase(),
             since_s: key.since_s,
         };
         Keys {
-            keys: self.keys.iter().map(key).collect(),
+            keys: self.keys.iter().map(to_key).collect(),
             algorithm: self.algorithm_rollover.map(|stored| stored.0),
             unsigning: self.unsigning.map(|unsigning| match unsigning.ds_gone_s {
                 None => Unsigning::Requested,
@@ -382,8 +392,8 @@ impl StoredZone {
     }
 
     /// Stores a new rollover state, and removes the keys that it no longer contains.
-    pub fn set_keys(&mut self, keys: &Keys) {
-        let find = |tag| keys.keys.iter().find(|key| key.tag == tag);
+    pub fn set_keys(&mut self, state: &Keys) {
+        let find = |tag| state.keys.iter().find(|key| key.tag == tag);
         self.keys.retain(|key| find(key.tag).is_some());
         for stored in &mut self.keys {
             if let Some(key) = find(stored.tag) {
@@ -396,8 +406,8 @@ impl StoredZone {
                 };
             }
         }
-        self.algorithm_rollover = keys.algorithm.map(StoredRollover);
-        self.unsigning = keys.unsigning.map(|unsigning| StoredUnsigning {
+        self.algorithm_rollover = state.algorithm.map(StoredRollover);
+        self.unsigning = state.unsigning.map(|unsigning| StoredUnsigning {
             ds_gone_s: match unsigning {
                 Unsigning::Requested => None,
                 Unsigning::DsRemoved { since_s } => Some(since_s),
@@ -423,23 +433,25 @@ impl StoredZone {
     ) -> Result<dnssec::Zone, DnssecError> {
         let sealer = sealer.ok_or(DnssecError::NoSealKey)?;
         let state = self.keys();
-        let mut keys = Vec::with_capacity(self.keys.len());
+        let mut signing_keys = Vec::with_capacity(self.keys.len());
         let mut published = Vec::new();
         for (stored, key) in self.keys.iter().zip(&state.keys) {
             if state.is_published(key) {
                 published.push(stored.dnskey()?);
             }
             // A key that was imported without its private part is published, but cannot sign.
-            if stored.private.is_empty() {
+            if !stored.has_private_key() {
                 continue;
             }
-            keys.push(dnssec::ZoneKey {
+            signing_keys.push(dnssec::ZoneKey {
                 dnskey: stored.dnskey()?,
                 signs_keys: key.role == Role::Ksk && state.is_published(key),
                 signs_data: state.is_data_signer(key),
                 signer: cache.signer(stored.unseal(zone, sealer)?),
             });
         }
+
+        // The zone's CDS records tell the parent which DS records it should have.
         let desired_ds = match state.requested_ds_tags() {
             None => DsRequest::Unpublished,
             Some(tags) if tags.is_empty() => DsRequest::Delete,
@@ -448,8 +460,9 @@ impl StoredZone {
                 DsRequest::Keys(keys.map(StoredKey::dnskey).collect::<Result<_, _>>()?)
             }
         };
-        let zone = dnssec::Zone::new(zone.clone(), keys, self.signed_since_s, &desired_ds)?;
-        Ok(zone.with_dnskeys(&published)?.with_denial(self.denial()?)?)
+        let config = dnssec::Zone::new(zone.clone(), signing_keys, self.signed_since_s, &desired_ds)?;
+        let config = config.with_dnskeys(&published)?;
+        Ok(config.with_denial(self.denial()?)?)
     }
 }
 

@@ -14,11 +14,17 @@ use aws_lc_rs::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_client::dnssec::Algorithm;
 
+// DNSSEC algorithm numbers, from the IANA registry.
 const RSASHA256: u8 = 8;
 const RSASHA512: u8 = 10;
 const ECDSAP256SHA256: u8 = 13;
 const ECDSAP384SHA384: u8 = 14;
 const ED25519: u8 = 15;
+
+// DER tags.
+const DER_INTEGER: u8 = 0x02;
+const DER_OCTET_STRING: u8 = 0x04;
+const DER_SEQUENCE: u8 = 0x30;
 
 const MIN_RSA_MODULUS_BYTES: usize = 2048 / 8;
 
@@ -119,8 +125,12 @@ impl DnssecKeyPair {
         let values = match &self.inner {
             Inner::Rsa(_) => rsa_components(&self.to_pkcs8()?)?,
             Inner::Ecdsa(_) => vec![("PrivateKey", self.scalar()?)],
-            // In PKCS #8 v1, the seed is the last 32 bytes (RFC 8410, 7).
-            Inner::Ed25519(_) => vec![("PrivateKey", self.to_pkcs8()?.last_chunk::<32>()?.to_vec())],
+            Inner::Ed25519(_) => {
+                // In PKCS #8 v1, the seed is the last 32 bytes (RFC 8410, 7).
+                let pkcs8 = self.to_pkcs8()?;
+                let seed = pkcs8.last_chunk::<32>()?;
+                vec![("PrivateKey", seed.to_vec())]
+            }
         };
         let name = Algorithm::from_number(self.algorithm)?
             .name()
@@ -146,8 +156,10 @@ impl DnssecKeyPair {
         match &self.inner {
             Inner::Rsa(pair) => {
                 let PublicKeyComponents::<Vec<u8>> { n, e } = pair.public_key().into();
-                // aws-lc accepts no exponent that is large enough to need the three-byte length form.
-                [vec![u8::try_from(e.len()).unwrap_or(0)], e, n].concat()
+                // The format is the exponent's length, the exponent and the modulus. The length fits in one
+                // byte, because aws-lc accepts no larger exponent.
+                let exponent_len = u8::try_from(e.len()).unwrap_or(0);
+                [vec![exponent_len], e, n].concat()
             }
             // Skip the byte that marks an uncompressed point.
             Inner::Ecdsa(pair) => pair.public_key().as_ref().iter().skip(1).copied().collect(),
@@ -179,8 +191,10 @@ fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         // The tag is followed by a length below 128, or by 0x81 or 0x82 and a length of one or two bytes.
         let (length, rest) = match der {
-            [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => (u16::from(*length), rest),
-            [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
+            [_tag, length @ ..=0x7f, rest @ ..] | [_tag, 0x81, length, rest @ ..] => {
+                (u16::from(*length), rest)
+            }
+            [_tag, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
             _ => return None,
         };
         let (value, following) = rest.split_at_checked(length.into())?;
@@ -200,11 +214,22 @@ fn rsa_components(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
     let mut numbers = der_values(rsa_key)
         .skip(1)
         .map(|number| number.strip_prefix(&[0]).unwrap_or(number));
-    let fields = "Modulus PublicExponent PrivateExponent Prime1 Prime2 Exponent1 Exponent2 Coefficient";
-    fields
-        .split(' ')
-        .map(|field| Some((field, numbers.next()?.to_vec())))
-        .collect()
+    let fields = [
+        "Modulus",
+        "PublicExponent",
+        "PrivateExponent",
+        "Prime1",
+        "Prime2",
+        "Exponent1",
+        "Exponent2",
+        "Coefficient",
+    ];
+    let mut components = Vec::new();
+    for field in fields {
+        let number = numbers.next()?;
+        components.push((field, number.to_vec()));
+    }
+    Some(components)
 }
 
 /// A private key file.
@@ -216,33 +241,47 @@ pub struct KeyFile {
 }
 
 impl KeyFile {
-    /// Parses a key file. A PEM file does not specify the hash of an RSA key, so `algorithm` selects it; the
-    /// default is SHA-256.
+    /// Parses a key file in PKCS #8 PEM or BIND format. A PEM file does not specify the hash of an RSA key,
+    /// so `algorithm` selects it; the default is SHA-256.
     pub fn read(text: &str, algorithm: Option<u8>, now_s: u64) -> Result<Self, KeyFileError> {
-        let text = text.trim_start_matches('\u{feff}');
-        if let Some((_, rest)) = text.split_once("-----BEGIN PRIVATE KEY-----") {
-            let (body, _) = rest.split_once("-----END").ok_or(KeyFileError::Format)?;
-            let der = decode_base64(body).ok_or(KeyFileError::Format)?;
-            let mut algorithms =
-                algorithm
-                    .into_iter()
-                    .chain([ECDSAP256SHA256, ECDSAP384SHA384, ED25519, RSASHA256]);
-            let pair = algorithms.find_map(|algorithm| DnssecKeyPair::from_pkcs8(algorithm, &der));
-            return Ok(Self {
-                pair: pair.ok_or(KeyFileError::Invalid)?,
-                is_inactive: false,
-            });
+        const BYTE_ORDER_MARK: char = '\u{feff}';
+        let text = text.trim_start_matches(BYTE_ORDER_MARK);
+        match text.split_once("-----BEGIN PRIVATE KEY-----") {
+            Some((_, after_begin)) => Self::read_pem(after_begin, algorithm),
+            None => Self::read_bind(text, now_s),
         }
+    }
 
-        // BIND's format has one `Name: value` pair per line.
+    /// Parses the text that follows the `BEGIN` line of a PEM file.
+    fn read_pem(after_begin: &str, preferred_algorithm: Option<u8>) -> Result<Self, KeyFileError> {
+        let (body, _) = after_begin.split_once("-----END").ok_or(KeyFileError::Format)?;
+        let der = decode_base64(body).ok_or(KeyFileError::Format)?;
+        // The file does not name a DNSSEC algorithm, so use the first one that accepts the key.
+        let pair = preferred_algorithm
+            .into_iter()
+            .chain([ECDSAP256SHA256, ECDSAP384SHA384, ED25519, RSASHA256])
+            .find_map(|algorithm| DnssecKeyPair::from_pkcs8(algorithm, &der));
+        Ok(Self {
+            pair: pair.ok_or(KeyFileError::Invalid)?,
+            is_inactive: false,
+        })
+    }
+
+    /// Parses BIND's format, which has one `Name: value` pair per line.
+    fn read_bind(text: &str, now_s: u64) -> Result<Self, KeyFileError> {
         let lines = text.split(['\r', '\n']).filter_map(|line| line.split_once(':'));
         let fields: BTreeMap<String, &str> = lines
             .map(|(name, value)| (name.trim().to_ascii_lowercase(), value.trim()))
             .collect();
-        let algorithm = fields
-            .get("algorithm")
-            .and_then(|value| value.split_whitespace().next()?.parse().ok());
-        let algorithm = algorithm.ok_or(KeyFileError::Format)?;
+
+        // The value looks like `13 (ECDSAP256SHA256)`.
+        let algorithm_text = fields.get("algorithm").ok_or(KeyFileError::Format)?;
+        let number = algorithm_text
+            .split_whitespace()
+            .next()
+            .ok_or(KeyFileError::Format)?;
+        let algorithm: u8 = number.parse().map_err(|_| KeyFileError::Format)?;
+
         let time = |name: &str| fields.get(name).and_then(|value| unix_time(value));
         let is_retired = time("inactive").is_some_and(|at_s| at_s <= now_s);
         let is_not_active_yet = match time("activate") {
@@ -278,6 +317,7 @@ fn unix_time(text: &str) -> Option<u64> {
     moment.assume_utc().unix_timestamp().try_into().ok()
 }
 
+/// Builds a key from the fields of a BIND key file, whose names must be in lower case.
 fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, KeyFileError> {
     let field = |name: &'static str| {
         let value = fields.get(&name.to_ascii_lowercase());
@@ -305,15 +345,17 @@ fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, 
         }
         ECDSAP256SHA256 | ECDSAP384SHA384 => {
             let length: u8 = if algorithm == ECDSAP256SHA256 { 32 } else { 48 };
-            // BIND drops leading zeros.
+            // BIND drops the scalar's leading zeros, so they are restored.
             let scalar = field("PrivateKey")?;
             let zeros = usize::from(length)
                 .checked_sub(scalar.len())
                 .ok_or(KeyFileError::Invalid)?;
-            // An ECPrivateKey (RFC 5915) with only the version and the scalar; the library derives the public key.
-            let sequence_header = vec![0x30, length + 5];
-            let version_1 = vec![2, 1, 1];
-            let octet_string_header = vec![4, length];
+            // Encode an ECPrivateKey (RFC 5915) with only the version and the scalar; the library derives
+            // the public key. Each DER value is a tag, a length and the content. The sequence holds the
+            // three bytes of the version, and the scalar with its two-byte header.
+            let sequence_header = vec![DER_SEQUENCE, 3 + 2 + length];
+            let version_1 = vec![DER_INTEGER, 1, 1];
+            let octet_string_header = vec![DER_OCTET_STRING, length];
             let der = [
                 sequence_header,
                 version_1,
@@ -371,9 +413,11 @@ mod tests {
     #[test]
     fn timing_metadata_says_whether_a_key_signs() {
         let text = format!("{P256}Activate: 19700102000000\nInactive: 19700103000000\n");
-        let states =
-            [86_399, 86_400, 172_800].map(|now_s| KeyFile::read(&text, None, now_s).unwrap().is_inactive);
-        assert_eq!(states, [true, false, true]);
+        // The key signs from one day (86,400 seconds) after the epoch until two days after it.
+        let is_inactive_at = |now_s| KeyFile::read(&text, None, now_s).unwrap().is_inactive;
+        assert!(is_inactive_at(86_399));
+        assert!(!is_inactive_at(86_400));
+        assert!(is_inactive_at(172_800));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The task that signs zones in advance of queries and transfers. It uses at most one core, which the zones
-//! share round-robin. The unit of work is a tree: one primary zone, or all built-in zones together.
+//! share round-robin. The unit of work is a *tree* of names: either one primary zone of a project, or all the
+//! built-in zones together.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -28,60 +29,67 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Memory limit for the cached signatures of one project's zones, or of the built-in zones: about 1.5 million
 /// names with P-256.
 const MAX_PROJECT_BYTES: usize = 1 << 30;
+/// Memory limit for all cached signatures.
 const MAX_SERVER_BYTES: usize = 4 << 30;
+/// The number of unsigned names that is assumed for a changed tree. The real number is known only after the
+/// tree's first time slice.
+const INITIAL_BACKLOG: usize = 1;
 
 /// Accounts for the memory of cached signatures per tree, per project (`None` for the built-in zones) and in
 /// total.
 #[derive(Default)]
 struct SignatureMemory {
+    /// Each tree's project, and the result of its last time slice.
     trees: HashMap<TreeId, (Option<ProjectId>, SigningProgress)>,
-    projects: HashMap<Option<ProjectId>, usize>,
-    total: usize,
+    project_bytes: HashMap<Option<ProjectId>, usize>,
+    total_bytes: usize,
 }
 
 impl SignatureMemory {
     /// Removes a tree from the accounting, and returns its last progress.
     fn release(&mut self, id: &TreeId) -> Option<SigningProgress> {
         let (project, progress) = self.trees.remove(id)?;
-        self.total -= progress.bytes;
-        let remaining = self.projects.remove(&project).unwrap_or(0) - progress.bytes;
+        self.total_bytes -= progress.bytes;
+        let remaining = self.project_bytes.remove(&project).unwrap_or(0) - progress.bytes;
         if remaining > 0 {
-            self.projects.insert(project, remaining);
+            self.project_bytes.insert(project, remaining);
         }
         Some(progress)
     }
 
-    /// Signs a tree for one time slice. Returns the number of names that remain to be signed, or 0 if the
-    /// memory limit is reached.
+    /// Signs a tree for one time slice. Returns the number of names that still have to be signed in advance.
+    /// That is 0 if the tree is gone or unsigned, or if the memory limit is reached.
     async fn sign(&mut self, shared: &ServerContext, id: &TreeId) -> Result<usize, TaskError> {
-        // Take the tree out of the accounting, so that it may use its own memory again. It is added back below.
-        let before = self.release(id).unwrap_or_default();
+        // The tree's budget includes the memory that it already uses, so take it out of the accounting. Its
+        // new usage is added below.
+        let previous = self.release(id).unwrap_or_default();
         let Some(tree) = id.load(shared).filter(Snapshot::has_signing_keys) else {
             return Ok(0);
         };
         let zone = id.zone(shared);
         let project = zone.as_ref().map(|zone| zone.head.project);
-        let used = self.projects.entry(project).or_default();
-        let available_bytes = MAX_PROJECT_BYTES
-            .saturating_sub(*used)
-            .min(MAX_SERVER_BYTES.saturating_sub(self.total));
+        let project_used_bytes = self.project_bytes.entry(project).or_default();
+        let project_free_bytes = MAX_PROJECT_BYTES.saturating_sub(*project_used_bytes);
+        let server_free_bytes = MAX_SERVER_BYTES.saturating_sub(self.total_bytes);
+        let available_bytes = project_free_bytes.min(server_free_bytes);
+
         let progress = tokio::task::spawn_blocking(move || {
-            // The time slice starts only after the changed names have been found. Otherwise a large zone
-            // might never get to sign.
+            // `sign_ahead` first finds the changed names, and calls `is_time_up` only while it signs. The
+            // time slice starts at the first call, because the search alone could use up the slice of a large
+            // zone.
             let started = std::cell::OnceCell::new();
-            tree.sign_ahead(available_bytes, &|| {
-                started.get_or_init(Instant::now).elapsed() > TIME_SLICE
-            })
+            let is_time_up = || started.get_or_init(Instant::now).elapsed() > TIME_SLICE;
+            tree.sign_ahead(available_bytes, &is_time_up)
         })
         .await?;
-        if progress.is_full && !before.is_full {
+        if progress.is_full && !previous.is_full {
             tracing::warn!(
                 zone = zone.map(|zone| zone.reference()),
                 "the memory for kept signatures is used up; the zone is signed on demand"
             );
         }
-        *used += progress.bytes;
-        self.total += progress.bytes;
+        *project_used_bytes += progress.bytes;
+        self.total_bytes += progress.bytes;
         self.trees.insert(id.clone(), (project, progress));
         Ok(if progress.is_full {
             0
@@ -97,21 +105,22 @@ struct SigningQueue {
     order: VecDeque<TreeId>,
     /// The last known number of unsigned names in each tree.
     remaining: HashMap<TreeId, usize>,
-    total: usize,
+    total_remaining: usize,
 }
 
 impl SigningQueue {
+    /// Queues a tree that has `remaining` unsigned names, unless it has none or is already queued.
     fn push(&mut self, id: TreeId, remaining: usize) {
         if remaining > 0 && !self.remaining.contains_key(&id) {
             self.remaining.insert(id.clone(), remaining);
             self.order.push_back(id);
-            self.total += remaining;
+            self.total_remaining += remaining;
         }
     }
 
     fn pop(&mut self) -> Option<TreeId> {
         let id = self.order.pop_front()?;
-        self.total -= self.remaining.remove(&id)?;
+        self.total_remaining -= self.remaining.remove(&id)?;
         Some(id)
     }
 }
@@ -131,30 +140,27 @@ pub async fn run(
 
 async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Result<(), TaskError> {
     let mut queue = SigningQueue::default();
-    let mut seen = Arc::new(PrimaryZones::default());
+    // The primary zones at the previous change, against which `TreeId::changed` compares.
+    let mut previous_zones = Arc::new(PrimaryZones::default());
     let mut memory = SignatureMemory::default();
     // The first pass must pick up the zones that already exist.
     changes.mark_changed();
     loop {
         let was_idle = queue.order.is_empty();
-        // Wait for a change only if there is nothing to sign. A closed channel ends the loop.
-        if was_idle || changes.has_changed().unwrap_or(true) {
+        // Wait for a change only if there is nothing to sign; a busy task just picks up a pending change. A
+        // closed channel counts as a change, so that `changed` fails and ends the loop.
+        let has_pending_change = changes.has_changed().unwrap_or(true);
+        if was_idle || has_pending_change {
             if changes.changed().await.is_err() {
                 return Ok(());
             }
-            let signed = TreeId::changed(shared, &mut seen, Snapshot::has_signing_keys);
-            // The number of unsigned names is known only after a tree's first time slice, so count it as one.
-            for id in signed {
-                queue.push(id, 1);
+            let changed_signed_trees =
+                TreeId::changed(shared, &mut previous_zones, Snapshot::has_signing_keys);
+            for id in changed_signed_trees {
+                queue.push(id, INITIAL_BACKLOG);
             }
         }
-        let report_backlog = |queue: &SigningQueue| {
-            shared
-                .metrics
-                .signing_backlog
-                .set(i64::try_from(queue.total).unwrap_or(i64::MAX))
-        };
-        report_backlog(&queue);
+        report_backlog(shared, &queue);
         if was_idle {
             tokio::time::sleep(BATCH_DELAY).await;
         }
@@ -162,6 +168,11 @@ async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) ->
             let remaining = memory.sign(shared, &id).await?;
             queue.push(id, remaining);
         }
-        report_backlog(&queue);
+        report_backlog(shared, &queue);
     }
+}
+
+fn report_backlog(shared: &ServerContext, queue: &SigningQueue) {
+    let backlog = i64::try_from(queue.total_remaining).unwrap_or(i64::MAX);
+    shared.metrics.signing_backlog.set(backlog);
 }

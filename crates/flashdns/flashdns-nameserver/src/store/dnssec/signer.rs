@@ -8,7 +8,7 @@
 use std::{
     collections::HashMap,
     fmt,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use aws_lc_rs::digest::{Context, SHA256};
@@ -20,18 +20,34 @@ use crate::metrics::Metrics;
 
 /// Number of cache shards, each with its own lock.
 const SHARD_COUNT: usize = 16;
-/// Maximum number of signatures in one generation of a shard: 64 thousand in total, about 8 MiB with P-256.
+/// Maximum number of signatures in one generation of a shard. The whole cache then holds about 64 thousand,
+/// which is 8 MiB with P-256.
 const MAX_SIGNATURES: usize = 2048;
 
-/// Truncated SHA-256 digest of the signing mode, the key and the signed data.
+/// Truncated SHA-256 digest of the key, the signed data, and whether the signature is deterministic.
 type CacheKey = [u8; 16];
 type Generation = HashMap<CacheKey, Vec<u8>>;
+
+#[derive(Default)]
+struct Shard {
+    newer: Generation,
+    older: Generation,
+}
+
+impl Shard {
+    /// Inserts into the newer generation, after rotating the generations if it is full.
+    fn insert(&mut self, cache_key: CacheKey, signature: Vec<u8>) {
+        if self.newer.len() >= MAX_SIGNATURES {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(cache_key, signature);
+    }
+}
 
 /// Cache of recent signatures, shared by all zones and keys.
 #[derive(Clone)]
 pub struct Cache {
-    /// Each shard holds its newer and its older generation.
-    shards: Arc<[Mutex<(Generation, Generation)>]>,
+    shards: Arc<[Mutex<Shard>]>,
     metrics: Metrics,
 }
 
@@ -59,38 +75,24 @@ impl Cache {
         })
     }
 
-    fn shard(&self, cache_key: &CacheKey) -> Option<&Mutex<(Generation, Generation)>> {
-        self.shards.get(usize::from(cache_key[0]) % SHARD_COUNT)
+    fn lock_shard(&self, cache_key: &CacheKey) -> MutexGuard<'_, Shard> {
+        let index = usize::from(cache_key[0]) % SHARD_COUNT;
+        self.shards[index].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn get(&self, cache_key: &CacheKey) -> Option<Vec<u8>> {
-        let mut shard = self
-            .shard(cache_key)?
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let (newer, older) = &mut *shard;
-        if let Some(signature) = newer.get(cache_key) {
+        let mut shard = self.lock_shard(cache_key);
+        if let Some(signature) = shard.newer.get(cache_key) {
             return Some(signature.clone());
         }
-        let signature = older.remove(cache_key)?;
-        insert_rotating(newer, older, *cache_key, signature.clone());
+        let signature = shard.older.remove(cache_key)?;
+        shard.insert(*cache_key, signature.clone());
         Some(signature)
     }
 
     fn insert(&self, cache_key: CacheKey, signature: Vec<u8>) {
-        if let Some(shard) = self.shard(&cache_key) {
-            let (newer, older) = &mut *shard.lock().unwrap_or_else(PoisonError::into_inner);
-            insert_rotating(newer, older, cache_key, signature);
-        }
+        self.lock_shard(&cache_key).insert(cache_key, signature);
     }
-}
-
-/// Inserts into the newer generation, after rotating the generations if it is full.
-fn insert_rotating(newer: &mut Generation, older: &mut Generation, cache_key: CacheKey, signature: Vec<u8>) {
-    if newer.len() >= MAX_SIGNATURES {
-        *older = std::mem::take(newer);
-    }
-    newer.insert(cache_key, signature);
 }
 
 struct CachingSigner {
@@ -118,10 +120,12 @@ impl Signer for CachingSigner {
         if !self.pair.is_ecdsa() {
             return self.sign_cached(data, None);
         }
-        let key = self
-            .deterministic
-            .get_or_init(|| SigningKey::from_scalar(&self.pair.scalar()?));
-        self.sign_cached(data, Some(key.as_ref()?))
+        let key = self.deterministic.get_or_init(|| {
+            let scalar = self.pair.scalar()?;
+            SigningKey::from_scalar(&scalar)
+        });
+        let key = key.as_ref()?;
+        self.sign_cached(data, Some(key))
     }
 }
 
@@ -155,6 +159,7 @@ mod tests {
 
     #[test]
     fn two_servers_make_the_same_signatures_with_every_algorithm() {
+        // RSA with SHA-256 and SHA-512, ECDSA with P-256 and P-384, and Ed25519.
         for algorithm in [8, 10, 13, 14, 15] {
             let der = DnssecKeyPair::generate(algorithm).unwrap().to_pkcs8().unwrap();
             let sign_on_new_server = || {
@@ -185,11 +190,15 @@ mod tests {
         let metrics = Metrics::default();
         let cache = Cache::new(metrics.clone());
         let pair = DnssecKeyPair::generate(flashdns_core::dnssec::ALGORITHM).unwrap();
-        let public = [vec![4], pair.public()].concat();
+        // The leading 4 marks an uncompressed point; the DNSKEY format omits it.
+        let point = [vec![4], pair.public()].concat();
         let signer = cache.signer(pair);
         let hot_signature = signer.sign(b"often").unwrap();
-        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public);
+        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point);
         public.verify(b"often", &hot_signature).unwrap();
+
+        // Insert three generations' worth of other entries, spread evenly over the shards by their first
+        // byte. The hot signature is requested regularly, so it must survive.
         for number in 0..3 * SHARD_COUNT * MAX_SIGNATURES {
             let mut cache_key = [0; 16];
             cache_key[..8].copy_from_slice(&number.to_be_bytes());
@@ -205,8 +214,8 @@ mod tests {
             .shards
             .iter()
             .map(|shard| {
-                let (newer, older) = &*shard.lock().unwrap();
-                newer.len() + older.len()
+                let shard = shard.lock().unwrap();
+                shard.newer.len() + shard.older.len()
             })
             .sum();
         assert!(cached_count <= 2 * SHARD_COUNT * MAX_SIGNATURES, "{cached_count}");

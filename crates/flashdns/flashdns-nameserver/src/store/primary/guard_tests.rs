@@ -1,8 +1,10 @@
 //! Tests the checks that protect a primary zone's stored records from loss.
 //!
-//! Records are stored in runs (immutable batches of one or more parts), which the zone's head record lists.
-//! A commit writes (stages) the parts first and then swaps the head. It returns its revision, or `None` if it was
-//! refused. A run that no head lists is an orphan, which is deleted after an hour.
+//! Records are stored in *runs*: immutable batches of rows, each split into one or more *parts*. The zone's
+//! *head* record lists its runs. A commit adds a run, which may absorb earlier ones. It first writes
+//! (*stages*) all parts but the last, and then swaps the head in one transaction with the last part.
+//! `Commit::run` returns the commit's revision, or `None` if it was refused. A run that no head lists is an
+//! *orphan*, which is deleted after an hour.
 
 use chainfire_client::{Client, Compare, Op, Txn};
 
@@ -49,6 +51,13 @@ async fn commit_adding(client: &Client, name: &'static str) -> Commit {
     }
 }
 
+/// Adds one row to the zone, and asserts that the commit succeeds.
+async fn add_name(client: &Client, name: &'static str) {
+    let commit = commit_adding(client, name).await;
+    assert!(commit.run(client).await.unwrap().is_some());
+}
+
+/// Returns the names in all of the zone's stored parts, whether or not the head lists them.
 async fn stored_names(client: &Client) -> Vec<bytes::Bytes> {
     let parts = client.list(runs_prefix(ZONE)).await.unwrap().kvs;
     parts
@@ -64,14 +73,7 @@ async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     let client = &chainfire.client("operator/root");
     // This commit is based on the head from before `a` is added.
     let stale = commit_adding(client, "late").await;
-    assert!(
-        commit_adding(client, "a")
-            .await
-            .run(client)
-            .await
-            .unwrap()
-            .is_some()
-    );
+    add_name(client, "a").await;
     assert_eq!(stale.run(client).await.unwrap(), None);
 
     let mut conditional = commit_adding(client, "conditional").await;
@@ -83,14 +85,8 @@ async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     incomplete.head.runs[0].parts += 1;
     assert_eq!(incomplete.run(client).await.unwrap(), None);
 
-    assert!(
-        commit_adding(client, "b")
-            .await
-            .run(client)
-            .await
-            .unwrap()
-            .is_some()
-    );
+    // The refused commits have left nothing behind, and do not block a later one.
+    add_name(client, "b").await;
     assert_eq!(stored_names(client).await, ["a", "b"]);
 
     check_staged_parts(client).await;
@@ -113,9 +109,9 @@ async fn check_staged_parts(client: &Client) {
     // A commit fails if its staged parts have been removed as orphans.
     for is_swept in [true, false] {
         let mut commit = two_part_commit().await;
-        let prefix = commit.stage(client).await.unwrap().unwrap();
+        let staged_prefix = commit.stage(client).await.unwrap().unwrap();
         if is_swept {
-            let sweep = Txn::new().then([Op::delete_prefix(prefix)]);
+            let sweep = Txn::new().then([Op::delete_prefix(staged_prefix)]);
             client.txn(sweep).await.unwrap();
         }
         assert_eq!(commit.run(client).await.unwrap().is_none(), is_swept);
@@ -127,6 +123,9 @@ async fn only_old_unreferenced_runs_are_removed() {
     let chainfire = access_test::Chainfire::start().await;
     let client = &chainfire.client("operator/root");
     commit_adding(client, "a").await.run(client).await.unwrap();
+
+    // Besides the listed run, there is an orphan, and a run of a zone whose head has a newer format. A run's
+    // ID contains its creation time, from which its age follows.
     let orphan = run_prefix(ZONE, &new_id().unwrap()) + FIRST_PART;
     let newer_format_part = run_prefix("newer", &new_id().unwrap()) + FIRST_PART;
     let writes = [
@@ -147,9 +146,10 @@ async fn only_old_unreferenced_runs_are_removed() {
 
 async fn check_runs_without_a_readable_head(client: &Client) {
     // The runs of a zone whose head cannot be read are never removed.
-    let mut with_unknown_field = serde_json::to_value(load_head(client).await.0).unwrap();
-    with_unknown_field["unknown"] = true.into();
-    let with_unknown_field = with_unknown_field.to_string();
+    let (head, _) = load_head(client).await;
+    let mut head_json = serde_json::to_value(head).unwrap();
+    head_json["unknown"] = true.into();
+    let with_unknown_field = head_json.to_string();
     let part = run_prefix("damaged", &new_id().unwrap()) + FIRST_PART;
     let unknown_age_part = run_prefix("damaged", "not-a-time-at-all") + FIRST_PART;
     let writes = [Op::put(&part, ""), Op::put(&unknown_age_part, "")];
@@ -161,7 +161,8 @@ async fn check_runs_without_a_readable_head(client: &Client) {
         assert!(client.get(&part).await.unwrap().is_some(), "{unreadable}");
     }
 
-    // A zone that is being created has runs before it has a head.
+    // A zone that is being created has runs before it has a head, so they too are kept for an hour. A run
+    // whose ID has no readable time is never removed.
     client.delete(head_key("damaged")).await.unwrap();
     for (age_ms, is_kept) in [(BEFORE_EXPIRY_MS, true), (AFTER_EXPIRY_MS, false)] {
         remove_orphans(client, now_ms() + age_ms).await.unwrap();
