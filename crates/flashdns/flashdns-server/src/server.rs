@@ -103,8 +103,10 @@ pub struct Server {
     tcp: Vec<TcpListener>,
     dot: Vec<TcpListener>,
     doh: Vec<doh::DohListener>,
+    /// The certificate for DNS over TLS and over HTTPS.
     dns_tls: ServerTls,
-    addresses: Vec<SocketAddr>,
+    dns_addresses: Vec<SocketAddr>,
+    /// The zone data, which [`Self::start`] hands to the state task.
     state: State,
     zones: Arc<Zones>,
     authorizer_config: AuthorizerConfig,
@@ -112,11 +114,14 @@ pub struct Server {
     shared: SyncArc<ServerContext>,
     health: Health,
     sealer: Option<Arc<Sealer>>,
+    /// Dynamic updates that the listeners have received.
     update_jobs: mpsc::Receiver<UpdateJob>,
     forward_jobs: mpsc::Receiver<forward::Job>,
     dnstap_writer: Option<TapWriter>,
     transfers: TransfersConfig,
+    /// The intervals of DNSSEC key rollovers.
     timing: Timing,
+    /// Whether creating a key needs a token that was issued for creating credentials.
     keys_need_credentials_token: bool,
 }
 
@@ -137,9 +142,12 @@ impl Server {
             Some(path) => Some(Arc::new(Sealer::load(path)?)),
             None => None,
         };
-        let rate = &config.flashdns.response_rate;
-        let networks = config.flashdns.transfers.networks();
-        let transfer_networks = networks.map_err(SettingsError::from)?;
+        let response_rate = &config.flashdns.response_rate;
+        let transfer_networks = config
+            .flashdns
+            .transfers
+            .networks()
+            .map_err(SettingsError::from)?;
         let mut state = State::new(zones.clone(), metrics.clone(), sealer.clone())?;
         let authorizer_config = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
         restore_saved_state(&mut state, &data_dir, &zones);
@@ -147,18 +155,14 @@ impl Server {
         // Bind the ports: plain DNS, DNS over TLS and over HTTPS, and the API.
         let mut udp = Vec::new();
         let mut tcp = Vec::new();
-        let mut addresses = Vec::new();
+        let mut dns_addresses = Vec::new();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = config.flashdns.udp_threads_on(cpus);
         let [listen_dns, listen_dot, listen_doh] = config.flashdns.listeners();
         for &address in &listen_dns {
-            let (listener, sockets) = bind_both(address, &listen_dns, threads)
-                .map_err(|source| StartError::Dns { address, source })?;
-            addresses.push(
-                listener
-                    .local_addr()
-                    .map_err(|source| StartError::Dns { address, source })?,
-            );
+            let bind_error = |source| StartError::Dns { address, source };
+            let (listener, sockets) = bind_tcp_and_udp(address, &listen_dns, threads).map_err(bind_error)?;
+            dns_addresses.push(listener.local_addr().map_err(bind_error)?);
             tcp.push(listener);
             udp.extend(sockets);
         }
@@ -177,23 +181,25 @@ impl Server {
         // Build the context that the listeners share.
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
         let (updates, update_jobs) = mpsc::channel(update_queue::QUEUE_CAPACITY);
+        // DNS cookies use a secret of this process until the shared secret has been loaded from Chainfire.
         let process_secrets = Secrets::process_local().map_err(StartError::Randomness)?;
         let cookies = Arc::new(ArcSwap::from_pointee(process_secrets));
         let secondaries: Arc<ArcSwap<SecondaryZones>> = Arc::default();
         let (forwarder, forward_jobs) = Forwarder::new(
             &config.flashdns,
-            &addresses,
+            &dns_addresses,
             zones.all(),
             secondaries.clone(),
             published.clone(),
             cookies.clone(),
             metrics.clone(),
         )?;
-        let tap = config.flashdns.dnstap_socket.clone().map(|socket| {
+        // If query logging is configured, the listeners write to `tap`, and a task runs `dnstap_writer`.
+        let dnstap = config.flashdns.dnstap_socket.clone().map(|socket| {
             let server_name = config.service.name.clone();
             Tap::new(socket, server_name, metrics.dnstap_dropped.clone())
         });
-        let (tap, dnstap_writer) = tap.unzip();
+        let (tap, dnstap_writer) = dnstap.unzip();
         let shared = SyncArc::new(ServerContext {
             notifies: Default::default(),
             remotes: Default::default(),
@@ -210,7 +216,7 @@ impl Server {
             keys: Arc::default(),
             authorizer: std::sync::OnceLock::new(),
             cookies,
-            response_rate: RateLimiter::new(rate).map_err(SettingsError::from)?,
+            response_rate: RateLimiter::new(response_rate).map_err(SettingsError::from)?,
             proxy_networks: config.flashdns.proxy_networks.clone(),
             journal: state.journal(),
             transfer_networks,
@@ -229,7 +235,7 @@ impl Server {
             dot,
             doh,
             dns_tls,
-            addresses,
+            dns_addresses,
             state,
             zones,
             authorizer_config,
@@ -249,7 +255,7 @@ impl Server {
     /// Returns the bound addresses for plain DNS, in configuration order.
     #[must_use]
     pub fn dns_addresses(&self) -> &[SocketAddr] {
-        &self.addresses
+        &self.dns_addresses
     }
 
     /// Returns the bound addresses for DNS over TLS.
@@ -277,13 +283,15 @@ impl Server {
         self.shared.clock.clone()
     }
 
-    /// Spawns all tasks in `tasks` and returns; they end with the group. The API authorizes requests with
-    /// `authorizer`, or else with a new one that watches Aegis's policy. DNS queries are answered without an
-    /// authorizer.
+    /// Spawns all tasks in the group `tasks` and returns. The API authorizes requests with `authorizer`. If
+    /// that is `None`, the API starts its own, which watches the policy of Aegis, the identity service. DNS
+    /// queries need no authorizer.
     pub fn start(self, tasks: &Tasks, authorizer: Option<Authorizer>) {
         let (events, events_rx) = mpsc::channel::<Event>(EVENT_QUEUE_CAPACITY);
+        // Through these two channels, the state task requests the writes of the tasks `mark` and `settle`.
         let (serial_marker, serial_marker_rx) = watch::channel(0);
         let (settle, settle_rx) = watch::channel(0);
+        // Through these two, it announces the current serial and each new snapshot.
         let (serial, serial_rx) = watch::channel(0);
         let (snapshots, snapshots_rx) = watch::channel(());
 
@@ -315,14 +323,17 @@ impl Server {
             cookies: self.shared.cookies.clone(),
             secondaries: self.shared.secondaries.clone(),
             snapshots,
-            // Neither of the two watches of Chainfire has started yet.
+            // One flag for each of the two Chainfire watches in `feed`. Neither has started yet.
             live: [false; 2],
             waiters: Vec::new(),
         };
         tasks.spawn("state", Kind::Critical, state_task.run(events_rx, tasks.clone()));
         let feed = feed::run(self.client.clone(), events.clone(), tasks.clone());
         tasks.spawn("feed", Kind::Critical, feed);
-        // These two write to Chainfire when the state task asks, so that all servers arrive at the same serial.
+
+        // All servers must arrive at the same serial. `mark` records the revision of a deletion in Chainfire,
+        // for servers that start later. `settle` makes a write that gives all servers a new common serial
+        // after changes have arrived out of order.
         tasks.spawn(
             "mark",
             Kind::Critical,
@@ -339,8 +350,8 @@ impl Server {
             let task = cookies::run_rotation(self.client.clone(), sealer, tasks.clone());
             tasks.spawn("cookies", Kind::Critical, task);
         }
-        let run = deferred::run(self.shared.clone(), self.forward_jobs, tasks.clone());
-        tasks.spawn("forward", Kind::Critical, run);
+        let task = deferred::run(self.shared.clone(), self.forward_jobs, tasks.clone());
+        tasks.spawn("forward", Kind::Critical, task);
         if let Some(writer) = self.dnstap_writer {
             tasks.spawn("dnstap", Kind::Critical, dnstap::run(writer, tasks.clone()));
         }
@@ -351,23 +362,24 @@ impl Server {
             let timing = self.timing;
             let task = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, task);
-            let run = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
-            tasks.spawn("signer", Kind::Critical, run);
+            let task = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
+            tasks.spawn("signer", Kind::Critical, task);
         }
         let record_zones =
             feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
         tasks.spawn("zones", Kind::Background, record_zones);
-        let (notify_requests, requests) = mpsc::channel(notify::REQUEST_QUEUE_CAPACITY);
-        // In a restore drill, the zones' secondaries belong to the original cluster and must not be notified.
+        let (notify_requests, notify_requests_rx) = mpsc::channel(notify::REQUEST_QUEUE_CAPACITY);
+        // A drill is a trial restore of a cluster that is still running. The zones' secondaries belong to
+        // that original cluster, so the drill must not notify them.
         if !self.identity.is_drill() {
-            let run = notify::run(
+            let task = notify::run(
                 self.shared.clone(),
                 self.transfers,
                 snapshots_rx,
-                requests,
+                notify_requests_rx,
                 tasks.clone(),
             );
-            tasks.spawn("notify", Kind::Critical, run);
+            tasks.spawn("notify", Kind::Critical, task);
         }
 
         // One task for each DNS socket.
@@ -379,30 +391,24 @@ impl Server {
             );
         }
         for listener in self.tcp {
-            tasks.spawn(
-                "dns-tcp",
-                Kind::Critical,
-                tcp::run(listener, None, self.shared.clone(), tasks.clone()),
-            );
+            let tls = None;
+            let task = tcp::run(listener, tls, self.shared.clone(), tasks.clone());
+            tasks.spawn("dns-tcp", Kind::Critical, task);
         }
         for listener in self.dot {
-            let run = tcp::run(
-                listener,
-                Some(self.dns_tls.clone()),
-                self.shared.clone(),
-                tasks.clone(),
-            );
-            tasks.spawn("dns-tls", Kind::Critical, run);
+            let tls = Some(self.dns_tls.clone());
+            let task = tcp::run(listener, tls, self.shared.clone(), tasks.clone());
+            tasks.spawn("dns-tls", Kind::Critical, task);
         }
         for listener in self.doh {
-            let run = doh::run(
+            let task = doh::run(
                 listener,
                 self.dns_tls.clone(),
                 self.identity.clone(),
                 self.shared.clone(),
                 tasks.clone(),
             );
-            tasks.spawn("dns-https", Kind::Critical, run);
+            tasks.spawn("dns-https", Kind::Critical, task);
         }
 
         let api = ApiTask {
@@ -432,6 +438,7 @@ impl Server {
 struct ApiTask {
     zones: Arc<Zones>,
     client: Client,
+    /// Sends events and requests to the state task.
     state_task: mpsc::Sender<Event>,
     published: Arc<ArcSwap<Snapshot>>,
     keys: Arc<ArcSwap<Keyring>>,
@@ -456,6 +463,7 @@ impl ApiTask {
             Some(injected) => injected,
             None => Authorizer::start(self.client.clone(), self.authorizer_config, &tasks).await?,
         };
+        // The DNS listeners are already running, and get the authorizer only now.
         self.shared.authorizer.get_or_init(|| authorizer.clone());
         let app = App {
             zones: self.zones,
@@ -478,23 +486,23 @@ impl ApiTask {
         };
 
         // The background tasks that change zones.
-        let run = api::transfer_inputs::run(
+        let task = api::transfer_inputs::run(
             app.clone(),
             self.shared.clone(),
             self.changes.clone(),
             tasks.clone(),
         );
-        tasks.spawn("transfer-inputs", Kind::Critical, run);
-        let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
-        tasks.spawn("maintenance", Kind::Critical, run);
+        tasks.spawn("transfer-inputs", Kind::Critical, task);
+        let task = api::maintenance::run(app.clone(), self.changes, tasks.clone());
+        tasks.spawn("maintenance", Kind::Critical, task);
         tasks.spawn(
             "store-quota",
             Kind::Background,
             api::quota::track_store_quota(app.clone(), tasks.clone()),
         );
         let monitor_routes = api::health::router(app.clone(), self.shared.clone());
-        let run = updates::run(app.clone(), self.shared, self.update_jobs, tasks.clone());
-        tasks.spawn("updates", Kind::Critical, run);
+        let task = updates::run(app.clone(), self.shared, self.update_jobs, tasks.clone());
+        tasks.spawn("updates", Kind::Critical, task);
 
         let extra_routes =
             health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
@@ -521,19 +529,20 @@ fn restore_saved_state(state: &mut State, data_dir: &std::path::Path, zones: &Ar
 }
 
 /// Binds an address for TCP, and for UDP with one socket per thread. With port 0, both protocols get the same
-/// port.
-fn bind_both(
+/// port. `all_addresses` decides whether `[::]` also accepts IPv4; see [`bind::tcp`].
+fn bind_tcp_and_udp(
     address: SocketAddr,
-    others: &[SocketAddr],
+    all_addresses: &[SocketAddr],
     threads: usize,
 ) -> io::Result<(TcpListener, Vec<std::net::UdpSocket>)> {
     let mut attempt = 0;
     loop {
-        let listener = bind::tcp(address, others)?;
+        let listener = bind::tcp(address, all_addresses)?;
         let bound = listener.local_addr()?;
         let sockets: io::Result<Vec<_>> = (0..threads).map(|_| bind::udp(bound)).collect();
         match sockets {
             Ok(sockets) => return Ok((listener, sockets)),
+            // The port that the kernel chose for TCP may be taken for UDP, so try another.
             Err(_) if address.port() == 0 && attempt < PORT_ATTEMPTS => attempt += 1,
             Err(error) => return Err(error),
         }
@@ -548,7 +557,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<StartError> {
     Box::pin(async move {
         let server = Server::bind(&config).await?;
         tracing::info!(dns = ?server.dns_addresses(), api = %server.api_address(), "listening");
-        server.start(&tasks, None);
+        let authorizer = None;
+        server.start(&tasks, authorizer);
         tasks.stopping().await;
         Ok(())
     })

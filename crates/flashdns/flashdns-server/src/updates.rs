@@ -3,9 +3,12 @@
 //! ```text
 //!   listener ── UpdateJob ──> per-key limits ── replay check ── find the zone ── prerequisites and changes as one edit
 //! ```
-//! A key acts with the permissions of the principal that created it, restricted to the key's scope and
+//! A TSIG key acts with the permissions of the principal that created it, restricted to the key's scope and
 //! checked for each name, so an update can do nothing that the API would refuse. An update is atomic, and its
 //! reply is sent once this server serves the change.
+//!
+//! An update addresses either a primary zone that a project has created, or a *built-in* zone: the cluster's
+//! domain, a reverse zone, or a project's `PROJECT.DOMAIN`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +34,7 @@ use flashdns_nameserver::{
         keys::{CALL_DEADLINE, KnownKey},
     },
     update_limits::{KeyLimits, KeyLimitsTable, ReplayStatus},
-    update_queue::count,
+    update_queue,
     update_sources::{self, UPDATE_SOURCES},
 };
 use hearth_api::audit::{self, AuditedCall, Outbox, RequestMetadata};
@@ -98,6 +101,7 @@ async fn audited_update(app: &App, outbox: &Outbox, limits: &KeyLimits, job: &Up
         rcode::SERVFAIL => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::BAD_REQUEST,
     };
+    // An update whose audit record cannot be stored is reported as failed.
     let is_audited = call.finish(status).await;
     if is_audited { code } else { rcode::SERVFAIL }
 }
@@ -137,7 +141,7 @@ async fn process_job(
             code
         }
     };
-    count(shared, code);
+    update_queue::count(shared, code);
     let mut reply = Vec::new();
     // An update's reply has no records, so even a success is built like a refusal.
     transfer::refuse(&job.message, code, &mut reply);
@@ -192,8 +196,9 @@ fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static 
     required
 }
 
-/// Checks the prerequisites against the served records, which include the `generated` records of running VMs,
-/// and then applies the changes.
+/// Checks the update's prerequisites against the served records, and then applies its changes to `names`.
+/// The served records are those in `names`, merged with the `generated` records of running VMs. The error is
+/// the response code.
 fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut Names) -> Result<(), u16> {
     let mut sets: BTreeMap<DnsName, Vec<RrSet>> = names
         .iter()
@@ -201,11 +206,14 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
         .collect();
     update.check(|name| {
         let stored = sets.get(name).map_or(&[][..], Vec::as_slice);
-        let mut synthesized = generated.get(name).cloned().unwrap_or_default();
-        // The SOA and NS come from `names`, which already includes their defaults.
-        synthesized.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
-        synthesized.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
-        merge_records(synthesized, stored)
+        let mut generated_sets = generated.get(name).cloned().unwrap_or_default();
+        // `names` already has the effective SOA and NS, defaults included, so these replace the generated
+        // sets.
+        generated_sets.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
+        if let Some(soa) = stored.iter().find(|set| set.rtype() == Rtype::SOA) {
+            generated_sets.push(soa.clone());
+        }
+        merge_records(generated_sets, stored)
     })?;
     update.apply(&mut sets)?;
     for (name, data) in names {
@@ -214,8 +222,9 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
     Ok(())
 }
 
-/// Returns the key with its effective scope in a zone. A key from the PowerDNS API has access only to the
-/// zones whose metadata lists it.
+/// Returns the key with its effective scope in `zone`. A key that was created through the PowerDNS API has
+/// access only to the zones whose metadata lists it. If `zone` lists such a key, the returned key is scoped
+/// to `zone`. Any other key is returned unchanged.
 fn key_scoped_to(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
     let listed_keys = zone
         .primary()
@@ -268,93 +277,112 @@ impl App {
             self.authorizer.clone(),
         );
 
-        // Find the zone, and check that this client and key may update it. A refusal is audited too.
+        // Find the zone, and check that this client and key may update it. A refusal is audited too, so the
+        // audit record is filled in before a failed lookup returns.
         audit::admit().await.map_err(|error| failure_rcode(job, &error))?;
-        let zone = self.zone_of_update(&ctx, job, update.zone());
-        describe_for_audit(job, &update, zone.as_ref().ok().and_then(|zone| self.owner(zone)));
-        let zone = zone?;
+        let lookup = self.zone_of_update(&ctx, job, update.zone());
+        let project = lookup.as_ref().ok().and_then(|zone| self.owner(zone));
+        describe_for_audit(job, &update, project);
+        let zone = lookup?;
         check_source_and_types(job, &update, &zone).map_err(refused)?;
 
         let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_scoped_to(&zone, &job.key));
         editor.required_permissions = required_permissions(&update);
         editor.audit = audit::current();
-        let names = update.names().into_iter();
-        // The name server's addresses are defaults, which the edit sees like stored records.
-        let vm_names = names.clone().filter(|name| !self.zones.is_nameserver(name));
+        let touched_names: BTreeSet<DnsName> = update.names().into_iter().cloned().collect();
+
+        // Built-in zones also serve records that are generated for VMs, and prerequisites must see those.
+        // Only in these zones is the number of a key's concurrent updates limited. The permit is held to the
+        // end.
         let _permit;
         let mut generated = BTreeMap::new();
-        if zone.primary().is_none() {
-            // Only built-in zones have records of VMs, and limit a key's concurrent updates.
+        let is_built_in = zone.primary().is_none();
+        if is_built_in {
             _permit = limits.running.acquire().await;
+            // Leave out the name server's name. The edit already sees its addresses like stored records.
+            let possible_vm_names: Vec<DnsName> = touched_names
+                .iter()
+                .filter(|name| !self.zones.is_nameserver(name))
+                .cloned()
+                .collect();
             generated = self
-                .generated_records(vm_names.cloned().collect())
+                .generated_records(possible_vm_names)
                 .await
                 .map_err(|error| failure_rcode(job, &error))?;
         }
 
         // The edit can return only an `ApiError`, so it passes the RCODE of a failure through this variable.
-        let code = AtomicU16::new(rcode::NOERROR);
+        // The edit runs again after a conflict, so each run resets the variable first.
+        let edit_rcode = AtomicU16::new(rcode::NOERROR);
         let edit = |names: &mut Names| {
-            code.store(rcode::NOERROR, Relaxed);
-            apply(&update, &generated, names).map_err(|failed_code| {
-                code.store(failed_code, Relaxed);
+            edit_rcode.store(rcode::NOERROR, Relaxed);
+            apply(&update, &generated, names).map_err(|code| {
+                edit_rcode.store(code, Relaxed);
                 ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
             })
         };
-        let names = names.cloned().collect();
         // Deletions may use Chainfire's reserve of space, so that they work when it is full.
         let only_deletes = !update.changes().iter().any(|change| change.is_add());
-        let result =
-            chainfire_client::with_reserve(only_deletes, self.change_names(&editor, &zone, &names, &edit))
-                .await;
-        match (result, code.load(Relaxed)) {
-            (Ok(_), _) => Ok(()),
-            (Err(error), code) if code != rcode::NOERROR && error.kind == ErrorKind::FailedPrecondition => {
-                Err(code)
-            }
-            (Err(error), _) => Err(failure_rcode(job, &error)),
+        let result = chainfire_client::with_reserve(
+            only_deletes,
+            self.change_names(&editor, &zone, &touched_names, &edit),
+        )
+        .await;
+        let Err(error) = result else { return Ok(()) };
+        let code = edit_rcode.load(Relaxed);
+        let failed_in_edit = code != rcode::NOERROR && error.kind == ErrorKind::FailedPrecondition;
+        if failed_in_edit {
+            return Err(code);
         }
+        Err(failure_rcode(job, &error))
     }
 
-    /// Selects the zone that an update addresses. Among the zones with this name that the key may use, the
-    /// public one takes precedence.
+    /// Selects the zone that an update addresses. Several zones may have the same name. The order of
+    /// precedence is: a zone of the cluster, a public primary zone, a project's built-in zone, a private
+    /// primary zone.
     fn zone_of_update(&self, ctx: &OpContext, job: &UpdateJob, name: &DnsName) -> Result<ZoneRef, u16> {
         if self.zones.has_apex(name) {
             return Ok(ZoneRef::Cluster(name.clone()));
         }
+
+        // Find the primary zones of this name that both the key and its owner may use. A public zone sorts
+        // first.
         let primaries = self.primaries.load();
-        let mut zones: Vec<ZoneRef> = primaries.named(name).cloned().map(ZoneRef::Primary).collect();
+        let mut candidates: Vec<ZoneRef> = primaries.named(name).cloned().map(ZoneRef::Primary).collect();
         let is_private = |zone: &ZoneRef| zone.primary().is_some_and(|zone| zone.is_private());
-        let has_public = !zones.iter().all(is_private);
-        let may_use = |zone: &ZoneRef| {
+        let public_zone_exists = !candidates.iter().all(is_private);
+        let owner_may_use = |zone: &ZoneRef| {
             let resource = self.resource(self.owner(zone));
             [CREATE, DELETE, LIST]
                 .into_iter()
                 .any(|action| ctx.check(action, &resource).is_ok())
         };
-        zones.retain(|zone| self.key_allows_zone(&key_scoped_to(zone, &job.key), zone) && may_use(zone));
-        zones.sort_by_key(is_private);
-        let project = self
-            .zones
-            .project_of_zone(name)
-            .map(|_| ZoneRef::Project(name.clone()));
-        let refused = |reason: &str| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
-
-        if let Some(first) = zones.first()
+        candidates
+            .retain(|zone| self.key_allows_zone(&key_scoped_to(zone, &job.key), zone) && owner_may_use(zone));
+        candidates.sort_by_key(is_private);
+        if let Some(first) = candidates.first()
             && !is_private(first)
         {
             return Ok(first.clone());
         }
-        // A live project's built-in zone comes next, unless the key may use only a private zone of that name.
-        if let Some(project) = &project
-            && self.owner(project).is_some()
-            && (zones.is_empty() || self.key_allows_zone(&job.key, project))
+
+        // An existing project's built-in zone comes next, unless the key may use only a private zone of that
+        // name.
+        let is_project_zone_name = self.zones.project_of_zone(name).is_some();
+        let project_zone = ZoneRef::Project(name.clone());
+        if is_project_zone_name
+            && self.owner(&project_zone).is_some()
+            && (candidates.is_empty() || self.key_allows_zone(&job.key, &project_zone))
         {
-            return Ok(project.clone());
+            return Ok(project_zone);
         }
-        match zones.as_slice() {
+
+        // Only private zones are left. NOTAUTH says that this server has no such zone, so it does not reveal
+        // the private zones of others.
+        let refused = |reason: &str| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
+        match candidates.as_slice() {
             [only] => Ok(only.clone()),
-            [] if project.is_none() && !has_public => Err(rcode::NOTAUTH),
+            [] if !is_project_zone_name && !public_zone_exists => Err(rcode::NOTAUTH),
             [] => Err(refused("the key has no permission in the zone")),
             [_, _, ..] => Err(refused(
                 "several private zones have this name; limit the key to one with `--zone`",

@@ -1,4 +1,7 @@
 //! Tests of the REST API: which requests are rejected, and what DNS serves after a change.
+//!
+//! The cluster's domain is `hearth.internal`. The projects `p` and `q` each have a built-in zone below it,
+//! such as `p.hearth.internal`.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -19,13 +22,15 @@ fn committed_openapi_file_is_up_to_date() {
         committed == actual,
         "openapi/flashdns.json is stale; run this test with UPDATE_EXPECT=1"
     );
-    assert_eq!(hearth_api::lint(&serde_json::from_str(&actual).unwrap()), [""; 0]);
+    let lint_findings = hearth_api::lint(&serde_json::from_str(&actual).unwrap());
+    assert_eq!(lint_findings, [""; 0]);
 }
 
 /// Bearer tokens, keyed by user name.
 struct UserTokens(BTreeMap<&'static str, String>);
 
 impl UserTokens {
+    /// Creates the projects `p` and `q`, an operator and an admin of `p`, and an admin of the whole cluster.
     fn new(iam: &TestWorld) -> Self {
         let project_node = Node::Project(iam.project("p").unwrap());
         iam.project("q").unwrap();
@@ -42,11 +47,13 @@ impl UserTokens {
         Self(tokens.into())
     }
 
+    /// Returns the user's token in the optional form that `RunningServer::call` takes.
     fn token(&self, name: &str) -> Option<&str> {
         Some(&self.0[name])
     }
 }
 
+/// Returns `None` if the test must be skipped because `dig` is not installed.
 async fn start_api_server() -> Option<(TestCluster, RunningServer, UserTokens)> {
     let cluster = TestCluster::new()?;
     cluster.wait_until_ready().await;
@@ -70,8 +77,8 @@ async fn records_are_served_when_the_call_returns() {
         return;
     };
     let operator = user_tokens.token("operator");
-    let zone = "/v1/zones/p.hearth.internal/records";
-    let create = |record: Value| server.call(&cluster.pki, "POST", zone, operator, Some(record));
+    let records_path = "/v1/zones/p.hearth.internal/records";
+    let create = |record: Value| server.call(&cluster.pki, "POST", records_path, operator, Some(record));
     for (rtype, data) in [
         ("A", "192.0.2.1"),
         ("A", "192.0.2.2"),
@@ -105,29 +112,19 @@ async fn records_are_served_when_the_call_returns() {
     let answer = server.dig(&["a.b.apps.p.hearth.internal", "A"]);
     assert_eq!(answer.answer.len(), 3, "{}", answer.text);
 
-    check_record_pages(&cluster, &server, operator, zone).await;
+    check_record_pages(&cluster, &server, operator, records_path).await;
 
-    // `data` selects one record of a set for deletion.
-    let record_path = format!("{zone}/www.p.hearth.internal/A?data=192.0.2.1");
-    assert_eq!(
-        server
-            .call(&cluster.pki, "DELETE", &record_path, operator, None)
-            .await
-            .status,
-        204
-    );
-    assert_eq!(
-        server
-            .call(&cluster.pki, "DELETE", &record_path, operator, None)
-            .await
-            .status,
-        404
-    );
+    // `data` selects one record of a set for deletion. Deleting that record again finds nothing.
+    let record_path = format!("{records_path}/www.p.hearth.internal/A?data=192.0.2.1");
+    let delete = || server.call(&cluster.pki, "DELETE", &record_path, operator, None);
+    assert_eq!(delete().await.status, 204);
+    assert_eq!(delete().await.status, 404);
     assert_eq!(server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 1);
     server.stop().await;
 }
 
-/// `limit` counts names, so the second page has all six records of `www`.
+/// Expects two names in the zone: `*.apps` with one record, and `www` with six. `limit` counts names, so the
+/// second page has all six records of `www`.
 async fn check_record_pages(
     cluster: &TestCluster,
     server: &RunningServer,
@@ -158,6 +155,7 @@ async fn check_record_pages(
 #[derive(Debug, PartialEq, Eq)]
 struct TaggedResponse {
     status: u16,
+    /// Empty if the response has no ETag.
     etag: String,
     body: String,
 }
@@ -203,6 +201,7 @@ impl ApiClient<'_> {
     }
 
     async fn send(&self, request: &str, body: &str) -> TaggedResponse {
+        // This header has no effect.
         self.send_with_header(request, ("accept", "*/*"), body).await
     }
 
@@ -255,12 +254,16 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     assert_eq!(api.get_json(&set).await["records"].as_array().unwrap().len(), 2);
 
     check_zone_file_etag(&api).await;
+
+    // Unlike a zone file, a JSON body of 100 kB is too large.
     let oversized_json = www.clone() + &" ".repeat(100_000);
     assert_eq!(api.send(&create, &oversized_json).await.status, 413);
+
+    // With the current ETag, the deletion succeeds.
     let current_etag = api.send(&read, "").await.etag;
     assert_eq!(api.send_if_match(&delete, &current_etag, "").await.status, 204);
 
-    // Paging needs a second name in the zone.
+    // Paging needs two names in the zone. The zone file has added `new`; add `www` again.
     assert_eq!(api.send(&create, &www).await.status, 201);
     check_paging(&api).await;
     check_history_times_agree(&api).await;
@@ -282,9 +285,12 @@ async fn check_zone_file_etag(api: &ApiClient<'_>) {
     let record = address_record("www.hearth.internal", "192.0.2.9");
     assert_eq!(api.send(create_in_other_zone, &record).await.status, 201);
 
+    // The ETag is still valid after the change of the other zone. The import itself then makes it stale.
     let import = format!("PUT {ZONE_PATH}/file");
     assert_eq!(api.send_if_match(&import, &etag, &file).await.status, 200);
     assert_eq!(api.send_if_match(&import, &etag, &file).await.status, 412);
+
+    // An import also accepts an idempotency key.
     assert_eq!(api.send_idempotent(&import, "two", &file).await.status, 200);
 }
 
@@ -296,20 +302,22 @@ async fn check_paging(api: &ApiClient<'_>) {
         (format!("{ZONE_PATH}/history"), "changes"),
     ] {
         let mut items = Vec::new();
-        let mut query = Some(String::new());
-        while let Some(next) = query {
-            let page = api.get_json(&format!("{path}?limit=1{next}")).await;
+        let mut page_parameter = String::new();
+        loop {
+            let page = api.get_json(&format!("{path}?limit=1{page_parameter}")).await;
             assert_eq!(page[field].as_array().unwrap().len(), 1, "{page}");
             items.push(page[field][0].clone());
-            query = page["next_page_token"]
-                .as_str()
-                .map(|token| format!("&page_token={token}"));
+            let Some(token) = page["next_page_token"].as_str() else {
+                break;
+            };
+            page_parameter = format!("&page_token={token}");
         }
         assert!(items.len() > 1, "{path}");
         assert_eq!(api.get_json(&path).await[field], json!(items));
     }
 }
 
+/// A history entry has its time both in Unix seconds and in RFC 3339 format.
 async fn check_history_times_agree(api: &ApiClient<'_>) {
     let change = &api.get_json(&format!("{ZONE_PATH}/history")).await["changes"][0];
     let created_at = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
@@ -317,7 +325,7 @@ async fn check_history_times_agree(api: &ApiClient<'_>) {
 }
 
 /// Idempotency records must be stored outside `/flashdns/v1/`, because FlashDNS treats every key under that
-/// watched prefix as DNS data.
+/// watched prefix as DNS data. Expects that the idempotency keys `one` and `two` have been used.
 async fn check_idempotency_records(cluster: &TestCluster) {
     let stored = cluster.store.list("/flashdns/").await.unwrap().kvs;
     let keys = stored
@@ -329,8 +337,9 @@ async fn check_idempotency_records(cluster: &TestCluster) {
     assert!(!keys.iter().any(|key| key.starts_with("/flashdns/v1/")));
 }
 
-/// The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS API.
-/// That API has its own error format.
+/// Hearth's reverse proxy derives its routes from the served OpenAPI document, so the document must list all
+/// 21 paths of the PowerDNS API. That API does not accept a bearer token, and says so in its own error
+/// format.
 async fn check_powerdns_routes(api: &ApiClient<'_>) {
     let document = api.server.get(&api.cluster.pki, "/openapi.json").await;
     let document: Value = serde_json::from_str(&document).unwrap();
@@ -369,19 +378,15 @@ async fn invalid_requests_are_rejected_with_a_reason() {
     };
     let project_zone = "p.hearth.internal";
     let txt = |name: &str| json!({"name": name, "type": "TXT", "data": "x"});
-    assert_eq!(
-        create_record(project_zone, txt("a.p.hearth.internal"))
-            .await
-            .status,
-        201
-    );
-    assert_eq!(
-        create_record(project_zone, txt("a.p.hearth.internal"))
-            .await
-            .status,
-        409
-    );
+
+    // The same record cannot be created twice.
+    let create_txt_at_a = || create_record(project_zone, txt("a.p.hearth.internal"));
+    assert_eq!(create_txt_at_a().await.status, 201);
+    assert_eq!(create_txt_at_a().await.status, 409);
+
+    // The cases with status 201 are unusual but valid. They expect no particular message.
     for (zone, record, status, expected_message) in [
+        // Names.
         (
             project_zone,
             txt("a.q.hearth.internal"),
@@ -398,8 +403,10 @@ async fn invalid_requests_are_rejected_with_a_reason() {
             "invalid record name",
         ),
         (project_zone, txt("\\000.p.hearth.internal"), 201, ""),
+        // The domain includes the project's names, so it has the record that was created above.
         ("hearth.internal", txt("a.p.hearth.internal"), 409, "already has"),
         ("hearth.internal", txt("ns.hearth.internal"), 201, ""),
+        // Types, data and TTLs.
         (
             "hearth.internal",
             json!({"name": "hearth.internal", "type": "CNAME", "data": "x."}),
@@ -460,6 +467,7 @@ async fn invalid_requests_are_rejected_with_a_reason() {
             400,
             "2147483647",
         ),
+        // `a` already has the TXT record.
         (
             project_zone,
             json!({"name": "a.p.hearth.internal", "type": "CNAME", "data": "x."}),
@@ -472,6 +480,7 @@ async fn invalid_requests_are_rejected_with_a_reason() {
             400,
             "wildcard",
         ),
+        // An unknown field.
         (
             project_zone,
             json!({"name": "b.p.hearth.internal", "type": "A", "colour": 1, "data": "1.2.3.4"}),
@@ -546,11 +555,11 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
         return;
     };
     let admin = user_tokens.token("admin");
-    let zone = "/v1/zones/p.hearth.internal.";
+    let zone_path = "/v1/zones/p.hearth.internal.";
     let www = "www.p.hearth.internal";
-    let post = async |data: &str| {
+    let add_address = async |data: &str| {
         let record = json!({"name": www, "type": "A", "data": data});
-        let path = format!("{zone}/records");
+        let path = format!("{zone_path}/records");
         assert_eq!(
             server
                 .call(&cluster.pki, "POST", &path, admin, Some(record))
@@ -560,20 +569,21 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
         );
     };
     let history = async |query: &str| {
-        let path = format!("{zone}/history{query}");
+        let path = format!("{zone_path}/history{query}");
         let Response { status, body: text } = server.call(&cluster.pki, "GET", &path, admin, None).await;
         assert_eq!(status, 200, "{text}");
         let list: Value = serde_json::from_str(&text).unwrap();
         list["changes"].as_array().unwrap().clone()
     };
     let undo = async |change: &Value| {
-        let path = format!("{zone}/history/{}/undo", change["id"].as_str().unwrap());
+        let path = format!("{zone_path}/history/{}/undo", change["id"].as_str().unwrap());
         server.call(&cluster.pki, "POST", &path, admin, None).await
     };
     let addresses = || server.dig(&[www, "A", "+short"]).text;
 
-    post("192.0.2.1").await;
-    post("192.0.2.2").await;
+    // Each addition is one change. The history lists the newest first.
+    add_address("192.0.2.1").await;
+    add_address("192.0.2.2").await;
     let changes = history("").await;
     assert_eq!(changes.len(), 2);
     let newest = &changes[0]["changed"][0];
@@ -581,6 +591,7 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
     assert_eq!(newest["after"], json!(["300 A 192.0.2.1", "300 A 192.0.2.2"]));
     assert_eq!(changes[0]["actor"], json!("admin"));
     assert_eq!(changes[0]["what"], json!("record added"));
+
     // The older change cannot be undone before the newer one, and the attempt changes nothing.
     let Response { status, body: error } = undo(&changes[1]).await;
     assert!(
@@ -597,7 +608,8 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
     assert_eq!(undo(&undo_entry).await.status, 200);
     assert_eq!(addresses().lines().count(), 2);
 
-    // A zone file import is a single change.
+    // A zone file import is a single change. This one changes three names: it removes `www`, and adds `a` and
+    // `b`.
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\na A 192.0.2.3\nb A 192.0.2.4\n";
     assert_eq!(
         server
@@ -618,7 +630,7 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
     let older = history(&format!("?before={}", imported["id"].as_str().unwrap())).await;
     assert_eq!(older.len(), 4, "expected two additions and two undos");
     for query in ["?limit=0", "?limit=101", "?before=x"] {
-        let path = format!("{zone}/history{query}");
+        let path = format!("{zone_path}/history{query}");
         assert_eq!(
             server.call(&cluster.pki, "GET", &path, admin, None).await.status,
             400,
@@ -626,7 +638,8 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
         );
     }
 
-    // History is stored outside the watched prefix, so writing it does not raise the serial.
+    // History is stored outside the prefix that FlashDNS watches, so writing it does not raise the serial.
+    // The six entries are two additions, the import, and three undos.
     let history_entries = cluster.store.list("/flashdns/history/v1/").await.unwrap().kvs;
     assert_eq!(history_entries.len(), 6);
     server.stop().await;
@@ -656,6 +669,8 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
     let token = user_tokens.token("root-admin").unwrap();
     let browser = cluster.pki.browser();
     let bodies = valid_bodies();
+
+    // Collect the method and path of each endpoint from the OpenAPI document.
     let document: Value = serde_json::from_str(&flashdns_server::openapi_json().unwrap()).unwrap();
     let mut endpoints = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -672,6 +687,7 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
         "own.example.",
         "example.",
     ];
+    // Send random requests for 3 seconds, or for 120 in a long test run.
     let mut rng = TestRng::new();
     let deadline = std::time::Instant::now() + Duration::from_secs(test_env::size(3, 120));
     let mut statuses = BTreeMap::<u16, usize>::new();
@@ -723,6 +739,7 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
         }
     }
     println!("requests by status: {statuses:?}");
+    // Some successes and a variety of statuses show that the requests got past the first checks.
     assert!(
         statuses.keys().any(|status| *status < 300) && statuses.len() > 3,
         "{statuses:?}"
@@ -731,6 +748,8 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
     server.stop().await;
 }
 
+/// Returns well-formed bodies for the fuzzer to corrupt: a record, a secondary zone, PowerDNS record sets, a
+/// TSIG key, a key rollover, and a zone file.
 fn valid_bodies() -> [String; 6] {
     let record = json!({"name": "x.p.hearth.internal.", "type": "TXT", "ttl_s": 60, "data": "\"x\" y"});
 

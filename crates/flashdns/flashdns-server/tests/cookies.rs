@@ -15,6 +15,7 @@ use test_env::wait;
 /// How long to wait for another reply before assuming that there are no more.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns a configuration with a seal key, without which a server cannot share its cookie secret.
 fn config(cluster: &TestCluster, data_dir: &str) -> Config {
     let mut config = cluster.config(cluster.data.path().join(data_dir));
     let seal_key_path = cluster.pki.dir.path().join("seal.key");
@@ -61,6 +62,8 @@ async fn cookie_from_one_server_is_valid_at_another() {
     })
     .await;
     assert!(second.metric(&cluster.pki, "flashdns_cookies_good_total").await >= 1);
+
+    // The shared secret is stored in a versioned format.
     let stored = cluster.store.get("/flashdns/v1/cookies").await.unwrap().unwrap();
     assert!(String::from_utf8_lossy(&stored.value).starts_with("{\"version\":1,"));
 
@@ -72,6 +75,7 @@ async fn cookie_from_one_server_is_valid_at_another() {
 
     // A cookie has 8 bytes, or 16 to 40 (RFC 7873, 4).
     for length in [1, 7, 9, 15, 41] {
+        // EDNS option 10 is the cookie.
         let option = format!("+ednsopt=10:{}", "01".repeat(length));
         let answer = first.dig(&["hearth.internal", "SOA", "+nocookie", &option]);
         assert_eq!(answer.status, "FORMERR", "{length}: {}", answer.text);
@@ -137,8 +141,9 @@ fn edns_query(name: &str, rtype: Rtype, cookie: Option<&str>) -> Vec<u8> {
     }
 
     let mut query = wire::query(0xbeef, name, rtype);
-    // The header ends with the number of additional records. Add one: OPT, with a UDP size of 1232.
+    // The header ends with the number of additional records. Add one, the OPT record.
     query[wire::HEADER_BYTES - 1] = 1;
+    // The root name, the type OPT (41), a UDP size of 1232, and four zero bytes for RCODE, version and flags.
     query.extend(b"\0\0\x29\x04\xd0\0\0\0\0");
     query.extend(u16::try_from(option.len()).unwrap().to_be_bytes());
     query.extend(option);
@@ -162,8 +167,8 @@ async fn clients_without_a_cookie_are_rate_limited() {
         bytes,
     } = flood(&server, &soa_query(None), sent);
 
-    // The limit is a burst of two seconds' worth, then ten replies per second. Every second reply above the
-    // limit is truncated, and the others are dropped.
+    // The limit allows a burst of 20 replies, which is two seconds' worth, and then ten per second. Above the
+    // limit, the server alternates between a truncated reply (a "slip") and no reply.
     let max_complete = 20 + 10 * (usize::try_from(started.elapsed().as_secs()).unwrap() + 1);
     assert!(
         complete <= max_complete,
@@ -174,6 +179,7 @@ async fn clients_without_a_cookie_are_rate_limited() {
         truncated.abs_diff(over_limit / 2) <= 1,
         "{truncated} of {over_limit} truncated"
     );
+    // The flood is amplified by less than a factor of 1.5.
     assert!(
         bytes < sent * soa_query(None).len() * 3 / 2,
         "{bytes} bytes back for {sent} queries"
@@ -222,12 +228,12 @@ async fn long_answers_do_not_amplify_traffic_without_a_cookie() {
     let Some(cluster) = TestCluster::new() else { return };
     cluster.wait_until_ready().await;
 
-    // Store a TXT record with four strings of 250 bytes, in hex.
-    let length_byte = "fa";
-    let text = length_byte.to_owned() + &"78".repeat(250);
+    // Store a TXT record of about 1000 bytes directly in Chainfire. Its data is in hex: four strings, each a
+    // length byte (0xfa = 250) and 250 times `x` (0x78).
+    let hex_string = "fa".to_owned() + &"78".repeat(250);
     let value = format!(
         r#"{{"version":1,"sets":[{{"type":16,"ttl_s":60,"data":["{}"]}}]}}"#,
-        text.repeat(4)
+        hex_string.repeat(4)
     );
     let key = "/flashdns/v1/zones/hearth.internal./names/long.hearth.internal.";
     cluster.store.put(key, value).await.unwrap();
@@ -235,11 +241,14 @@ async fn long_answers_do_not_amplify_traffic_without_a_cookie() {
     config.flashdns.udp_threads = 1;
     config.flashdns.response_rate.per_second = 1;
     let server = serve(&cluster, &config).await;
+
+    // A single query gets the whole answer.
     let long_query = edns_query("long.hearth.internal", Rtype::TXT, None);
     let first = flood(&server, &long_query, 1);
     assert_eq!(first.complete, 1);
     assert!(first.bytes > 1000, "{} bytes", first.bytes);
 
+    // In a flood, so few answers are complete that the traffic is hardly amplified.
     let sent = 2000;
     let ReplyCounts { complete, bytes, .. } = flood(&server, &long_query, sent);
     let ratio = bytes as f64 / (sent * long_query.len()) as f64;

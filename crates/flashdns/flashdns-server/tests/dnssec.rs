@@ -1,5 +1,10 @@
 //! Tests of signed zones, validated with dnspython, delv and ldns-verify-zone. Key rollovers are tested by
 //! shifting the server's clock.
+//!
+//! dnspython runs in `signed/verify.py`, which reports for each query a *verdict*: what the reply has proved.
+//! The verdicts are `answer`, `no type`, `no name`, `referral with DS` and `referral without DS`, with the
+//! prefix `alias` if the reply followed a CNAME. `alias elsewhere` is a CNAME that leaves the zone, and
+//! `alias end` is a chain that ends without a result, such as a loop. `BAD ...` is a failed validation.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +23,7 @@ use serde_json::{Value, json};
 use test_env::wait;
 
 const ZONE: &str = "hearth.internal.";
-const REVERSE: &str = "77.10.in-addr.arpa.";
+const REVERSE_ZONE: &str = "77.10.in-addr.arpa.";
 /// The key that encrypts the zones' private keys.
 const SEAL_KEY: [u8; 32] = [7; 32];
 const WRONG_SEAL_KEY: [u8; 32] = [8; 32];
@@ -30,7 +35,9 @@ struct DnssecFixture {
     server: RunningServer,
     clock: Clock,
     iam: TestWorld,
+    /// The cluster's administrator.
     root: PrincipalId,
+    /// The token of an operator of the project `p`.
     operator_token: String,
 }
 
@@ -104,13 +111,20 @@ impl DnssecFixture {
         assert_eq!(response.status, 200, "{}", response.body);
     }
 
+    /// Starts signing the zone, and returns its DNSSEC status.
     async fn sign(&self, zone: &str) -> Value {
         let Response {
             status,
-            body: signed_status,
+            body: dnssec_status,
         } = self.call("POST", &format!("/v1/zones/{zone}/dnssec"), None).await;
-        assert_eq!(status, 201, "{signed_status}");
-        signed_status
+        assert_eq!(status, 201, "{dnssec_status}");
+        dnssec_status
+    }
+
+    /// Returns the serial of [`ZONE`].
+    fn soa_serial(&self) -> String {
+        let soa = self.dig(&[ZONE, "SOA", "+short"]).text;
+        soa.split(' ').nth(2).unwrap().to_owned()
     }
 
     fn dig(&self, args: &[&str]) -> DigOutput {
@@ -128,14 +142,14 @@ fn config(cluster: &TestCluster, seal_key: [u8; 32]) -> Config {
 }
 
 /// Returns the DS of the zone's only key-signing key.
-fn ksk_ds(signed_status: &Value) -> String {
-    let keys = signed_status["keys"].as_array().unwrap();
+fn ksk_ds(dnssec_status: &Value) -> String {
+    let keys = dnssec_status["keys"].as_array().unwrap();
     let ksk = keys.iter().find(|key| key["role"] == "ksk").unwrap();
     ksk["ds"].as_str().unwrap().to_lowercase()
 }
 
-fn dnskeys(zone: &str, signed_status: &Value) -> Vec<String> {
-    let keys = signed_status["keys"].as_array().unwrap();
+fn dnskeys(zone: &str, dnssec_status: &Value) -> Vec<String> {
+    let keys = dnssec_status["keys"].as_array().unwrap();
     keys.iter()
         .map(|key| format!("{zone} 3600 IN DNSKEY {}", key["dnskey"].as_str().unwrap()))
         .collect()
@@ -144,11 +158,14 @@ fn dnskeys(zone: &str, signed_status: &Value) -> Vec<String> {
 /// Returns a name, relative to [`ZONE`], that is close to the length limit. Its last label repeats `filler`.
 fn long_name(filler: &str) -> String {
     let full_label = "x".repeat(63);
+    // Fill what remains of 252 characters after three labels with their dots, and the zone's name.
     let last_label = filler.repeat(252 - 3 * 64 - ZONE.len());
     format!("{full_label}.{full_label}.{full_label}.{last_label}")
 }
 
-/// Returns a zone file with one example of every case that needs a different DNSSEC proof.
+/// Returns a zone file with one example of every case that needs a different DNSSEC proof. `_wild` and
+/// `_star` have wildcards, `_ent` is an empty non-terminal, `old` is a DNAME, and `_secure` and `_open` are
+/// delegations with and without a DS.
 fn example_zone_file() -> String {
     let longest = long_name("_");
     format!(
@@ -250,6 +267,7 @@ fn check_verdicts_of_dnspython(fixture: &DnssecFixture, ds: &str) {
         ("nothing", "A", "no name"),
         ("a.b.c.d.e.f", "TXT", "no name"),
         ("\\000.mail", "A", "no name"),
+        // The running VM that the test has published.
         ("vm.default", "A", "answer"),
         ("vm.default", "AAAA", "no type"),
         ("default", "A", "no type"),
@@ -310,12 +328,14 @@ fn check_query_flags_and_special_types(fixture: &DnssecFixture) {
     // Type 128 is NXNAME, which may appear only in an NSEC record's list of types.
     let response = fixture.dig(&["mail.hearth.internal", "TYPE128"]);
     assert_eq!(response.status, "FORMERR");
+    // A query for RRSIG gets a signature even without the DO flag.
     let response = fixture.dig(&["mail.hearth.internal", "RRSIG"]);
     assert!(
         response.answer.len() == 1 && response.answer[0].contains("RRSIG"),
         "{}",
         response.text
     );
+    // The CD flag is copied to the reply. An authoritative server never sets AD.
     let response = fixture.dig(&["mail.hearth.internal", "A", "+dnssec", "+cdflag", "+adflag"]);
     assert!(
         response.flags.contains("cd") && !response.flags.contains("ad"),
@@ -329,6 +349,8 @@ fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Pat
     let text = fixture.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
     let verification = signed::verify_zone(&text, dir, &dnskeys(ZONE, dnssec_status), system_time_s());
     assert_eq!(verification, Ok(()), "{text}");
+
+    // As a control, the verifier must reject the same zone without its keys.
     let without_dnskeys = text
         .lines()
         .filter(|line| !line.contains("DNSKEY"))
@@ -345,8 +367,7 @@ fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Pat
     );
 
     // A secondary with the current serial gets only the SOA. One with an older serial gets the full zone.
-    let serial = fixture.dig(&[ZONE, "SOA", "+short"]).text;
-    let serial = serial.split(' ').nth(2).unwrap().to_owned();
+    let serial = fixture.soa_serial();
     let transfer = |from: &str| {
         fixture
             .dig(&[ZONE, &format!("IXFR={from}"), "+noall", "+answer"])
@@ -356,6 +377,7 @@ fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Pat
     assert_eq!(count_soas(&transfer(&serial)), 1);
     let older = (serial.parse::<u32>().unwrap() - 1).to_string();
     let full_transfer = transfer(&older);
+    // A full transfer begins and ends with the SOA.
     assert!(
         count_soas(&full_transfer) == 2 && full_transfer.contains("NSEC"),
         "{full_transfer}"
@@ -398,17 +420,17 @@ impl Random {
                 (3, false) => format!("DNAME {target}"),
                 (4, _) => format!("MX 1 {target}\n{name} AAAA 2001:db8::1"),
                 (5, _) => format!("TXT \"{}\"", "t".repeat(250)),
-                _ => "A 192.0.2.1\n".to_owned() + &name + " A 192.0.2.2",
+                _ => format!("A 192.0.2.1\n{name} A 192.0.2.2"),
             };
             names.insert(name.to_lowercase(), format!("{name} {records}\n"));
         }
         // Nothing can be stored below a DNAME.
-        let redirected: Vec<String> = names
+        let dname_suffixes: Vec<String> = names
             .iter()
             .filter(|(_, line)| line.contains(" DNAME "))
             .map(|(name, _)| format!(".{name}"))
             .collect();
-        names.retain(|name, _| !redirected.iter().any(|owner| name.ends_with(owner)));
+        names.retain(|name, _| !dname_suffixes.iter().any(|suffix| name.ends_with(suffix)));
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n".to_owned() + &names.into_values().collect::<String>()
     }
 }
@@ -423,12 +445,14 @@ async fn random_zones_validate() {
     };
     let dnssec_status = fixture.sign(ZONE).await;
     let dir = tempfile::tempdir().unwrap();
-    let zones = test_env::size(4_u64, 200);
-    let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
-    for number in 0..zones {
+    let zone_count = test_env::size(4_u64, 200);
+    let mut verdict_counts: BTreeMap<String, usize> = BTreeMap::new();
+    for number in 0..zone_count {
         let mut random = Random(number + 1);
         let file = random.zone();
         fixture.import(ZONE, &file).await;
+
+        // Validate the answers to 150 random queries.
         let queries: Vec<(String, String)> = (0..150)
             .map(|_| {
                 let name = random.name(["a", "B", "d", "*"]);
@@ -448,15 +472,18 @@ async fn random_zones_validate() {
                 !verdict.starts_with("BAD"),
                 "zone {number}: {query:?} {verdict}\n{file}"
             );
-            *kinds.entry(verdict).or_default() += 1;
+            *verdict_counts.entry(verdict).or_default() += 1;
         }
+
+        // Validate the whole zone.
         let zone = fixture.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
         let verification =
             signed::verify_zone(&zone, dir.path(), &dnskeys(ZONE, &dnssec_status), system_time_s());
         assert_eq!(verification, Ok(()), "zone {number}:\n{zone}");
     }
-    println!("{zones} zones: {kinds:?}");
-    assert!(kinds.len() >= 7, "{kinds:?}");
+    println!("{zone_count} zones: {verdict_counts:?}");
+    // The random queries must have covered most kinds of proof.
+    assert!(verdict_counts.len() >= 7, "{verdict_counts:?}");
     fixture.server.stop().await;
 }
 
@@ -469,6 +496,7 @@ async fn a_chain_that_goes_through_one_dname_twice_validates() {
         return;
     };
     let ds = [ksk_ds(&fixture.sign(ZONE).await)];
+    // The chain is `a.old` -> `a.new` -> `b.old` -> `b.new`.
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nold DNAME new\na.new CNAME b.old\nb.new A 192.0.2.1\n";
     fixture.import(ZONE, file).await;
     let name = "a.old.hearth.internal.";
@@ -485,7 +513,9 @@ async fn a_chain_that_goes_through_one_dname_twice_validates() {
     fixture.server.stop().await;
 }
 
+/// Expects that [`ZONE`] is signed and that [`REVERSE_ZONE`] is not.
 async fn check_rejected_requests(fixture: &DnssecFixture) {
+    // A project's operator may neither sign nor unsign.
     for (method, path) in [
         ("POST", "/v1/zones/hearth.internal/dnssec"),
         ("DELETE", "/v1/zones/hearth.internal/dnssec?force=true"),
@@ -495,21 +525,24 @@ async fn check_rejected_requests(fixture: &DnssecFixture) {
             fixture.call_as(&fixture.operator_token, method, path, None).await;
         assert!(status == 403 || status == 404, "{status} {error}");
     }
+
+    // The administrator's requests are refused for other reasons.
     let path = "/v1/zones/hearth.internal/dnssec";
     let signed_again = fixture.call("POST", path, None).await;
     assert_eq!(signed_again.status, 409, "{}", signed_again.body);
+    // A project's built-in zone is part of the domain, and has no keys of its own.
     let project_zone = fixture
         .call("POST", "/v1/zones/p.hearth.internal/dnssec", None)
         .await;
     assert_eq!(project_zone.status, 400, "{}", project_zone.body);
     let unsigned_zone = fixture
-        .call("GET", &format!("/v1/zones/{REVERSE}/dnssec"), None)
+        .call("GET", &format!("/v1/zones/{REVERSE_ZONE}/dnssec"), None)
         .await;
     assert_eq!(unsigned_zone.status, 404, "{}", unsigned_zone.body);
-    let ds = fixture
+    let unknown_tag = fixture
         .call("PUT", &format!("{path}/ds"), Some(json!({"tag": 1})))
         .await;
-    assert_eq!(ds.status, 412, "{}", ds.body);
+    assert_eq!(unknown_tag.status, 412, "{}", unknown_tag.body);
     let record = json!({"name": "x.hearth.internal", "type": "NSEC", "data": "y. A"});
     let nsec_record = fixture
         .call("POST", "/v1/zones/hearth.internal/records", Some(record))
@@ -521,36 +554,37 @@ impl DnssecFixture {
     async fn dnssec_status(&self) -> Value {
         let Response {
             status,
-            body: signed_status,
+            body: dnssec_status,
         } = self.call("GET", "/v1/zones/hearth.internal/dnssec", None).await;
-        assert_eq!(status, 200, "{signed_status}");
-        signed_status
+        assert_eq!(status, 200, "{dnssec_status}");
+        dnssec_status
     }
 
-    /// Shifts the clock by `ahead_s`, and waits until the keys match `expected`: one `ROLE PHASE` per key,
-    /// oldest first.
+    /// Sets the server's clock `ahead_s` seconds ahead of the system clock, and waits until the keys match
+    /// `expected`: one `ROLE PHASE` per key, oldest first. Returns the DNSSEC status.
     async fn wait_for_keys_at(&self, ahead_s: i64, expected: &[&str]) -> Value {
         self.clock.set_offset(ahead_s);
         wait::until_async(&format!("the keys are {expected:?}"), WAIT_TIMEOUT, async || {
-            let signed_status = self.dnssec_status().await;
-            let keys = signed_status["keys"].as_array().unwrap();
+            let dnssec_status = self.dnssec_status().await;
+            let keys = dnssec_status["keys"].as_array().unwrap();
             let text = |key: &Value, field: &str| key[field].as_str().unwrap().to_owned();
-            let phases = keys
+            let phases: Vec<String> = keys
                 .iter()
-                .map(|key| text(key, "role") + " " + &text(key, "phase"));
-            let phases: Vec<String> = phases.collect();
-            wait::require(phases == expected, || format!("{phases:?}")).map(|()| signed_status)
+                .map(|key| format!("{} {}", text(key, "role"), text(key, "phase")))
+                .collect();
+            wait::require(phases == expected, || format!("{phases:?}")).map(|()| dnssec_status)
         })
         .await
     }
 
+    /// Tells the server that the parent zone now has the DS of the key `tag`. `None` means that it has no DS.
     async fn confirm_ds(&self, tag: Option<u64>) {
         let path = "/v1/zones/hearth.internal/dnssec/ds";
         let Response {
             status,
-            body: signed_status,
+            body: dnssec_status,
         } = self.call("PUT", path, Some(json!({"tag": tag}))).await;
-        assert_eq!(status, 200, "{signed_status}");
+        assert_eq!(status, 200, "{dnssec_status}");
     }
 
     /// Validates the zone with every validator at the server's shifted time, with `ds` as the parent zone's
@@ -572,17 +606,18 @@ impl DnssecFixture {
         );
         // delv always uses the system clock, so it runs only without a shift. The other validators take the
         // time as an argument.
-        let delv = [
+        let delv_cases = [
             ("www.hearth.internal", "; fully validated"),
             ("no.hearth.internal", "; negative response, fully validated"),
         ];
         if ahead_s == 0 {
-            for (question, expected) in delv {
+            for (question, expected) in delv_cases {
                 let output = signed::delv(self.server.dns, dir, ZONE, ds, &[question, "A"]);
                 assert!(output.contains(expected), "{output}");
             }
         }
         let zone = self.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
+        // The DNSKEY flags 257 mark a KSK.
         let keys: Vec<String> = zone
             .lines()
             .filter(|line| line.contains("DNSKEY\t257"))
@@ -598,20 +633,22 @@ impl DnssecFixture {
     }
 }
 
-fn tags(signed_status: &Value, role: &str) -> Vec<u64> {
-    let keys = signed_status["keys"].as_array().unwrap();
+fn key_tags(dnssec_status: &Value, role: &str) -> Vec<u64> {
+    let keys = dnssec_status["keys"].as_array().unwrap();
     keys.iter()
         .filter(|key| key["role"] == role)
         .map(|key| key["tag"].as_u64().unwrap())
         .collect()
 }
 
-fn ds_of(signed_status: &Value, tag: u64) -> String {
-    let keys = signed_status["keys"].as_array().unwrap();
+fn ds_of(dnssec_status: &Value, tag: u64) -> String {
+    let keys = dnssec_status["keys"].as_array().unwrap();
     let key = keys.iter().find(|key| key["tag"] == tag).unwrap();
     key["ds"].as_str().unwrap().to_lowercase()
 }
 
+/// Follows a zone from signing through a KSK and a ZSK rollover to unsigning. `ahead_s` is the shift of the
+/// server's clock. Each step passes one of the server's waiting times, plus a few hours for propagation.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_roll_and_every_step_validates() {
     if !signed::can_verify() {
@@ -625,7 +662,7 @@ async fn keys_roll_and_every_step_validates() {
         .import(ZONE, "$TTL 300\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n")
         .await;
     let dnssec_status = fixture.sign(ZONE).await;
-    let first_tag = tags(&dnssec_status, "ksk")[0];
+    let first_tag = key_tags(&dnssec_status, "ksk")[0];
     let mut ahead_s = 0;
     let old_ds = ds_of(&dnssec_status, first_tag);
 
@@ -638,7 +675,7 @@ async fn keys_roll_and_every_step_validates() {
     assert!(matches!(early.status, 400 | 409 | 412), "{early:?}");
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
 
-    // The KSK becomes ready, and its DS is confirmed.
+    // The KSK becomes ready after a day, when no resolver caches unsigned answers any more. Confirm its DS.
     ahead_s += DAY + 2 * HOUR;
     let ready = fixture
         .wait_for_keys_at(ahead_s, &["ksk ready", "zsk active"])
@@ -658,7 +695,7 @@ async fn keys_roll_and_every_step_validates() {
 
 /// Replaces the KSK, starting at the clock shift `ahead_s`. Returns the new DS.
 async fn roll_ksk(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, old_ds: &str) -> String {
-    // Both KSKs sign the DNSKEY set until the old DS has expired from all caches.
+    // Start the rollover. A second one cannot start while the first is running.
     let path = "/v1/zones/hearth.internal/dnssec/rolls";
     let Response {
         status,
@@ -670,9 +707,11 @@ async fn roll_ksk(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, old_ds:
         status == 400 || status == 409 || status == 412,
         "{status} {again}"
     );
-    let second_tag = *tags(&rolling, "ksk").last().unwrap();
+    let second_tag = *key_tags(&rolling, "ksk").last().unwrap();
     let new_ds = ds_of(&rolling, second_tag);
     fixture.assert_validates(dir, ahead_s, old_ds);
+
+    // The new KSK becomes ready. Both KSKs sign the DNSKEY set, so the zone validates with either DS.
     ahead_s += 3 * HOUR;
     let ready = fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"])
@@ -692,6 +731,8 @@ async fn roll_ksk(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, old_ds:
         .await;
     fixture.assert_validates(dir, ahead_s, old_ds);
     fixture.assert_validates(dir, ahead_s, &new_ds);
+
+    // The old KSK is removed after two days, when its DS has expired from all caches.
     ahead_s += 2 * DAY + 2 * HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["zsk active", "ksk active"])
@@ -702,16 +743,21 @@ async fn roll_ksk(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, old_ds:
 
 /// Advances the clock through the automatic ZSK rollover. Returns the final clock shift.
 async fn roll_zsk(fixture: &DnssecFixture, dir: &Path, ds: &str) -> i64 {
+    // A ZSK lives for 90 days from the signing of the zone. Then its successor is published.
     let mut ahead_s = 90 * DAY + HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["zsk active", "ksk active", "zsk published"])
         .await;
     fixture.assert_validates(dir, ahead_s, ds);
+
+    // The successor takes over when resolvers have had time to fetch the new DNSKEY set.
     ahead_s += 3 * HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["zsk retired", "ksk active", "zsk active"])
         .await;
     fixture.assert_validates(dir, ahead_s, ds);
+
+    // The old ZSK is removed when its last signatures have expired.
     ahead_s += 8 * DAY + 2 * HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active"])
@@ -727,18 +773,19 @@ async fn unsign_zone(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, ds: 
         .await
         .status;
     assert_eq!(status, 204);
-    let leaving = fixture
+    let unsigning_status = fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active"])
         .await;
-    assert_eq!(leaving["leaving"], true);
+    assert_eq!(unsigning_status["leaving"], true);
 
     // This CDS asks the parent to delete its DS (RFC 8078, 4).
     assert_eq!(fixture.cds(), ["0 0 0 00"]);
     fixture.assert_validates(dir, ahead_s, ds);
+
+    // Two days after the parent has removed the DS, the zone is served unsigned.
     let no_ds_at_parent = None;
     fixture.confirm_ds(no_ds_at_parent).await;
-    let serial = fixture.dig(&[ZONE, "SOA", "+short"]).text;
-    let ixfr_query = format!("IXFR={}", serial.split(' ').nth(2).unwrap());
+    let ixfr_query = format!("IXFR={}", fixture.soa_serial());
     ahead_s += 2 * DAY + 2 * HOUR;
     fixture.clock.set_offset(ahead_s);
     let unsigned = dig_until(
@@ -785,13 +832,14 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
     fixture.clock.set_offset(0);
     assert_signing(&fixture, Signing::Works);
 
-    // Start servers with a wrong seal key and with none. They load the keys from Chainfire and from their
-    // saved state.
-    let mut other = config(&fixture.cluster, WRONG_SEAL_KEY);
-    for seal_key_file in [other.flashdns.seal_key_file.clone(), None] {
-        other.flashdns.seal_key_file = seal_key_file;
-        let (server, clock) = serve(&fixture.cluster, &other, None).await;
-        std::mem::replace(&mut fixture.server, server).stop().await;
+    // Replace the server with one that has a wrong seal key, and then with one that has none. Neither can
+    // decrypt the zone's keys, whether these come from Chainfire or from the saved state.
+    let mut bad_config = config(&fixture.cluster, WRONG_SEAL_KEY);
+    for seal_key_file in [bad_config.flashdns.seal_key_file.clone(), None] {
+        bad_config.flashdns.seal_key_file = seal_key_file;
+        let (server, clock) = serve(&fixture.cluster, &bad_config, None).await;
+        let previous_server = std::mem::replace(&mut fixture.server, server);
+        previous_server.stop().await;
         fixture.clock = clock;
         wait_for_status(&fixture, "SERVFAIL").await;
         assert_signing(&fixture, Signing::Fails);
@@ -802,17 +850,19 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
         assert_eq!(unsignable, 1);
     }
 
-    // Corrupt the zone's DNSSEC entry.
+    // Corrupt the zone's DNSSEC entry: invalid JSON, an unknown format, and an entry without keys.
     let key = "/flashdns/v1/dnssec/hearth.internal.";
     for value in ["{", r#"{"version":3}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
         fixture.cluster.store.put(key, value).await.unwrap();
         assert_signing(&fixture, Signing::Fails);
     }
-    let good = config(&fixture.cluster, SEAL_KEY);
-    let (server, _) = serve(&fixture.cluster, &good, None).await;
-    std::mem::replace(&mut fixture.server, server).stop().await;
 
-    // The server may start from saved state that predates the corruption.
+    // With the corrupt entry, even a server with the right seal key fails. It may start from saved state that
+    // predates the corruption, so wait until it has caught up.
+    let good_config = config(&fixture.cluster, SEAL_KEY);
+    let (server, _) = serve(&fixture.cluster, &good_config, None).await;
+    let previous_server = std::mem::replace(&mut fixture.server, server);
+    previous_server.stop().await;
     wait_for_status(&fixture, "SERVFAIL").await;
     assert_signing(&fixture, Signing::Fails);
 
@@ -831,6 +881,7 @@ enum Signing {
 /// Checks that everything that needs a signature is either signed or fails, as `expected` says.
 fn assert_signing(fixture: &DnssecFixture, expected: Signing) {
     let can_sign = expected == Signing::Works;
+    // An answer, a denial and a referral.
     let query_names = ["www", "no", "a.sub"].map(|name| format!("{name}.hearth.internal"));
     for name in &query_names {
         let answer = fixture.dig(&[name, "A", "+dnssec"]);
@@ -847,11 +898,12 @@ fn assert_signing(fixture: &DnssecFixture, expected: Signing) {
         let answer = fixture.dig(&[ZONE, rtype]);
         assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
     }
+    // A query that does not request signatures is answered either way.
     assert_eq!(fixture.dig(&["www.hearth.internal", "A"]).answer.len(), 1);
     let transfer = fixture.dig(&[ZONE, "AXFR"]).text;
     assert_eq!(transfer.contains("Transfer failed"), !can_sign, "{transfer}");
     // Other zones are not affected.
-    let other = fixture.dig(&[REVERSE, "SOA", "+dnssec"]);
+    let other = fixture.dig(&[REVERSE_ZONE, "SOA", "+dnssec"]);
     assert_eq!(other.status, "NOERROR");
     assert_eq!(other.answer.len(), 1);
 }

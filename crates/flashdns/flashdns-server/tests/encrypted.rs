@@ -74,6 +74,7 @@ async fn over_tls_and_https_answers_are_the_same() {
     let Some(fixture) = EncryptedFixture::new().await else {
         return;
     };
+    // The record is `NAME TTL CLASS SOA PRIMARY MAILBOX SERIAL ...`.
     let soa = fixture.server.dig(&["hearth.internal", "SOA"]).answer[0].clone();
     let serial = soa.split(' ').nth(6).unwrap().to_owned();
     for (address, transport_args) in [
@@ -96,7 +97,7 @@ async fn over_tls_and_https_answers_are_the_same() {
         assert!(output.contains("status: REFUSED"), "{transport_args:?}: {output}");
     }
 
-    // Several queries on one connection, then zone transfers.
+    // Two queries share one connection.
     let output = fixture.kdig(
         fixture.dot,
         &[
@@ -109,10 +110,14 @@ async fn over_tls_and_https_answers_are_the_same() {
         ],
     );
     assert_eq!(output.matches("status: NOERROR").count(), 2, "{output}");
+
+    // A zone transfer works over TLS, where it begins and ends with the SOA. It is refused over HTTPS.
     let output = fixture.kdig(fixture.dot, &["+tls", "hearth.internal", "AXFR"]);
     assert_eq!(output.matches("\tSOA\t").count(), 2, "{output}");
     let output = fixture.kdig(fixture.doh, &["+https", "hearth.internal", "IXFR=1"]);
     assert!(output.contains("REFUSED"), "{output}");
+
+    // kdig ran five times over TLS: for three single queries, the shared connection, and the transfer.
     let sessions = fixture
         .server
         .metric(&fixture.cluster.pki, "flashdns_tls_sessions_total")
@@ -142,8 +147,10 @@ fn check_dot_requires_a_handshake(fixture: &EncryptedFixture) {
         let mut received = Vec::new();
         // The server may send a TLS alert, reset the connection or close it, but must not send a DNS reply.
         let _ = stream.read_to_end(&mut received);
+        // A TLS alert is shorter than any DNS reply with a question.
         assert!(received.len() < 16, "{received:?}");
     }
+    // The server must not keep both connections open until the reads time out.
     assert!(started.elapsed() < common::WAIT_TIMEOUT + Duration::from_secs(5));
 }
 
@@ -163,7 +170,7 @@ async fn check_doh_statuses(fixture: &EncryptedFixture) {
             .send()
     };
 
-    // A valid DoH response may be cached for its TTL.
+    // A valid DoH response may be cached for its TTL: 3600 seconds for the SOA, and 5 for a negative answer.
     let query = wire::query(0, "hearth.internal", Rtype::SOA);
     let good = post(query.clone()).await.unwrap();
     assert_eq!(good.status().as_u16(), 200);
@@ -172,6 +179,7 @@ async fn check_doh_statuses(fixture: &EncryptedFixture) {
     let missing = post(wire::query(0, "no.hearth.internal", Rtype::A));
     assert_eq!(missing.await.unwrap().headers()["cache-control"], "max-age=5");
 
+    // Malformed requests.
     let shorter_than_header = vec![0; 11];
     let with_response_flag = vec![0x80; 40];
     let oversized = vec![0; 5000];
@@ -189,7 +197,8 @@ async fn check_doh_statuses(fixture: &EncryptedFixture) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn custom_certificate_is_served_and_reloaded_after_renewal() {
-    // Write the chain and the key into one file, with Windows line endings.
+    // Writes a certificate from `issuer` and its key into one file, with Windows line endings. Returns the
+    // path.
     let install = |cluster: &TestCluster, issuer: &common::Pki| {
         let files = issuer.issue("dns");
         let pem = [files.cert, files.key]
@@ -199,6 +208,8 @@ async fn custom_certificate_is_served_and_reloaded_after_renewal() {
         std::fs::write(&path, pem.replace('\n', "\r\n")).unwrap();
         path
     };
+
+    // Start with a certificate that kdig does not trust.
     let untrusted_pki = common::Pki::new("hearth.internal");
     let Some(fixture) = EncryptedFixture::with_config(|cluster, config| {
         config.tls_certificate = Some(install(cluster, &untrusted_pki))
@@ -207,19 +218,25 @@ async fn custom_certificate_is_served_and_reloaded_after_renewal() {
     else {
         return;
     };
-    let verified = || {
+    let accepted_over_tls_and_https = || {
         [(fixture.dot, "+tls"), (fixture.doh, "+https")].map(|(address, flag)| {
             fixture
                 .kdig(address, &[flag, "hearth.internal", "SOA"])
                 .contains("status: NOERROR")
         })
     };
-    assert_eq!(verified(), [false; 2], "kdig trusts only the cluster's CA");
+    assert_eq!(
+        accepted_over_tls_and_https(),
+        [false; 2],
+        "kdig trusts only the cluster's CA"
+    );
+
+    // Replace the file with a trusted certificate. The server loads it without a restart.
     install(&fixture.cluster, &fixture.cluster.pki);
     wait::until_async(
         "the renewed certificate is served",
         common::WAIT_TIMEOUT,
-        async || verified() == [true; 2],
+        async || accepted_over_tls_and_https() == [true; 2],
     )
     .await;
 

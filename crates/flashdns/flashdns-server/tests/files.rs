@@ -8,9 +8,10 @@ use flashdns_core::zonefile::{self, ZoneFile};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
+/// The built-in zone of the project `p`. The server manages its SOA and NS records.
 const PROJECT_ZONE: &str = "p.hearth.internal.";
 
-/// A project's zone with every record type that has a presentation format.
+/// A project's zone with every record type that has a presentation format. It has 12 names besides the apex.
 const ALL_TYPES: &str = r#"$ORIGIN p.hearth.internal.
 $TTL 300
 @ SOA ns.hearth.internal. hostmaster.hearth.internal. 7 3600 600 604800 5
@@ -107,7 +108,7 @@ impl ZoneFileFixture {
     }
 }
 
-/// The numbers in an import report.
+/// The numbers in an import report. The first four count names, not records.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Counts {
     added: u64,
@@ -116,6 +117,7 @@ struct Counts {
     unchanged: u64,
     /// The apex SOA and NS sets that were skipped because the server manages them.
     passed_over: u64,
+    /// The number of Chainfire transactions that wrote the import.
     transactions: u64,
 }
 
@@ -136,12 +138,10 @@ fn without_serial(file: &str) -> String {
     let lines = file.lines().map(|line| match line.split_once(" IN SOA ") {
         Some((head, data)) => {
             let words: Vec<&str> = data.split(' ').collect();
-            format!(
-                "{head} IN SOA {} {} SERIAL {}",
-                words[0],
-                words[1],
-                words[3..].join(" ")
-            )
+            let primary = words[0];
+            let mailbox = words[1];
+            let timers = words[3..].join(" ");
+            format!("{head} IN SOA {primary} {mailbox} SERIAL {timers}")
         }
         None => line.to_owned(),
     });
@@ -248,6 +248,8 @@ async fn check_export_restores_the_zone(fixture: &ZoneFileFixture, original: &st
         without_serial(&fixture.export(PROJECT_ZONE).await),
         without_serial(original)
     );
+
+    // An edited export is also imported exactly.
     let changed = original
         .replace("192.0.2.3", "192.0.2.33")
         .replace("mail.", "post.");
@@ -258,8 +260,10 @@ async fn check_export_restores_the_zone(fixture: &ZoneFileFixture, original: &st
     );
 }
 
-/// In the cluster's own zones, an import can replace the SOA, the NS and the name server's address.
+/// In the cluster's own zones, an import can replace the SOA, the NS and the name server's address. Expects
+/// that the project's zone has the records of [`ALL_TYPES`].
 async fn check_import_into_cluster_zones(fixture: &ZoneFileFixture) {
+    // This file adds `www`, and changes the apex and `ns`.
     let domain =
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n@ NS elsewhere.test.\n@ TXT top\nns A 203.0.113.1\nwww A 192.0.2.9\n";
     assert_eq!(
@@ -277,10 +281,13 @@ async fn check_import_into_cluster_zones(fixture: &ZoneFileFixture) {
         "{exported}"
     );
     check_with_external_tools("hearth.internal.", &exported);
+
+    // The project's zone lies within the domain, but the import has not touched it.
     assert_eq!(
         fixture.server.dig(&["www.p.hearth.internal", "A"]).answer.len(),
         2
     );
+
     let reverse = "$TTL 60\n@ SOA x y 1 2 3 4 5\n9.9 PTR www.hearth.internal.\n";
     fixture.import_ok("77.10.in-addr.arpa.", reverse).await;
     check_with_external_tools(
@@ -352,6 +359,7 @@ async fn bad_input_changes_nothing_and_reports_its_position() {
     let Response { status, body: text } = fixture.import(PROJECT_ZONE, *b"\xff\xfea\0\n\0\0\xd8").await;
     assert!(status == 400 && text.contains("line 2"), "{status} {text}");
 
+    // More names than a built-in zone may have.
     let mut oversized = soa.to_owned();
     for name in 0..10_003 {
         writeln!(oversized, "n{name} 1 A 192.0.2.1").unwrap();
@@ -371,6 +379,8 @@ async fn large_import_reports_its_transaction_count() {
     for name in 0..1000 {
         writeln!(file, "n{name} A 192.0.2.{}", name % 250).unwrap();
     }
+
+    // A dry run reports the counts, but leaves the zone empty.
     let path = format!("/v1/zones/{PROJECT_ZONE}/file?dry_run=true");
     let body = Some(("text/dns", file.clone().into_bytes()));
     let Response { status, body: text } = fixture
@@ -395,11 +405,14 @@ async fn large_import_reports_its_transaction_count() {
         }
     );
     assert_eq!(dry["dry_run"], Value::Bool(true));
+    // The export of an empty zone has `$ORIGIN`, the SOA and the NS.
     let empty_zone_lines = 3;
     assert_eq!(
         fixture.export(PROJECT_ZONE).await.lines().count(),
         empty_zone_lines
     );
+
+    // The real import reports the same counts. Repeating it writes nothing.
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
         Counts {
@@ -426,15 +439,15 @@ async fn large_import_reports_its_transaction_count() {
 }
 
 /// Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
-/// repeated. They are never mixed.
+/// repeated. They are never mixed. `file` must have 1000 addresses in `192.0.2.0/24`.
 async fn check_concurrent_imports(fixture: &ZoneFileFixture, file: &str) {
     let nets = ["198.51.100.", "203.0.113."];
     let files = nets.map(|net| file.replace("192.0.2.", net));
-    let (a, b) = tokio::join!(
+    let (first, second) = tokio::join!(
         fixture.import(PROJECT_ZONE, files[0].clone()),
         fixture.import(PROJECT_ZONE, files[1].clone())
     );
-    for (Response { status, body: text }, file) in [&a, &b].into_iter().zip(&files) {
+    for (Response { status, body: text }, file) in [&first, &second].into_iter().zip(&files) {
         assert!(*status == 200 || *status == 409, "{status} {text}");
         if *status == 409 {
             fixture.import_ok(PROJECT_ZONE, file).await;
@@ -450,8 +463,12 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     let Some(fixture) = ZoneFileFixture::new().await else {
         return;
     };
+    // The file has an SOA and an NS, and includes `hosts`, which generates `h1.lab` and `h2.lab`. Three
+    // records cannot be imported: `glue.test.` (line 5), the NSEC (line 6), and the WINS record (line 2 of
+    // `hosts`).
     let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
     let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
+
     // Without `create`, the zone must exist.
     assert_eq!(
         fixture
@@ -461,7 +478,8 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
         404
     );
 
-    // A dry run shows the new records, but creates no zone.
+    // An operator may not create zones. An administrator's dry run shows the four new records, but creates no
+    // zone.
     request["create"] = json!(true);
     request["dry_run"] = json!(true);
     assert_eq!(
@@ -493,8 +511,11 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
         }
     );
     assert_eq!(report["created"], json!(true));
-    let skipped = report["skipped"].as_array().unwrap().iter();
-    let skipped = Vec::from_iter(skipped.map(|note| json!([note["file"], note["lines"]])));
+    let skipped_notes = report["skipped"].as_array().unwrap();
+    let skipped: Vec<Value> = skipped_notes
+        .iter()
+        .map(|note| json!([note["file"], note["lines"]]))
+        .collect();
     // The NSEC record, the name outside the zone, and the WINS record. `null` is the main file.
     assert_eq!(json!(skipped), json!([[null, [6]], [null, [5]], ["hosts", [2]]]));
     assert_eq!(
@@ -508,6 +529,8 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
             .text
             .contains(" 2026122501 ")
     );
+
+    // Now that the zone exists, the operator may import into it.
     assert_eq!(
         counts(&fixture.post_import(&fixture.operator_token, request).await.body),
         Counts {
@@ -520,8 +543,10 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     fixture.server.stop().await;
 }
 
-/// Without an SOA, a file may change and add records but not delete RRsets.
+/// Without an SOA, a file may change and add records but not delete RRsets. Expects that `example.com` has
+/// the addresses of `h1.lab` and `h2.lab`.
 async fn check_incomplete_files(fixture: &ZoneFileFixture) {
+    // This file would delete `h2.lab`.
     let fragment = "h1.lab 60 A 192.0.2.7\n";
     assert_eq!(
         fixture
@@ -530,6 +555,8 @@ async fn check_incomplete_files(fixture: &ZoneFileFixture) {
             .status,
         400
     );
+
+    // With both names, it only changes one address.
     let all_rrsets = json!({"file": format!("{fragment}h2.lab A 192.0.2.2\n"), "dry_run": true});
     let diff = [
         "-h1.lab.example.com. 60 IN A 192.0.2.1",
@@ -539,6 +566,8 @@ async fn check_incomplete_files(fixture: &ZoneFileFixture) {
         fixture.post_import(&fixture.root_token, all_rrsets).await.body["diff"],
         json!(diff)
     );
+
+    // A file without any record of the zone is refused.
     for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
         assert_eq!(
             fixture
@@ -548,6 +577,8 @@ async fn check_incomplete_files(fixture: &ZoneFileFixture) {
             400
         );
     }
+
+    // A file with only an SOA is accepted, and the zone keeps its NS record.
     fixture
         .import_ok("example.com", "@ 60 SOA ns h 1 2 3 4 5\n")
         .await;
@@ -562,8 +593,9 @@ async fn check_incomplete_files(fixture: &ZoneFileFixture) {
 async fn check_samples_round_trip(fixture: &ZoneFileFixture) {
     let apex = "example.com".parse().unwrap();
     let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../flashdns-core/tests/zonefiles");
-    let files = ["bind", "other"].map(|kind| std::fs::read_dir(format!("{samples}/{kind}")).unwrap());
-    for path in files.into_iter().flatten().map(|entry| entry.unwrap().path()) {
+    let dirs = ["bind", "other"].map(|kind| std::fs::read_dir(format!("{samples}/{kind}")).unwrap());
+    for entry in dirs.into_iter().flatten() {
+        let path = entry.unwrap().path();
         let bytes = std::fs::read(&path).unwrap();
         let text = zonefile::decode(&bytes).unwrap();
         if path.extension().unwrap() != "zone" || text.contains("$INCLUDE") {
@@ -571,6 +603,8 @@ async fn check_samples_round_trip(fixture: &ZoneFileFixture) {
         }
         let Response { status, body: reply } = fixture.import("example.com", bytes).await;
         assert_eq!(status, 200, "{path:?}: {reply}");
+
+        // The import drops the records that a DNSSEC signer generates.
         let parsed = ZoneFile::read(&text, &apex).unwrap();
         let mut names = parsed.names().clone();
         for (name, sets) in &mut names {

@@ -1,4 +1,7 @@
-//! Tests of forwarding and caching guests' queries for external names.
+//! Tests of forwarding and caching the queries of guests (VMs) for external names.
+//!
+//! The upstream is NSD, Knot or BIND. Only 127.0.0.1 may use forwarding, so a query from 127.0.0.2
+//! (`dig -b 127.0.0.2`) stands for any other client.
 
 use flashdns_core::Rtype;
 
@@ -22,13 +25,17 @@ async fn external_names_are_forwarded_and_cached() {
     };
     let Some(cluster) = TestCluster::new() else { return };
     cluster.wait_until_ready().await;
+
+    // Start the upstream. The helper sets it up as a primary, so it needs a secondary's address and a TSIG
+    // key, although this test transfers nothing.
     let dir = tempfile::tempdir().unwrap();
-    let address = secondaries::free_address();
+    let flashdns_address = secondaries::free_address();
     let secret = "c29tZSBzZWNyZXQgdGhhdCB0d28gcGFydGllcyBrbm93";
-    let upstream = Primary::start(kind, dir.path(), address, "k.example.", secret);
+    let upstream = Primary::start(kind, dir.path(), flashdns_address, "k.example.", secret);
     let [zone, _] = zones(kind);
+
     let mut config = cluster.config(cluster.data.path().to_owned());
-    config.flashdns.listen_dns = vec![address];
+    config.flashdns.listen_dns = vec![flashdns_address];
     config.flashdns.forward = ForwardConfig {
         networks: vec!["127.0.0.1/32".to_owned()],
         // Nothing listens on port 1, so the default upstream and the zone's first upstream both fail.
@@ -49,8 +56,8 @@ async fn external_names_are_forwarded_and_cached() {
 
     // Cached answers are still served after the upstream has stopped.
     drop(upstream);
-    for args in [[&*www, "A", "+notcp"], [&*www, "A", "+tcp"]] {
-        assert_eq!(server.dig(&args).answer.len(), 1);
+    for transport in ["+notcp", "+tcp"] {
+        assert_eq!(server.dig(&[www.as_str(), "A", transport]).answer.len(), 1);
     }
     let cached = "flashdns_forwarded_total{outcome=\"cached\"}";
     assert!(server.metric(&cluster.pki, cached).await >= 2);
@@ -62,7 +69,9 @@ async fn check_forwarded_answers(server: &RunningServer, zone: &str, www: &str) 
     let response = dig_until(server.dns, &[www, "A"], |answer| answer.status == "NOERROR").await;
     assert_eq!(response.flags, "qr rd ra", "{}", response.text);
     assert_eq!(response.answer.len(), 1, "{}", response.text);
-    // An answer that is too long for a datagram uses TCP, both from the upstream and to the client.
+
+    // The upstream's `long` has 1500 bytes of text. That is too long for a datagram, so both the server and
+    // the client must use TCP. `+ignore` stops dig from retrying over TCP.
     let long = format!("long.{zone}");
     let truncated = server.dig(&[&long, "TXT", "+ignore"]);
     assert!(
@@ -72,6 +81,8 @@ async fn check_forwarded_answers(server: &RunningServer, zone: &str, www: &str) 
     );
     let complete = server.dig(&[&long, "TXT"]);
     assert!(complete.answer[0].len() > 1400, "{}", complete.text);
+
+    // A negative answer is passed on with its SOA.
     let negative = server.dig(&[&format!("none.{zone}"), "A"]);
     assert_eq!(negative.status, "NXDOMAIN", "{}", negative.text);
     assert_eq!(negative.authority.len(), 1, "{}", negative.text);
@@ -101,6 +112,7 @@ async fn check_cname_to_external_name(cluster: &TestCluster, server: &RunningSer
         .put(key, stored_record(Rtype::CNAME, www))
         .await
         .unwrap();
+    // The answer has the CNAME and the external address.
     for transport in ["+notcp", "+tcp"] {
         dig_until(server.dns, &["alias.hearth.internal", "A", transport], |answer| {
             answer.answer.len() == 2 && answer.flags == "qr rd ra"
@@ -109,8 +121,8 @@ async fn check_cname_to_external_name(cluster: &TestCluster, server: &RunningSer
     }
 }
 
+/// An ALIAS to an external name is answered authoritatively, for all clients.
 async fn check_alias_to_external_name(cluster: &TestCluster, server: &RunningServer, www: &str) {
-    // An ALIAS to an external name is answered authoritatively, for all clients.
     let value = stored_record(Rtype::ALIAS, www);
     let key = "/flashdns/v1/zones/hearth.internal./names/hearth.internal.";
     cluster.store.put(key, value).await.unwrap();
@@ -125,6 +137,8 @@ async fn check_alias_to_external_name(cluster: &TestCluster, server: &RunningSer
         "127.0.0.2",
     ];
     dig_until(server.dns, &args, |answer| answer.flags.contains("tc")).await;
+
+    // Both clients get the target's address, over both transports.
     for [transport, source] in [
         ["+notcp", "127.0.0.1"],
         ["+tcp", "127.0.0.1"],
@@ -139,6 +153,8 @@ async fn check_alias_to_external_name(cluster: &TestCluster, server: &RunningSer
             response.text
         );
     }
+
+    // The target has no IPv6 address, so neither has the ALIAS.
     let negative = server.dig(&["hearth.internal", "AAAA"]);
     assert_eq!(negative.status, "NOERROR", "{}", negative.text);
     assert_eq!(negative.authority.len(), 1, "{}", negative.text);

@@ -1,5 +1,8 @@
 //! Tests of guest queries as nodes relay them: which names each guest sees, and that one guest cannot starve
 //! the others. A dnstap listener records the traffic.
+//!
+//! A *guest* is a tenant's VM. Its host, a *node*, relays each query with a header that names the guest's
+//! project and network.
 
 use std::{
     io::{Read, Write},
@@ -69,6 +72,7 @@ impl RelayNode {
         let guest_query = build_query(name, rtype, QUERY_ID);
         self.send(origin, &guest_query);
         let mut reply = vec![0; 4096];
+        // Skip the late replies to a flood.
         let length = loop {
             let length = self.udp.recv(&mut reply).unwrap();
             if reply[..2] == QUERY_ID {
@@ -104,24 +108,27 @@ fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
     let socket = dir.join("tap.sock");
     let file = dir.join("tap");
     let listener = UnixListener::bind(&socket).unwrap();
-    let body = move || {
+    let capture = move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut read_control_frame = || {
-            // A control frame starts with four zero bytes, its length, and its type, of four bytes each.
+            // A control frame starts with three fields of four bytes: zero, the length of the rest, and the
+            // type. The length is small enough to fit into its last byte.
             let mut head = [0; 8];
             stream.read_exact(&mut head).unwrap();
-            let mut body = vec![0; usize::from(head[7])];
-            stream.read_exact(&mut body).unwrap();
-            [&head[..], &body].concat()
+            let mut rest = vec![0; usize::from(head[7])];
+            stream.read_exact(&mut rest).unwrap();
+            [&head[..], &rest].concat()
         };
         // Answer the READY frame with ACCEPT, which differs only in its type.
-        let mut accept = read_control_frame();
         const READY: u32 = 4;
         const ACCEPT: u32 = 1;
+        let mut accept = read_control_frame();
         let frame_type = &mut accept[8..12];
         assert_eq!(*frame_type, READY.to_be_bytes());
         frame_type.copy_from_slice(&ACCEPT.to_be_bytes());
         stream.write_all(&accept).unwrap();
+
+        // Everything that follows is a valid dnstap file.
         let mut captured = Vec::new();
         stream.read_to_end(&mut captured).unwrap();
         std::fs::write(&file, captured).unwrap();
@@ -133,7 +140,7 @@ fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
         );
         String::from_utf8(output.stdout).unwrap()
     };
-    (socket, std::thread::spawn(body))
+    (socket, std::thread::spawn(capture))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,8 +175,11 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
     let default_guest = guest("default", NO_PRIVATE_NETWORK, [10, 77, 0, 5]);
     let shop_guest = guest("shop", NO_PRIVATE_NETWORK, [10, 77, 0, 6]);
     check_visible_names(&node, &default_guest, &shop_guest);
+    // A client that is no guest does not see the names of a private network either.
     assert_eq!(server.dig(&["db.shop.hearth.internal", "A"]).status, "NXDOMAIN");
+
     check_flood_does_not_delay_others(&node, &default_guest, &shop_guest);
+    // The server has dropped most of the flood's 3000 queries.
     let dropped = "flashdns_forwarded_total{outcome=\"dropped\"}";
     assert!(server.metric(&cluster.pki, dropped).await >= 2500);
 
@@ -259,6 +269,8 @@ fn check_flood_does_not_delay_others(node: &RelayNode, default_guest: &Origin, s
         let reply = node.query(shop_guest, "web.shop.hearth.internal", Rtype::A);
         assert_eq!(wire::rcode(&reply), NOERROR);
     }
+
+    // The other guest's query is still forwarded at once, and gets the default upstream's failure.
     let started = Instant::now();
     let reply = node.query(shop_guest, "other.example", Rtype::A);
     assert_eq!(wire::rcode(&reply), SERVFAIL);

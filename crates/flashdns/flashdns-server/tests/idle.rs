@@ -28,6 +28,7 @@ async fn child() {
     };
     let config: Config = hearth_service::config::load(path.as_ref()).unwrap();
     let server = Server::bind(&config).await.unwrap();
+    // The test harness has printed the test's name without a line break, so start a new line.
     println!("\nlistening {}", server.dns_addresses()[0]);
     let tasks = Tasks::new();
     server.start(&tasks, None);
@@ -43,33 +44,31 @@ impl Drop for ServerProcess {
     }
 }
 
+/// Returns the number that follows `field` in the text of a `status` file of `/proc`.
+fn status_number(status: &str, field: &str) -> u64 {
+    let line = status.lines().find(|line| line.starts_with(field)).unwrap();
+    line.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
 impl ServerProcess {
     fn memory_kib(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse().unwrap()
+        status_number(&status, "RssAnon:")
     }
 
     /// Returns each thread's name and number of voluntary context switches. The key is the thread ID, because
     /// threads of the blocking pool start and exit during the test.
     fn context_switches(&self) -> BTreeMap<OsString, (String, u64)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.0.id())).unwrap();
-        let read = |task: fs::DirEntry| {
-            let name = fs::read_to_string(task.path().join("comm"))
-                .unwrap()
-                .trim()
-                .to_owned();
+        let mut threads = BTreeMap::new();
+        for task in tasks {
+            let task = task.unwrap();
+            let name = fs::read_to_string(task.path().join("comm")).unwrap();
             let status = fs::read_to_string(task.path().join("status")).unwrap();
-            let line = status
-                .lines()
-                .find(|line| line.starts_with("voluntary_ctxt_switches"))
-                .unwrap();
-            (
-                task.file_name(),
-                (name, line.split_whitespace().nth(1).unwrap().parse().unwrap()),
-            )
-        };
-        tasks.map(|task| read(task.unwrap())).collect()
+            let switches = status_number(&status, "voluntary_ctxt_switches");
+            threads.insert(task.file_name(), (name.trim().to_owned(), switches));
+        }
+        threads
     }
 }
 
@@ -120,10 +119,10 @@ async fn an_idle_server_is_small_and_sleeps() {
 
     println!("idle: {memory} KiB private; wake-ups in {MEASUREMENT_WINDOW:?}: {wakeups:?}");
     assert!(memory < MAX_MEMORY_KIB, "{memory} KiB");
-    let total_wakeups: u64 = wakeups.iter().map(|(_, count)| count).sum();
 
-    // The policy watch checks its freshness once a second. The timer, the request and the reply each cause a
-    // wake-up.
+    // The only periodic work is the watch of the access policy, which checks its freshness once a second. Its
+    // timer, request and reply each cause a wake-up. The limit of eight per second leaves a margin.
+    let total_wakeups: u64 = wakeups.iter().map(|(_, count)| count).sum();
     assert!(total_wakeups <= 8 * MEASUREMENT_WINDOW.as_secs(), "{wakeups:?}");
     for (name, count) in &wakeups {
         assert!(

@@ -17,6 +17,7 @@ use plasmavmc_dns::names::PublishedName;
 use serde_json::{Value, json};
 use test_env::wait;
 
+/// The built-in zone of the project `p`.
 const ZONE: &str = "p.hearth.internal.";
 const SERVER_PATH: &str = "/api/v1/servers/localhost";
 
@@ -63,19 +64,20 @@ impl Drop for Daemon {
     }
 }
 
+/// A server with the project `p`, and an API key for each kind of user. The operator and the viewer have
+/// their roles in `p`.
 struct PowerDnsFixture {
     cluster: TestCluster,
     server: RunningServer,
-    /// API key of the project's operator.
     operator_key: String,
     viewer_key: String,
-    /// API key of the project's administrator.
-    owner_key: String,
-    /// API key of the cluster's administrator.
-    admin_key: String,
-    owner_token: String,
+    project_admin_key: String,
+    cluster_admin_key: String,
+    /// A bearer token, for creating more keys.
+    project_admin_token: String,
 }
 
+/// Creates a TSIG key, and returns it as `NAME:SECRET`. In that form it is also a key for the PowerDNS API.
 async fn create_key(cluster: &TestCluster, server: &RunningServer, token: &str, request: Value) -> String {
     let name = request["name"].as_str().unwrap().to_owned();
     let Response { status, body: text } = server
@@ -99,8 +101,8 @@ impl PowerDnsFixture {
         };
         let operator_token = token("operator", Role::Operator, project_node);
         let viewer_token = token("viewer", Role::Viewer, project_node);
-        let owner_token = token("owner", Role::Admin, project_node);
-        let admin_token = token("root", Role::Admin, Node::Root);
+        let project_admin_token = token("owner", Role::Admin, project_node);
+        let cluster_admin_token = token("root", Role::Admin, Node::Root);
         let mut config = cluster.config(cluster.data.path().to_owned());
         let seal_key_path = cluster.pki.dir.path().join("seal.key");
         std::fs::write(&seal_key_path, [7; 32]).unwrap();
@@ -112,17 +114,17 @@ impl PowerDnsFixture {
         Some(Self {
             operator_key: key(&operator_token, "tools").await,
             viewer_key: key(&viewer_token, "looks").await,
-            owner_key: key(&owner_token, "owner").await,
-            admin_key: key(&admin_token, "admin").await,
-            owner_token,
+            project_admin_key: key(&project_admin_token, "owner").await,
+            cluster_admin_key: key(&cluster_admin_token, "admin").await,
+            project_admin_token,
             cluster,
             server,
         })
     }
 
     /// Creates another API key for the project's administrator.
-    async fn create_owner_key(&self, request: Value) -> String {
-        create_key(&self.cluster, &self.server, &self.owner_token, request).await
+    async fn create_project_admin_key(&self, request: Value) -> String {
+        create_key(&self.cluster, &self.server, &self.project_admin_token, request).await
     }
 
     async fn call(&self, key: &str, method: &str, path: &str, body: Option<Value>) -> Response<Value> {
@@ -147,6 +149,7 @@ impl PowerDnsFixture {
         }
     }
 
+    /// Patches [`ZONE`] as the operator.
     async fn patch(&self, rrsets: Value) -> Response<Value> {
         let path = format!("{SERVER_PATH}/zones/{ZONE}");
         self.call(
@@ -179,6 +182,7 @@ async fn patch_is_atomic() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
+    // The checks run in this order, because later ones use the records of earlier ones.
     check_api_key_is_required(&fixture).await;
     check_valid_patches(&fixture).await;
     check_invalid_patches(&fixture).await;
@@ -196,6 +200,8 @@ async fn check_api_key_is_required(fixture: &PowerDnsFixture) {
         .await;
     assert_eq!(status, 200);
     assert_eq!(server["daemon_type"], json!("authoritative"));
+
+    // `tools` is the name of the operator's key. Its secret is missing, malformed or wrong here.
     for key in ["", "tools", "tools:x", "tools:AAAA", "other:AAAA"] {
         let Response { status, body: error } = fixture.call(key, "GET", SERVER_PATH, None).await;
         assert!(
@@ -215,6 +221,8 @@ async fn check_valid_patches(fixture: &PowerDnsFixture) {
     assert_eq!(fixture.patch(json!(rrsets)).await.status, 204);
     assert_eq!(fixture.dig_short("www", "A").lines().count(), 2);
     assert_eq!(fixture.dig_short("mail", "MX"), "10 www.p.hearth.internal.\n");
+
+    // An ALIAS is answered with its target's addresses, until it is deleted.
     let alias = rrset_change("site", "ALIAS", &["www.p.hearth.internal."]);
     assert_eq!(fixture.patch(json!([alias])).await.status, 204);
     assert_eq!(fixture.dig_short("site", "A").lines().count(), 2);
@@ -268,21 +276,23 @@ async fn check_replacement_by_cname(fixture: &PowerDnsFixture) {
     assert_eq!(fixture.dig_short("www", "CNAME"), "x.example.\n");
 }
 
+/// Expects the MX at `mail` and the CNAME at `www` from the earlier checks.
 async fn check_rrsets_round_trip(fixture: &PowerDnsFixture, zone_path: &str) {
     let zone_body = fixture
         .call(&fixture.operator_key, "GET", zone_path, None)
         .await
         .body;
-    let mut kinds: Vec<&str> = zone_body["rrsets"]
+    let mut types: Vec<&str> = zone_body["rrsets"]
         .as_array()
         .unwrap()
         .iter()
         .map(|set| set["type"].as_str().unwrap())
         .collect();
-    kinds.sort_unstable();
-    assert_eq!(kinds, ["CNAME", "MX", "NS", "SOA"]);
+    types.sort_unstable();
+    assert_eq!(types, ["CNAME", "MX", "NS", "SOA"]);
 
-    // Sending the RRsets back unchanged is a no-op, even for those that the server generates.
+    // Sending the RRsets back unchanged is a no-op, even for those that the server generates. The project's
+    // zone shares the domain's serial, so the domain's SOA would show a change.
     let unchanged: Vec<Value> = zone_body["rrsets"]
         .as_array()
         .unwrap()
@@ -293,18 +303,20 @@ async fn check_rrsets_round_trip(fixture: &PowerDnsFixture, zone_path: &str) {
             set
         })
         .collect();
-    let before = fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text;
+    let soa_before = fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text;
     assert_eq!(fixture.patch(json!(unchanged)).await.status, 204);
     assert_eq!(
         fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text,
-        before
+        soa_before
     );
+
     // The server manages the NS records of a project's zone.
     let new_ns = json!([{"name": ZONE, "type": "NS", "ttl": 5, "changetype": "REPLACE",
         "records": [{"content": "ns.example.", "disabled": false}]}]);
     assert_eq!(fixture.patch(new_ns).await.status, 422);
 }
 
+/// A change without `records` never deletes an RRset; only an empty list or `DELETE` does.
 async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
     let comments = json!([{"content": "ticket 7", "account": "ops"}]);
     let other_records = json!([{"content": "192.0.2.9"}]);
@@ -365,43 +377,50 @@ async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
     }
 }
 
-async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
+async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone_path: &str) {
     let operator = &fixture.operator_key;
     let viewer = &fixture.viewer_key;
-    let zones = format!("{SERVER_PATH}/zones");
+    let zones_path = format!("{SERVER_PATH}/zones");
     let assert_status = async |key: &str, method: &str, path: &str, body: Option<Value>, expected: u16| {
         let response = fixture.call(key, method, path, body).await;
         assert_eq!(response.status, expected, "{method} {path}: {}", response.body);
     };
-    assert_status(operator, "GET", &zones, None, 200).await;
+    assert_status(operator, "GET", &zones_path, None, 200).await;
     assert_status(operator, "GET", &format!("{SERVER_PATH}/config"), None, 200).await;
     assert_status(operator, "GET", "/api/v1/servers/other/zones", None, 404).await;
-    assert_status(operator, "GET", &format!("{zones}/example."), None, 404).await;
-    assert_status(operator, "GET", &format!("{zones}/hearth.internal."), None, 403).await;
+    assert_status(operator, "GET", &format!("{zones_path}/example."), None, 404).await;
+    assert_status(
+        operator,
+        "GET",
+        &format!("{zones_path}/hearth.internal."),
+        None,
+        403,
+    )
+    .await;
 
     let existing_zone = json!({"name": ZONE});
-    assert_status(operator, "POST", &zones, Some(existing_zone), 409).await;
+    assert_status(operator, "POST", &zones_path, Some(existing_zone), 409).await;
     let zone_without_kind = json!({"name": "example."});
-    assert_status(operator, "POST", &zones, Some(zone_without_kind), 422).await;
+    assert_status(operator, "POST", &zones_path, Some(zone_without_kind), 422).await;
     // A built-in zone cannot be deleted.
-    assert_status(operator, "DELETE", zone, None, 422).await;
+    assert_status(operator, "DELETE", zone_path, None, 422).await;
 
-    assert_status(operator, "GET", &format!("{zone}/export"), None, 200).await;
-    assert_status(operator, "PUT", &format!("{zone}/notify"), None, 200).await;
-    assert_status(viewer, "PUT", &format!("{zone}/notify"), None, 403).await;
-    assert_status(operator, "GET", &format!("{zone}/metadata"), None, 200).await;
-    assert_status(operator, "GET", &format!("{zone}/cryptokeys"), None, 200).await;
-    assert_status(viewer, "GET", zone, None, 200).await;
+    assert_status(operator, "GET", &format!("{zone_path}/export"), None, 200).await;
+    assert_status(operator, "PUT", &format!("{zone_path}/notify"), None, 200).await;
+    assert_status(viewer, "PUT", &format!("{zone_path}/notify"), None, 403).await;
+    assert_status(operator, "GET", &format!("{zone_path}/metadata"), None, 200).await;
+    assert_status(operator, "GET", &format!("{zone_path}/cryptokeys"), None, 200).await;
+    assert_status(viewer, "GET", zone_path, None, 200).await;
 
     // Even an empty patch needs the permission to write, and the `rrsets` field.
-    assert_status(viewer, "PATCH", zone, Some(json!({"rrsets": []})), 403).await;
-    assert_status(operator, "PATCH", zone, Some(json!({"rrsets": []})), 204).await;
-    assert_status(operator, "PATCH", zone, Some(json!({})), 422).await;
+    assert_status(viewer, "PATCH", zone_path, Some(json!({"rrsets": []})), 403).await;
+    assert_status(operator, "PATCH", zone_path, Some(json!({"rrsets": []})), 204).await;
+    assert_status(operator, "PATCH", zone_path, Some(json!({})), 422).await;
 }
 
-/// Returns a Python environment with octoDNS and its PowerDNS provider, creating it if necessary. Skips the
-/// test if that fails.
-fn octodns() -> Option<PathBuf> {
+/// Returns the directory of a Python environment with octoDNS and its PowerDNS provider, and creates it if
+/// necessary. Reports a skip and returns `None` if that fails.
+fn octodns_environment() -> Option<PathBuf> {
     if let Some(dir) = std::env::var_os("HEARTH_OCTODNS") {
         return Some(dir.into());
     }
@@ -431,8 +450,14 @@ fn octodns() -> Option<PathBuf> {
     None
 }
 
-/// Runs octodns-sync for one zone, and returns its log.
-fn sync(fixture: &PowerDnsFixture, octodns: &Path, zone: &str, records: &str) -> String {
+/// Runs octodns-sync for one zone, whose `records` are in octoDNS's YAML format. Returns the log.
+fn run_octodns(fixture: &PowerDnsFixture, octodns: &Path, zone: &str, records: &str) -> String {
+    // Any other zone has to be created first, which an operator may not do.
+    let api_key = if zone == ZONE {
+        &fixture.operator_key
+    } else {
+        &fixture.project_admin_key
+    };
     let dir = tempfile::tempdir().unwrap();
     let config = json!({
         "providers": {
@@ -440,7 +465,7 @@ fn sync(fixture: &PowerDnsFixture, octodns: &Path, zone: &str, records: &str) ->
             "hearth": {
                 "class": "octodns_powerdns.PowerDnsProvider", "scheme": "https", "host": "localhost",
                 "port": fixture.server.api.port(), "ssl_verify": fixture.cluster.pki.dir.path().join("ca.crt"),
-                "api_key": if zone == ZONE { &fixture.operator_key } else { &fixture.owner_key },
+                "api_key": api_key,
             },
         },
         "zones": {zone: {"sources": ["files"], "targets": ["hearth"]}},
@@ -467,16 +492,21 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
     if test_env::requires_full("octoDNS with 2000 names") {
         return;
     }
-    let Some(octodns) = octodns() else { return };
+    let Some(octodns) = octodns_environment() else {
+        return;
+    };
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
-    let key = "A".repeat(400);
-    for (network, server) in [("10.1", "ns2"), ("10.2", "ns3")] {
+    // The key is too long for one TXT string, so it must be split.
+    let dkim_key = "A".repeat(400);
+    // The first round creates 2000 addresses, an NS, an MX and a TXT set. The second changes all addresses
+    // and the NS set.
+    for (network, nameserver) in [("10.1", "ns2"), ("10.2", "ns3")] {
         let mut records = format!(
-            "'':\n  - {{type: NS, values: [ns1.example.net., {server}.example.net.]}}\n  \
+            "'':\n  - {{type: NS, values: [ns1.example.net., {nameserver}.example.net.]}}\n  \
              - {{type: MX, value: {{exchange: mail.example.org., preference: 10}}}}\n\
-             s._domainkey:\n  type: TXT\n  value: v=DKIM1\\; k=rsa\\; p={key}\n"
+             s._domainkey:\n  type: TXT\n  value: v=DKIM1\\; k=rsa\\; p={dkim_key}\n"
         );
         for n in 0..2000 {
             writeln!(
@@ -489,20 +519,22 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
             .unwrap();
         }
         let answer = |name, rtype| fixture.server.dig(&[name, rtype, "+short"]).text;
-        let first = sync(&fixture, &octodns, "example.org.", &records);
+        let first = run_octodns(&fixture, &octodns, "example.org.", &records);
         assert!(
             first.contains("Creates=2003") || first.contains("Updates=2001"),
             "{first}"
         );
         assert_eq!(answer("h1999.z4.example.org", "A"), format!("{network}.7.249\n"));
-        assert!(answer("example.org", "NS").contains(server));
+        assert!(answer("example.org", "NS").contains(nameserver));
         let dkim = answer("s._domainkey.example.org", "TXT");
         assert_eq!(
             dkim.replace("\" \"", ""),
-            format!("\"v=DKIM1; k=rsa; p={key}\"\n")
+            format!("\"v=DKIM1; k=rsa; p={dkim_key}\"\n")
         );
+
+        // Another run with the same records changes nothing.
         let soa = answer("example.org", "SOA");
-        let second = sync(&fixture, &octodns, "example.org.", &records);
+        let second = run_octodns(&fixture, &octodns, "example.org.", &records);
         assert!(second.contains("No changes were planned"), "{second}");
         assert_eq!(answer("example.org", "SOA"), soa);
     }
@@ -511,7 +543,7 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
     // because no tool can delete them.
     let domain = fixture
         .call(
-            &fixture.admin_key,
+            &fixture.cluster_admin_key,
             "GET",
             &format!("{SERVER_PATH}/zones/hearth.internal."),
             None,
@@ -524,20 +556,24 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn octodns_syncs_a_zone_with_its_files() {
-    let Some(octodns) = octodns() else { return };
+    let Some(octodns) = octodns_environment() else {
+        return;
+    };
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
     publish_vm_name(&fixture).await;
-    let sync = |records: &str| sync(&fixture, &octodns, ZONE, records);
-    let records = "---\nwww:\n  - type: A\n    values: [192.0.2.1, 192.0.2.2]\n  - type: TXT\n    value: v=spf1 -all\n\
+    let sync = |records: &str| run_octodns(&fixture, &octodns, ZONE, records);
+
+    // Records of several types, a TXT record that is too long for one string, and 150 addresses.
+    let typed_records = "---\nwww:\n  - type: A\n    values: [192.0.2.1, 192.0.2.2]\n  - type: TXT\n    value: v=spf1 -all\n\
                    mail:\n  type: MX\n  value: {exchange: www.p.hearth.internal., preference: 10}\n\
                    alias:\n  type: CNAME\n  value: www.p.hearth.internal.\n\
                    _sip._tcp:\n  type: SRV\n  value: {port: 5060, priority: 1, target: www.p.hearth.internal., weight: 2}\n\
                    caa:\n  type: CAA\n  value: {flags: 0, tag: issue, value: ca.example}\n\
                    '*.wild':\n  type: AAAA\n  value: 2001:db8::1\n";
     let mut records = format!(
-        "{records}s._domainkey: {{type: TXT, value: p={}}}\n",
+        "{typed_records}s._domainkey: {{type: TXT, value: p={}}}\n",
         "A".repeat(400)
     );
     for n in 0..150 {

@@ -1,5 +1,9 @@
 //! Tests of FlashDNS as a secondary of NSD, Knot and BIND: initial transfers, changes, expiry, catalogs and
 //! promotion.
+//!
+//! Each of these primaries serves two zones: a long-lived one that the tests change, and a short-lived one
+//! that expires two seconds after its last refresh. Nothing listens on `127.0.0.1:1`, so that address stands
+//! for an unreachable primary.
 
 use std::{
     collections::HashMap,
@@ -25,6 +29,7 @@ use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 use test_env::wait;
 
+/// The name and secret of the TSIG key that FlashDNS shares with the primaries.
 const KEY: &str = "shared.example.";
 const SECRET: &str = "c29tZSBzZWNyZXQgdGhhdCB0d28gcGFydGllcyBrbm93";
 
@@ -65,13 +70,24 @@ impl SecondaryFixture {
         })
     }
 
+    /// Stops the server, and starts it again with the same data directory and DNS address.
+    async fn restart(mut self) -> Self {
+        self.server.stop().await;
+        self.server = self
+            .cluster
+            .serve_config(&self.config, Some(self.iam.authorizer()))
+            .await;
+        self
+    }
+
     async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Response {
         self.server
             .call(&self.cluster.pki, method, path, Some(&self.root_token), body)
             .await
     }
 
-    /// Returns the number of zone refreshes that had this outcome.
+    /// Returns the number of zone refreshes that had this outcome. The outcome `changes` is an incremental
+    /// transfer.
     async fn refresh_count(&self, outcome: &str) -> u64 {
         let name = format!("flashdns_refreshes_total{{outcome=\"{outcome}\"}}");
         self.server.metric(&self.cluster.pki, &name).await
@@ -82,6 +98,7 @@ impl SecondaryFixture {
         wait::until_async(&format!("{zone} matches the primary"), WAIT_TIMEOUT, async || {
             let primary_records = records(primary.server.address, zone, &["-y", primary.key()]);
             let local_records = records(self.server.dns, zone, &[]);
+            // The minimum length rules out that both transfers failed and returned nothing.
             wait::require(
                 primary_records == local_records && local_records.len() > 2,
                 || {
@@ -144,27 +161,17 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     // Stop all primaries. Zones that have not expired are still served, even after a restart; expired zones
     // are refused.
     drop(primaries);
-    let SecondaryFixture {
-        cluster,
-        config,
-        iam,
-        server,
-        root_token,
-    } = fixture;
-    server.stop().await;
-    let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
-    check_expiry_without_primaries(&server, &kinds).await;
+    let fixture = fixture.restart().await;
+    let server = &fixture.server;
+    check_expiry_without_primaries(server, &kinds).await;
 
     // A deleted zone is no longer served.
     for zone in kinds.iter().flat_map(|kind| zones(*kind)) {
-        let path = format!("/v1/zones/{zone}");
-        let deletion = server
-            .call(&cluster.pki, "DELETE", &path, Some(&root_token), None)
-            .await;
+        let deletion = fixture.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
         assert_eq!(deletion.status, 204, "{}", deletion.body);
         assert_eq!(dig(server.dns, &[&zone, "SOA"]).status, "REFUSED");
     }
-    server.stop().await;
+    fixture.server.stop().await;
 }
 
 async fn check_initial_transfers(fixture: &SecondaryFixture, primaries: &[Primary]) {
@@ -197,21 +204,23 @@ async fn check_changes_are_transferred(
         }
     }
 
-    // Knot and BIND send the two changes by IXFR.
+    // Knot and BIND each send the two changes by IXFR. NSD sends the whole zone.
     let ixfr_primaries = kinds.iter().filter(|kind| **kind != ServerKind::Nsd).count();
+    let expected_transfers = 2 * ixfr_primaries as u64;
 
-    // A transfer is counted when it is done, which is after its records are served.
-    // The assertion below reports a timeout.
-    let mut changes = 0;
+    // The metric is raised only after the transferred records are served, so wait for it. The result of the
+    // wait is ignored, because the assertion below reports a timeout.
+    let mut transfers = 0;
     let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
-        changes = fixture.refresh_count("changes").await - before;
-        changes >= 2 * ixfr_primaries as u64
+        transfers = fixture.refresh_count("changes").await - before;
+        transfers >= expected_transfers
     })
     .await;
-    println!("{changes} incremental transfers");
-    assert!(changes >= 2 * ixfr_primaries as u64, "{changes}");
+    println!("{transfers} incremental transfers");
+    assert!(transfers >= expected_transfers, "{transfers}");
 }
 
+/// Expects that `www` has the last address that [`check_changes_are_transferred`] set.
 async fn check_expiry_without_primaries(server: &RunningServer, kinds: &[ServerKind]) {
     for kind in kinds {
         let [long_lived, short_lived] = zones(*kind);
@@ -282,12 +291,14 @@ async fn check_failed_transfer_is_listed(fixture: &SecondaryFixture) {
     assert!(fixture.refresh_count("failed").await > 0);
 }
 
-/// A NOTIFY from a host that is not a primary gets REFUSED, and one for an unknown zone gets NOTAUTH.
+/// A NOTIFY from a host that is not a primary gets REFUSED, and one for an unknown zone gets NOTAUTH. Expects
+/// the secondary zone `a.example`, whose primary is 127.0.0.1.
 fn check_unexpected_notify_is_rejected(fixture: &SecondaryFixture) {
     let socket = std::net::UdpSocket::bind("127.0.0.2:0").unwrap();
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let send_notify = |zone: &str| {
         let mut message = wire::query(0xbeef, zone, Rtype::SOA);
+        // Turn the query into a NOTIFY. The opcode is in bits 3 to 6 of the third byte.
         message[2] = wire::OPCODE_NOTIFY << 3;
         socket.send_to(&message, fixture.server.dns).unwrap();
         let mut reply = [0; 512];
@@ -299,7 +310,7 @@ fn check_unexpected_notify_is_rejected(fixture: &SecondaryFixture) {
     assert_eq!(send_notify("b.example"), wire::NOTAUTH);
 }
 
-/// Starts a primary with one zone whose SOA has a refresh interval of one second.
+/// Starts a primary with one zone, in which `www` has `address`. The refresh interval is one second.
 fn serve_one_zone(zone: &str, serial: u32, address: &str) -> SocketAddr {
     let refresh_s = 1;
     serve_zones(serial, refresh_s, &[(zone, &format!("www A {address}"))])
@@ -307,7 +318,7 @@ fn serve_one_zone(zone: &str, serial: u32, address: &str) -> SocketAddr {
 
 /// Starts a minimal TCP primary for `zones`, which are pairs of a name and the records besides SOA and NS.
 pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -> SocketAddr {
-    let tree = |(zone, records): &(&str, &str)| {
+    let build_tree = |(zone, records): &(&str, &str)| {
         let text = format!("$TTL 60\n@ SOA ns h {serial} {refresh_s} 1 600 5\n@ NS ns.invalid.\n{records}\n");
         let apex = zone.parse().unwrap();
         let mut catalog = Catalog::small();
@@ -317,13 +328,16 @@ pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -
             .unwrap();
         (apex, catalog.snapshot(serial))
     };
-    let trees: Arc<HashMap<DnsName, Snapshot>> = Arc::new(zones.iter().map(tree).collect());
+    let trees: Arc<HashMap<DnsName, Snapshot>> = Arc::new(zones.iter().map(build_tree).collect());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let trees = trees.clone();
-            std::thread::spawn(move || while answer_one_query(&mut stream, &trees).is_ok() {});
+            std::thread::spawn(move || {
+                // Answer queries until the client closes the connection.
+                while answer_one_query(&mut stream, &trees).is_ok() {}
+            });
         }
     });
     address
@@ -344,9 +358,14 @@ fn answer_one_query(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) 
         answer(snapshot, &query, Transport::Tcp, &mut reply);
         return send(&reply);
     };
-    let started = Transfer::start(snapshot.clone(), &request.unwrap(), None, &query, 0).unwrap();
+    let request = request.unwrap();
+    let journal_steps = None;
+    // The time is used only for signatures, and these zones are not signed.
+    let now_s = 0;
+    let started = Transfer::start(snapshot.clone(), &request, journal_steps, &query, now_s).unwrap();
     let (mut transfer, mut changes) = started.unwrap();
-    while transfer.next(&mut changes, 65_535, &mut reply) {
+    let max_message_bytes = 65_535;
+    while transfer.next(&mut changes, max_message_bytes, &mut reply) {
         send(&reply)?;
     }
     Ok(())
@@ -360,6 +379,7 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
         move |answer: &common::DigOutput| answer.answer.iter().any(|line| line.ends_with(address))
     };
     let serial = 7;
+    // Configures a secondary zone directly in Chainfire, which also works while no server runs.
     let store_secondary_zone = async |zone: &str, primaries: &[SocketAddr]| {
         let value = json!({"version": 1, "primaries": primaries, "key": null}).to_string();
         cluster
@@ -368,13 +388,16 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
             .await
             .unwrap();
     };
+
+    // `again.example` will be deleted and created again.
     store_secondary_zone(
         "again.example",
         &[serve_one_zone("again.example", serial, "192.0.2.1")],
     )
     .await;
 
-    // The first primary has an old serial, and keeps reporting that nothing has changed.
+    // `both.example` has two primaries. The first has an old serial, and keeps reporting that nothing has
+    // changed. The server must take the zone from the second.
     let two_primaries = [
         serve_one_zone("both.example", serial, "192.0.2.1"),
         serve_one_zone("both.example", serial + 1, "192.0.2.3"),
@@ -386,7 +409,7 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
     server.stop().await;
 
     // While the server is down, delete the zone and create it again with a primary that has different data
-    // under the same serial.
+    // under the same serial. The server must discard its saved copy, although the serial has not changed.
     cluster
         .store
         .delete("/flashdns/v1/secondary/again.example.")
@@ -418,6 +441,8 @@ async fn catalog_members_are_transferred() {
     let catalog = json!({"name": KNOT_CATALOG, "primaries": [address], "key": KEY, "catalog": true});
     let Response { status, body: text } = fixture.call("POST", "/v1/zones", Some(catalog)).await;
     assert_eq!(status, 201, "{text}");
+
+    // A member is transferred without being created, and cannot be deleted on its own.
     let [zone, _] = zones(ServerKind::Knot);
     fixture.wait_until_in_sync(&zone, &primary).await;
     let Response { status, body: text } = fixture.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
@@ -428,32 +453,29 @@ async fn catalog_members_are_transferred() {
 
     // The member is still served after a restart without the primary.
     drop(primary);
-    let SecondaryFixture {
-        cluster,
-        config,
-        iam,
-        server,
-        root_token,
-    } = fixture;
-    server.stop().await;
-    let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
+    let fixture = fixture.restart().await;
+    let server = &fixture.server;
     let www = format!("www.{zone}");
     dig_until(server.dns, &[&www, "A"], |answer| answer.answer.len() == 1).await;
-    let path = format!("/v1/zones/{KNOT_CATALOG}");
-    let deletion = server
-        .call(&cluster.pki, "DELETE", &path, Some(&root_token), None)
+
+    // Deleting the catalog removes its members.
+    let deletion = fixture
+        .call("DELETE", &format!("/v1/zones/{KNOT_CATALOG}"), None)
         .await;
     assert_eq!(deletion.status, 204, "{}", deletion.body);
     dig_until(server.dns, &[&www, "A"], |answer| answer.status == "REFUSED").await;
-    server.stop().await;
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted() {
-    let Some(mut fixture) = SecondaryFixture::new().await else {
+    let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
+    // The project `default` will own the promoted zones.
     fixture.iam.project("default").unwrap();
+
+    // The primary serves `plain.example`, and a catalog with the members `a`, `b` and `c.example`.
     let zones = ["plain.example", "a.example", "b.example", "c.example"];
     let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
     let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
@@ -471,19 +493,15 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
             .await;
         }
     };
+    // Sends a request to `path` below `/v1/zones`, asserts success, and returns the body.
     let call = async |fixture: &SecondaryFixture, method, path: &str, body| {
         let Response { status, body: text } = fixture.call(method, &format!("/v1/zones{path}"), body).await;
         assert!(status < 300, "{path}: {text}");
         text
     };
-    for (name, catalog) in [("plain.example", false), ("catalog.test", true)] {
-        call(
-            &fixture,
-            "POST",
-            "",
-            Some(json!({"name": name, "primaries": [primary], "catalog": catalog})),
-        )
-        .await;
+    for (name, is_catalog) in [("plain.example", false), ("catalog.test", true)] {
+        let new_zone = json!({"name": name, "primaries": [primary], "catalog": is_catalog});
+        call(&fixture, "POST", "", Some(new_zone)).await;
     }
     wait_until_all_are_served().await;
 
@@ -491,30 +509,24 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     for path in ["/plain.example", "/catalog.test"] {
         call(&fixture, "PATCH", path, Some(json!({"primaries": [unreachable]}))).await;
     }
-    call(
-        &fixture,
-        "POST",
-        "",
-        Some(json!({"name": "c.example", "primaries": [unreachable]})),
-    )
-    .await;
+    // The member `c.example` also keeps its copy when it is given a configuration of its own.
+    let own_config = json!({"name": "c.example", "primaries": [unreachable]});
+    call(&fixture, "POST", "", Some(own_config)).await;
     wait_until_all_are_served().await;
-    fixture.server.stop().await;
-    fixture.server = fixture
-        .cluster
-        .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
-        .await;
+    let fixture = fixture.restart().await;
     wait_until_all_are_served().await;
-    assert!(
-        call(&fixture, "GET", "/a.example", None)
-            .await
-            .contains(&unreachable.to_string())
-    );
+
+    // A member follows the change of its catalog's primaries.
+    let member = call(&fixture, "GET", "/a.example", None).await;
+    assert!(member.contains(&unreachable.to_string()));
 
     // The promotion refreshes from this primary once more, and must not accept its older serial.
     let older_serial = 3;
     let stale = json!({"primaries": [serve_one_zone("plain.example", older_serial, "192.0.2.9")]});
     call(&fixture, "PATCH", "/plain.example", Some(stale)).await;
+
+    // Promote the zones to primary zones, which raises their serials by one. `b.example` is promoted with its
+    // catalog.
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
         call(&fixture, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
     }
@@ -525,6 +537,8 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
             "{zone} is not served as a primary zone"
         );
     }
+
+    // The promoted zones no longer depend on the catalog.
     call(&fixture, "DELETE", "/catalog.test", None).await;
     wait_until_all_are_served().await;
     fixture.server.stop().await;
@@ -532,9 +546,13 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_members() {
-    let Some(mut fixture) = SecondaryFixture::new().await else {
+    let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
+
+    // The catalog has many small members, and two that are parents of other zones: `corp.test` of the small
+    // members, and `10.in-addr.arpa` of the cluster's reverse zone. It also lists a name in the cluster's
+    // domain, which the server must leave out.
     let mut members: Vec<String> = (0..test_env::size(1200, 10_000))
         .map(|n| format!("z{n}.corp.test"))
         .collect();
@@ -547,6 +565,8 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
         catalog += &format!("m{n}.zones PTR {zone}.\n");
     }
     catalog += "version TXT 2";
+    // Every member has the same record. In `10.in-addr.arpa`, that record lies within the cluster's reverse
+    // zone.
     let zones = members
         .iter()
         .map(|zone| (zone.as_str(), "5.0.77 PTR host"))
@@ -571,14 +591,10 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
             .status,
         200
     );
-    fixture.server.stop().await;
-    fixture.server = fixture
-        .cluster
-        .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
-        .await;
+    let fixture = fixture.restart().await;
     common::wait_for_zones("from disk", fixture.server.dns, &members);
 
-    // Deleting the catalog deletes all copies.
+    // Deleting the catalog deletes all saved copies of zones from the data directory.
     assert_eq!(
         fixture
             .call("DELETE", "/v1/zones/catalog.test", None)
@@ -607,6 +623,7 @@ async fn check_overlapping_members(fixture: &SecondaryFixture) {
         let text = fixture.call("GET", &format!("/v1/zones/{zone}"), None).await.body;
         assert!(text.contains(warning), "{text}");
     }
+    // `corp.test` has its SOA, its NS and one record.
     assert_eq!(
         records(fixture.server.dns, "corp.test", &[]).len(),
         3,

@@ -5,7 +5,8 @@
 //! secondaries transfer the zone again.
 //!
 //! The signing time and the addresses are a tree's *inputs*.
-//! A *tree* is a set of served records with one serial: either one primary zone, or all built-in zones.
+//! A *tree* is a set of served records with one serial: either one primary zone, or all of the cluster's
+//! built-in zones.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -42,21 +43,24 @@ use super::{
     primary::NameGuard,
 };
 
+/// Interval of the pass that visits every tree and resolves all targets again.
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent target lookups in each [`LookupScope`].
 const MAX_LOOKUPS: usize = 32;
 const MAX_LOOKUPS_PER_TREE: usize = 4;
-/// Maximum number of addresses stored for all targets of one tree. They then take about as much space as a
-/// zone's other metadata may.
+/// Maximum number of addresses stored for all targets of one tree. A primary zone stores them in its
+/// metadata, and this many take about as much space as the rest of the metadata may.
 const MAX_STORED_ADDRESSES: usize = 1024;
 
 /// Which targets of a tree a job resolves. Each scope has its own semaphore, so that new targets do not queue
 /// behind the periodic lookups.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum LookupScope {
+    /// Only the targets that have not been looked up yet.
     New,
+    /// Every target. This is the scope of the periodic pass.
     All,
 }
 
@@ -102,21 +106,22 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Returns the tree's current external targets with the addresses from `results`. A target whose lookup failed
-/// keeps its previous addresses from `targets`.
-fn merge_lookup_results(tree: &Snapshot, mut targets: Targets, results: &LookupResults) -> Targets {
+/// Returns the tree's current external targets with the addresses from `results`. A target whose lookup
+/// failed keeps its previous addresses from `stored`.
+fn merge_lookup_results(tree: &Snapshot, mut stored: Targets, results: &LookupResults) -> Targets {
     let mut current_targets = tree.external_targets();
     current_targets.truncate(MAX_TARGETS);
     let per_target = MAX_STORED_ADDRESSES / current_targets.len().max(1);
     let per_family = MAX_ADDRESSES.min(per_target / 2);
     let mut merged = Targets::default();
     for name in current_targets {
-        let old = targets.remove(&name);
+        let old = stored.remove(&name);
         let new = results.get(&name);
         if old.is_none() && new.is_none() {
             continue;
         }
-        // The previous addresses are one list with both families.
+        // A family without a new result falls back to the previous addresses. These are one list with both
+        // families, so each family is filtered below.
         let previous = old.unwrap_or_default();
         let v4 = new.and_then(|new| new.v4.as_ref()).unwrap_or(&previous);
         let v6 = new.and_then(|new| new.v6.as_ref()).unwrap_or(&previous);
@@ -129,33 +134,40 @@ fn merge_lookup_results(tree: &Snapshot, mut targets: Targets, results: &LookupR
 }
 
 impl Updater {
+    /// Runs a pass over the changed trees after every new snapshot or finished job, and a pass over all trees
+    /// periodically. A pass renews the signing times and starts lookup jobs.
     async fn watch(self: Arc<Self>, mut changes: watch::Receiver<u32>) {
-        let mut clock = self.app.clock.subscribe();
+        let mut clock_adjustments = self.app.clock.subscribe();
         let mut next_pass = Instant::now() + FULL_PASS_INTERVAL;
+        // The zones as the previous pass saw them. A pass visits only the zones that differ from these.
         let mut seen_zones = Arc::<PrimaryZones>::default();
-        let mut keys = self.app.keys.load_full();
+        let mut tsig_keys = self.app.keys.load_full();
         let mut running: HashSet<JobId> = HashSet::new();
         let (done_tx, mut done_rx) = mpsc::channel(MAX_LOOKUPS);
+        // Start the first pass at once.
         changes.mark_changed();
         loop {
             let mut scope = LookupScope::New;
             let mut finished: Vec<JobId> = Vec::new();
             tokio::select! {
-                changed = changes.changed() => if changed.is_err() { return },
+                changed = changes.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
                 _ = done_rx.recv_many(&mut finished, MAX_LOOKUPS) => {}
-                _ = clock.changed() => scope = LookupScope::All,
+                _ = clock_adjustments.changed() => scope = LookupScope::All,
                 () = tokio::time::sleep_until(next_pass) => {
                     scope = LookupScope::All;
                     next_pass = Instant::now() + FULL_PASS_INTERVAL;
                 }
             }
 
-            // A new key or catalog may make any zone transferable, so reset `seen_zones` to revisit all zones.
-            let old_keys = std::mem::replace(&mut keys, self.app.keys.load_full());
-            if scope == LookupScope::All
-                || !Arc::ptr_eq(&old_keys, &keys)
-                || self.has_new_catalog(&seen_zones)
-            {
+            // A new TSIG key or catalog may make any zone transferable. Forgetting `seen_zones` makes this
+            // pass visit all zones.
+            let old_keys = std::mem::replace(&mut tsig_keys, self.app.keys.load_full());
+            let keys_changed = !Arc::ptr_eq(&old_keys, &tsig_keys);
+            if scope == LookupScope::All || keys_changed || self.has_new_catalog(&seen_zones) {
                 seen_zones = Arc::default();
             }
             let mut trees = TreeId::changed(&self.context, &mut seen_zones, Snapshot::uses_inputs);
@@ -203,6 +215,7 @@ impl Updater {
             .any(|(old, new)| is_catalog(new) && !is_catalog(old))
     }
 
+    /// Sets the tree's signing time to the current time if its signatures are due for renewal.
     async fn renew_signatures(&self, id: &TreeId, scope: LookupScope) -> Result<(), ApiError> {
         let now_s = self.app.clock.now_s();
         // Move the signing time backwards only in the periodic pass. Otherwise servers whose clocks differ
@@ -216,7 +229,7 @@ impl Updater {
         }
         self.update_inputs(id, &|tree, inputs| {
             if is_due(tree) {
-                inputs.time_s = now_s
+                inputs.time_s = now_s;
             }
         })
         .await
@@ -239,6 +252,7 @@ impl Updater {
         is_used && (is_refresh || inputs::has_new_targets(tree).await)
     }
 
+    /// Resolves the tree's targets, stores their addresses, and reports the end of the job on `done_tx`.
     async fn run_lookup_job(
         self: Arc<Self>,
         id: TreeId,
@@ -248,7 +262,8 @@ impl Updater {
         let work = async {
             let results = self.look_up(&id, scope).await.unwrap_or_default();
             let edit = |tree: &Snapshot, inputs: &mut RenderInputs| {
-                inputs.targets = merge_lookup_results(tree, std::mem::take(&mut inputs.targets), &results)
+                let stored = std::mem::take(&mut inputs.targets);
+                inputs.targets = merge_lookup_results(tree, stored, &results);
             };
             if let Err(error) = self.update_inputs(&id, &edit).await {
                 tracing::warn!(
@@ -256,6 +271,7 @@ impl Updater {
                     error = error.message,
                     "cannot store the addresses of ALIAS targets; will retry"
                 );
+                // The end of this job triggers the next attempt, so delay the report.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             done_tx
@@ -271,9 +287,11 @@ impl Updater {
         }
     }
 
+    /// Resolves the tree's targets in `scope`. Returns `None` if the tree is no longer served or has no
+    /// inputs.
     async fn look_up(&self, id: &TreeId, scope: LookupScope) -> Option<LookupResults> {
         let tree = id.load(&self.context)?;
-        // Resolve the targets of a private zone as a guest of the owning project would.
+        // The targets of a private zone are resolved as they would be for a VM of the owning project.
         let guest = id
             .zone(&self.context)
             .filter(|zone| zone.is_private())
@@ -295,7 +313,7 @@ impl Updater {
             LookupScope::All => &self.periodic_permits,
         };
         let guest = &guest;
-        let look_up = move |name: DnsName| async move {
+        let resolve_target = move |name: DnsName| async move {
             let _permit = permits.acquire().await;
             let resolve = |rtype| {
                 self.context
@@ -308,13 +326,10 @@ impl Updater {
             }
             (name, TargetAddresses { v4, v6 })
         };
-        Some(
-            futures::stream::iter(names)
-                .map(look_up)
-                .buffer_unordered(MAX_LOOKUPS_PER_TREE)
-                .collect()
-                .await,
-        )
+        let lookups = futures::stream::iter(names)
+            .map(resolve_target)
+            .buffer_unordered(MAX_LOOKUPS_PER_TREE);
+        Some(lookups.collect().await)
     }
 
     /// Edits the latest inputs of a tree, and stores them if they change.
@@ -323,14 +338,18 @@ impl Updater {
         id: &TreeId,
         edit: &(dyn Fn(&Snapshot, &mut RenderInputs) + Sync),
     ) -> Result<(), ApiError> {
+        // Returns `None` if there is nothing to store: the tree is no longer served, or the edit changes
+        // nothing.
         let apply_edit = |old: RenderInputs| {
+            let tree = id.load(&self.context)?;
             let mut new = old.clone();
-            edit(&id.load(&self.context)?, &mut new);
+            edit(&tree, &mut new);
             (new != old).then_some(new)
         };
         if let Some(zone) = id.zone(&self.context) {
-            // Only the targets are set here. Returning `true` raises the serial, which also updates the
-            // signing time.
+            // A primary zone keeps its inputs in its head, the entry with its serial and options. The signing
+            // time is derived from the time of the last serial change. Returning `true` raises the serial, so
+            // only the targets need to be set.
             let change = |head: &mut Head| {
                 let Some(new) = apply_edit(head.inputs()) else {
                     return Ok(false);
@@ -340,6 +359,7 @@ impl Updater {
             };
             self.app.change_head(&zone, NameGuard::Skip, &change).await?;
         } else if *id == TreeId::BuiltIn {
+            // The inputs of the built-in zones have a key of their own.
             let stored = self.app.store.get(inputs::KEY).await.map_err(store_error)?;
             // An absent key has the revision 0.
             let (revision, old) = stored

@@ -21,15 +21,18 @@ fn truncate_warnings(mut warnings: impl Iterator<Item = String>) -> Vec<String> 
 }
 
 impl App {
-    /// Returns the names of the zones below `apex` that are visible to the clients of `zone`. `None`
-    /// stands for a zone that is not private.
+    /// Returns the names of the zones below `apex` that the clients of the zone at `apex` can see. `zone` is
+    /// that zone if it is a primary zone. Zones of other kinds are never private.
     pub(super) fn zones_below(&self, apex: &DnsName, zone: Option<&PrimaryZone>) -> BTreeSet<DnsName> {
-        let is_visible = |other: &PrimaryZone| match zone.filter(|zone| zone.is_private()) {
-            Some(zone) => {
+        let is_visible = |other: &PrimaryZone| match zone {
+            // The clients of a private zone are its project's VMs. They see the project's own zones, and the
+            // zones that are served to everyone.
+            Some(zone) if zone.is_private() => {
                 other.head.project == zone.head.project || other.served.audience == Audience::Everyone
             }
-            None => !other.is_private(),
+            _ => !other.is_private(),
         };
+        // Collect the built-in, secondary and primary zones.
         let mut below: BTreeSet<DnsName> = self
             .zones
             .all()
@@ -53,6 +56,7 @@ impl App {
         below
     }
 
+    /// Returns a warning for each zone in `below` that hides records of `tree`.
     fn hidden_record_warnings(
         &self,
         below: BTreeSet<DnsName>,
@@ -78,8 +82,9 @@ impl App {
         if !zone.is_private() && self.secondaries.load().get(name).is_some() {
             return vec!["a secondary zone of the same name is served instead".to_owned()];
         }
-        // A promoted or transferred zone still has the address records that its primary expanded from the
-        // ALIAS.
+        // A primary server replaces an ALIAS with address records when it transfers a zone. A zone that came
+        // from such a server still has these records, and they take precedence over an ALIAS at the same
+        // name.
         let has_addresses = |name: &&DnsName| {
             zone.tree()
                 .sets(name)
@@ -91,25 +96,25 @@ impl App {
             .aliases()
             .take(MAX_CHECKED_ALIASES)
             .filter(has_addresses);
-        let aliases = aliases.map(|name| {
+        let alias_warnings = aliases.map(|name| {
             format!(
                 "the address records at `{name}` hide those of its ALIAS; delete them to follow the target"
             )
         });
         let below = self.zones_below(name, Some(zone));
         let hidden = self.hidden_record_warnings(below, zone.tree());
-        truncate_warnings(hidden.chain(aliases))
+        truncate_warnings(hidden.chain(alias_warnings))
     }
 
     pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {
         let secondaries = self.secondaries.load();
+        // If the zone is a catalog, report the members that it lists but that this server leaves out.
         let excluded = secondaries.excluded.iter().filter_map(|(member, reasons)| {
             let (_, reason) = reasons.iter().find(|(catalog, _)| *catalog == zone.name)?;
             Some(format!("the member `{member}` is left out: {reason}"))
         });
-        truncate_warnings(
-            excluded
-                .chain(self.hidden_record_warnings(self.zones_below(&zone.name, None), zone.records.tree())),
-        )
+        let below = self.zones_below(&zone.name, None);
+        let hidden = self.hidden_record_warnings(below, zone.records.tree());
+        truncate_warnings(excluded.chain(hidden))
     }
 }

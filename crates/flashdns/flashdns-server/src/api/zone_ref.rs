@@ -1,4 +1,8 @@
 //! Resolves the zone that a request names, and checks that the caller may use it.
+//!
+//! *Built-in* zones exist without being created: the cluster's domain, its reverse zones, and one zone per
+//! project. Projects also create *primary* zones, which are public or private. Several projects may each have
+//! a private zone of the same name, so a request can name a zone as `NAME@PROJECT`.
 
 use std::sync::Arc;
 
@@ -65,13 +69,12 @@ pub(super) fn parse_existing_zone(name: &str) -> Result<DnsName, ApiError> {
 
 /// Splits `NAME` or `NAME@PROJECT`.
 fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
-    let qualified = text
-        .rsplit_once('@')
-        .and_then(|(name, project)| Some((name, project.parse().ok()?)));
-    match qualified {
-        Some((name, project)) => Ok((parse_existing_zone(name)?, Some(project))),
-        None => Ok((parse_existing_zone(text)?, None)),
+    if let Some((name, project)) = text.rsplit_once('@')
+        && let Ok(project) = project.parse::<Name>()
+    {
+        return Ok((parse_existing_zone(name)?, Some(project)));
     }
+    Ok((parse_existing_zone(text)?, None))
 }
 
 impl App {
@@ -88,6 +91,8 @@ impl App {
         Some(project.id)
     }
 
+    /// Returns the project that owns `zone`. Returns `None` for the cluster's own zones, and for a built-in
+    /// zone whose project no longer exists.
     pub(crate) fn owner(&self, zone: &ZoneRef) -> Option<ProjectId> {
         match zone {
             ZoneRef::Cluster(_) => None,
@@ -106,19 +111,18 @@ impl App {
     ) -> Result<ZoneRef, ApiError> {
         let (mut name, project) = parse_reference(reference)?;
         let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
+        let is_visible = |zone: &PrimaryZone| check(zone) != Err(Denied::Invisible);
         let primaries = self.primaries.load();
 
-        // Older releases used a network such as `192.0.2.0/24` as the zone's literal name. If the caller can
-        // see such a zone, it takes precedence over the network's reverse zone.
+        // A network such as `192.0.2.0/24` is parsed as the name of its reverse zone, but older releases took
+        // that text as the zone's literal name. If the caller can see such an old zone, it takes precedence.
         let literal: Option<DnsName> = reference
             .split('@')
             .next()
             .and_then(|reference| reference.parse().ok());
         if let Some(literal) = literal
             && literal != name
-            && primaries
-                .named(&literal)
-                .any(|zone| check(zone) != Err(Denied::Invisible))
+            && primaries.named(&literal).any(|zone| is_visible(zone))
         {
             name = literal;
         }
@@ -130,18 +134,23 @@ impl App {
                     .as_ref()
                     .is_none_or(|project| zone.head.project_name == *project)
             })
-            .filter(|zone| check(zone) != Err(Denied::Invisible))
+            .filter(|zone| is_visible(zone))
             .collect();
-        // Prefer the public zone for a plain name, and the private zone for `NAME@PROJECT`.
+        // Sort the preferred zone to the front: the public zone for a plain name, and the private zone for
+        // `NAME@PROJECT`.
         let prefers_private = project.is_some();
         visible.sort_by_key(|zone| zone.is_private() != prefers_private);
 
         // A plain name without a public zone selects a built-in or secondary zone before a private one.
         let has_public = visible.iter().any(|zone| !zone.is_private());
         if project.is_none() && !has_public {
-            match self.open_builtin(ctx, action, &name) {
-                Err(error) if error.kind == hearth_types::ErrorKind::NotFound && !visible.is_empty() => {}
-                other => return other,
+            let builtin = self.open_builtin(ctx, action, &name);
+            let is_not_found = builtin
+                .as_ref()
+                .is_err_and(|error| error.kind == hearth_types::ErrorKind::NotFound);
+            let falls_back_to_private = is_not_found && !visible.is_empty();
+            if !falls_back_to_private {
+                return builtin;
             }
             if visible.len() > 1 {
                 return Err(invalid(format!("several projects have a private zone `{name}`"))
@@ -167,7 +176,8 @@ impl App {
         if let Some(secondary_error) = self.secondary_zone_error(name) {
             let permission = ctx.check(action, &ResourceRef::Root);
 
-            // Reporting the secondary zone as not found lets `open_zone` fall back to a private zone.
+            // A caller without permission for secondary zones may mean a private zone of the same name.
+            // Reporting the secondary zone as not found lets `open_zone` fall back to that private zone.
             let has_private = || self.primaries.load().named(name).next().is_some();
             return Err(match permission {
                 Ok(_) => secondary_error,
@@ -182,16 +192,17 @@ impl App {
 
     /// Opens a zone for [`Self::change_names`], which authorizes each name separately.
     ///
-    /// Opening the cluster's domain needs no permission, because tools find the zone by its SOA and therefore
-    /// send changes of a project's names to the domain.
+    /// Opening the cluster's domain needs no permission. DNS tools find a name's zone by looking up the SOA,
+    /// and a project's built-in zone is served under the domain's SOA. These tools therefore send changes of
+    /// a project's names to the domain.
     pub(crate) fn open_zone_for_change(&self, ctx: &OpContext, reference: &str) -> Result<ZoneRef, ApiError> {
-        if reference
-            .parse()
-            .is_ok_and(|name: DnsName| name == self.zones.domain)
-        {
+        let is_domain = reference
+            .parse::<DnsName>()
+            .is_ok_and(|name| name == self.zones.domain);
+        if is_domain {
             return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
         }
-        // Either permission is enough. The error names the first.
+        // Either permission is enough. If both are missing, the error for the first is returned.
         self.open_zone(ctx, "dns.record.create", reference)
             .or_else(|error| {
                 self.open_zone(ctx, "dns.record.delete", reference)
@@ -211,15 +222,18 @@ impl App {
     pub(super) fn check_name(&self, zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
         let apex = zone.name();
         check_within_zone(apex, name)?;
-        match (zone, self.zones.zone_of(name)) {
-            (ZoneRef::Cluster(_), Some(other)) if other != *apex && self.zones.has_apex(&other) => {
-                Err(invalid(format!("`{name}` belongs to the zone `{other}`")))
-            }
-            _ => Ok(()),
+        if matches!(zone, ZoneRef::Cluster(_))
+            && let Some(other) = self.zones.zone_of(name)
+            && other != *apex
+            && self.zones.has_apex(&other)
+        {
+            return Err(invalid(format!("`{name}` belongs to the zone `{other}`")));
         }
+        Ok(())
     }
 
-    /// Parses a fully qualified name, and checks that it belongs to `zone`.
+    /// Parses a fully qualified name, and checks that it belongs to `zone`. In a reverse zone, an IP address
+    /// stands for the name of its PTR record.
     pub(super) fn parse_name_in_zone(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
         let parsed = user_input::parse_owner(name, zone.name())
             .or_else(|_| name.parse())
@@ -237,7 +251,8 @@ impl App {
         rtype: Rtype,
     ) -> Result<(), String> {
         self.check_name(zone, name).map_err(|error| error.message)?;
-        check_record_type(zone.name(), zone.primary().is_some(), name, rtype)
+        let is_primary = zone.primary().is_some();
+        check_record_type(zone.name(), is_primary, name, rtype)
     }
 }
 

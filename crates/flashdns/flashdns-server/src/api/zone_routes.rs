@@ -81,9 +81,10 @@ async fn change_records(
         .changes
         .iter()
         .all(|change| change.action == RecordAction::Delete);
-    // `terraform destroy` deletes a zone's NS records before the zone, and released providers would abort if
-    // that failed. Report success to them without deleting anything.
-    let is_destroy = changes.changes.len() == 1
+    // `terraform destroy` deletes a zone's NS records before the zone itself. Deleting the last NS record is
+    // refused, and released providers would abort on that error. They get a success instead, although nothing
+    // is deleted.
+    let is_single_terraform_change = changes.changes.len() == 1
         && headers
             .get("user-agent")
             .is_some_and(|agent| agent == "terraform-provider-hearth");
@@ -91,7 +92,7 @@ async fn change_records(
     let result =
         chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes)).await;
     match result {
-        Err(error) if is_destroy && super::records::LastNsError::is_source_of(&error) => {
+        Err(error) if is_single_terraform_change && super::records::LastNsError::is_source_of(&error) => {
             Ok(Json(ChangeResult::default()))
         }
         result => result.map(Json),

@@ -1,5 +1,5 @@
-//! This server's write state for each primary zone: a lock, and the batch that is collecting changes. `batch`
-//! fills and commits the batches.
+//! This server's write state for each primary zone: a lock, and the batch that is collecting changes. The
+//! module `batch` fills and commits the batches.
 
 use std::{
     collections::HashMap,
@@ -21,18 +21,20 @@ use super::ledger::Growth;
 pub(crate) struct ZoneLocks(std::sync::Mutex<HashMap<String, Weak<ZoneWriter>>>);
 
 impl ZoneLocks {
-    /// Waits until no other change of the zone is in progress on this server.
+    /// Waits until no other change of the zone is in progress on this server. The caller must keep the writer
+    /// as well as the guard, because the map holds only a weak reference to the writer.
     pub(super) async fn lock(&self, id: &str) -> (OwnedMutexGuard<()>, Arc<ZoneWriter>) {
         let writer = self.get(id);
         (writer.write_lock.clone().lock_owned().await, writer)
     }
 
+    /// Returns the zone's writer, and creates it if no change of the zone is in progress.
     pub(super) fn get(&self, id: &str) -> Arc<ZoneWriter> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(id).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(id.to_owned(), Arc::downgrade(&lock));
-        lock
+        let mut writers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        writers.retain(|_, writer| writer.strong_count() > 0);
+        let writer = writers.get(id).and_then(Weak::upgrade).unwrap_or_default();
+        writers.insert(id.to_owned(), Arc::downgrade(&writer));
+        writer
     }
 }
 
@@ -48,6 +50,7 @@ pub(super) struct ZoneWriter {
 /// The result of a batch's commit, which all of its changes receive.
 #[derive(Clone)]
 pub(super) enum Outcome {
+    /// The batch was written at this Chainfire revision.
     Committed(i64),
     /// The zone had changed; nothing was written.
     Stale,
@@ -62,10 +65,13 @@ pub(super) struct Batch {
     pub(super) commit: Commit,
     /// The data of the names that the batch has changed so far.
     pub(super) edited: Names,
+    /// The number of names in the zone, with the changes so far applied.
     pub(super) name_count: usize,
+    /// The number of changes in the batch.
     pub(super) changes: usize,
     pub(super) growth: Growth,
     pub(super) audit: Vec<PendingRecord>,
+    /// Holds `None` until the commit has finished.
     pub(super) outcome: watch::Sender<Option<Outcome>>,
     pub(super) _write_guard: OwnedMutexGuard<()>,
 }

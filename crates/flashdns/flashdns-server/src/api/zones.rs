@@ -1,6 +1,8 @@
 //! Lists zones, and creates, changes and deletes primary zones.
 //!
-//! A primary zone's *head* is the Chainfire entry with its owner, options, serial and DNSSEC keys.
+//! A primary zone's *head* is the Chainfire entry with its owner, options, serial and DNSSEC keys. To
+//! *promote* a secondary zone is to replace it with a primary zone that has the same records. *Built-in*
+//! zones exist without being created: the cluster's domain, its reverse zones, and one zone per project.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -36,8 +38,8 @@ use super::{
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
 };
 
-const CREATE: &str = "dns.zone.create";
-const UPDATE: &str = "dns.zone.update";
+const CREATE_PERMISSION: &str = "dns.zone.create";
+const UPDATE_PERMISSION: &str = "dns.zone.update";
 /// The negative TTL in a new zone's SOA, in seconds.
 const NEGATIVE_TTL_S: u32 = 300;
 pub(super) const INITIAL_SERIAL: u32 = 1;
@@ -63,11 +65,13 @@ pub(crate) struct NewPrimary {
 pub(super) struct Promotion {
     /// The revision of the secondary zone's configuration.
     pub(super) config_revision: i64,
+    /// Who may transfer the zone from this server, and who is notified of changes.
     pub(super) outbound: Arc<OutboundTransferConfig>,
     pub(super) dnssec: Option<StoredZone>,
 }
 
-/// Applies the fields that are set in `update` to `options`.
+/// Applies the fields that are set in `update` to `options`. An empty `notify_key` or `member_of` clears that
+/// option.
 pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<(), ApiError> {
     if update.primaries.is_some() || update.key.is_some() {
         return Err(invalid("`primaries` and `key` apply only to secondary zones"));
@@ -143,6 +147,7 @@ impl App {
         };
         let mut details = ZoneDetails::new(name.to_string(), kind, self.builtin_serial(zone));
         let Some(primary) = zone.primary() else {
+            // This is a built-in zone.
             if zone.is_project() {
                 details.project = self.zones.project_of_zone(name);
             }
@@ -150,37 +155,36 @@ impl App {
             return details;
         };
 
-        let primary_view = self.primary_view(primary);
+        let primary_details = self.primary_details(primary);
         details.id = zone.id();
         details.project = Some(primary.head.project_name.clone());
         details.serial = primary.serial();
         details.signed = primary.head.dnssec.is_some();
-        details.primary = Some(primary_view);
+        details.primary = Some(primary_details);
         details
     }
 
-    fn primary_view(&self, primary: &PrimaryZone) -> PrimaryDetails {
+    fn primary_details(&self, primary: &PrimaryZone) -> PrimaryDetails {
         let options = primary.options();
-        let mut primary_view = PrimaryDetails::default();
-        primary_view.visibility = options.visibility;
-        primary_view.approved = options.approved;
-        (primary_view.update_keys, primary_view.allow_update) =
-            super::update_access::allowed_keys_and_networks(options);
-        primary_view.names = primary.name_count();
-        primary_view.allow_transfer = to_strings(&options.allow_transfer);
-        primary_view.transfer_keys = to_strings(&options.transfer_keys);
-        primary_view.notify = to_strings(&options.notify);
-        primary_view.notify_key = options.notify_key.as_ref().map(ToString::to_string);
-        primary_view.notify_nameservers = options.notifies_nameservers();
-        primary_view.producer = options.producer();
-        primary_view.member_of = options.member_of().map(|catalog| catalog.to_string());
-        primary_view.catalogs = self
+        let mut view = PrimaryDetails::default();
+        view.visibility = options.visibility;
+        view.approved = options.approved;
+        (view.update_keys, view.allow_update) = super::update_access::allowed_keys_and_networks(options);
+        view.names = primary.name_count();
+        view.allow_transfer = to_strings(&options.allow_transfer);
+        view.transfer_keys = to_strings(&options.transfer_keys);
+        view.notify = to_strings(&options.notify);
+        view.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+        view.notify_nameservers = options.notifies_nameservers();
+        view.producer = options.producer();
+        view.member_of = options.member_of().map(|catalog| catalog.to_string());
+        view.catalogs = self
             .primaries
             .load()
             .catalogs_of(primary)
             .map(|catalog| catalog.reference())
             .collect();
-        primary_view
+        view
     }
 
     /// Returns the zones that the caller may see, sorted by ID.
@@ -190,12 +194,14 @@ impl App {
             Err(Denied::Stale) => Err(ApiError::from(Denied::Stale)),
             Err(Denied::Forbidden { .. } | Denied::Invisible) => Ok(false),
         };
-        let mut zones = Vec::new();
+        // Find the owners whose zones the caller may list, and collect their built-in zones. Secondary zones
+        // belong to the root. A `ZoneRef` cannot name them, so their details are built at once.
+        let mut local_zones = Vec::new();
         let mut details_list = Vec::new();
         let mut owners = std::collections::HashSet::new();
         if may_list(&ResourceRef::Root)? {
             let cluster = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
-            zones.extend(cluster.cloned().map(ZoneRef::Cluster));
+            local_zones.extend(cluster.cloned().map(ZoneRef::Cluster));
             details_list = self
                 .secondaries
                 .load()
@@ -207,16 +213,20 @@ impl App {
         for project in ctx.authorizer().projects_visible_to(ctx.actor()) {
             if may_list(&ResourceRef::Project(project.id))? {
                 // A project has no built-in zone if the zone's name would be too long for DNS.
-                zones.extend(self.zones.project_zone(&project.name).map(ZoneRef::Project));
+                if let Ok(name) = self.zones.project_zone(&project.name) {
+                    local_zones.push(ZoneRef::Project(name));
+                }
                 owners.insert(ResourceRef::Project(project.id));
             }
         }
+
+        // Add the primary zones of these owners.
         let primaries = self.primaries.load();
         let visible = primaries
             .iter()
             .filter(|zone| owners.contains(&self.resource(Some(zone.head.project))));
-        zones.extend(visible.cloned().map(ZoneRef::Primary));
-        details_list.extend(zones.iter().map(|zone| self.details(zone)));
+        local_zones.extend(visible.cloned().map(ZoneRef::Primary));
+        details_list.extend(local_zones.iter().map(|zone| self.details(zone)));
         details_list.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(details_list)
     }
@@ -248,6 +258,7 @@ impl App {
         ctx: &OpContext,
         request: CreateZone,
     ) -> Result<ZoneDetails, ApiError> {
+        // A request that names primary servers creates a secondary zone.
         if let Some(primaries) = request.primaries {
             if request.project.is_some() || !request.nameservers.is_empty() {
                 return Err(invalid("`project` and `nameservers` apply only to primary zones"));
@@ -282,6 +293,7 @@ impl App {
             .map(parse_host)
             .collect::<Result<_, _>>()?;
         if servers.is_empty() && options.producer().is_some() {
+            // A catalog zone has a fixed placeholder as its name server.
             servers.push(parse_zone(catalog_zone::NAMESERVER)?);
         }
         let apex = self.default_apex(&name, servers, update.serial.unwrap_or(INITIAL_SERIAL))?;
@@ -301,21 +313,22 @@ impl App {
         servers: Vec<DnsName>,
         serial: u32,
     ) -> Result<Vec<RrSet>, ApiError> {
-        let cluster = self
+        // The cluster's settings supply everything that is not set here.
+        let defaults = self
             .zones
             .settings(name)
             .map_err(|error| ApiError::internal("creating the zone", error))?;
         let servers = if servers.is_empty() {
-            cluster.servers.clone()
+            defaults.servers.clone()
         } else {
             servers
         };
         let settings = ZoneSettings {
-            primary: servers.first().unwrap_or(&cluster.primary).clone(),
+            primary: servers.first().unwrap_or(&defaults.primary).clone(),
             mailbox: name.child("hostmaster").unwrap_or_else(|_| name.clone()),
             negative_ttl_s: NEGATIVE_TTL_S,
             servers,
-            ..cluster
+            ..defaults
         };
         let sets = [settings.soa(serial), settings.ns()]
             .into_iter()
@@ -327,14 +340,17 @@ impl App {
     fn owning_project(&self, ctx: &OpContext, name: Option<Name>) -> Result<ProjectRef, ApiError> {
         let authorizer = ctx.authorizer();
         if let Some(name) = name {
-            let (project, _) = authorizer.check_project(ctx.actor(), CREATE, &name)?;
+            let (project, _) = authorizer.check_project(ctx.actor(), CREATE_PERMISSION, &name)?;
             return Ok(project);
         }
         let mut projects = authorizer.projects_visible_to(ctx.actor());
-        projects.retain(|project| ctx.check(CREATE, &ResourceRef::Project(project.id)).is_ok());
+        projects.retain(|project| {
+            ctx.check(CREATE_PERMISSION, &ResourceRef::Project(project.id))
+                .is_ok()
+        });
         if projects.is_empty() {
             // Report the missing permission instead of asking for a project.
-            ctx.check(CREATE, &ResourceRef::Root)?;
+            ctx.check(CREATE_PERMISSION, &ResourceRef::Root)?;
         } else if projects.len() > 1 {
             projects.retain(|project| project.name.as_str() == "default");
         }
@@ -390,6 +406,7 @@ impl App {
             .project_zone(&project.name)
             .map_err(|_| invalid("the project's name is too long for DNS"))?;
 
+        // Add a default SOA if there is none. The zone starts with the SOA's serial.
         let apex = names.entry(name.clone()).or_default();
         if apex.set(Rtype::SOA).is_none() {
             let defaults = self.default_apex(&name, Vec::new(), INITIAL_SERIAL)?;
@@ -450,6 +467,7 @@ impl App {
             commit.head.cluster = self.primaries.load().cluster;
             self.continue_serial(&mut commit.head).await?;
             if let Some(promotion) = &promotion {
+                // Delete the secondary zone's configuration and its settings for onward transfers.
                 commit
                     .when
                     .push(Compare::mod_revision(secondary::key(&name)).equal(promotion.config_revision));
@@ -464,8 +482,10 @@ impl App {
                 .await?;
             match commit.run(&self.store).await.map_err(primary_error)? {
                 Some(revision) => break revision,
-                // The secondary zone may have changed, which a retry would not read again.
+                // A comparison failed. For a promotion, the cause may be a change of the secondary zone,
+                // which only the caller can read again.
                 None if promotion.is_some() => return Err(contended(&name)),
+                // Otherwise, check and commit again.
                 None => {}
             }
         };
@@ -479,6 +499,7 @@ impl App {
     /// hold the deleted zone, and transfer only a newer serial.
     async fn continue_serial(&self, head: &mut Head) -> Result<(), ApiError> {
         let stored = self.store.get(head.serial_key()).await.map_err(store_error)?;
+        // The key holds the deleted zone's last serial as decimal text.
         let last_serial = stored.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
         if let Some(last_serial) = last_serial
             && !serial::is_newer(head.soa_serial(), last_serial)
@@ -495,7 +516,7 @@ impl App {
         zone: &ZoneRef,
         edit: &(dyn Fn(&mut ZoneOptions) -> Result<(), ApiError> + Sync),
     ) -> Result<ZoneRef, ApiError> {
-        ctx.check(UPDATE, &self.resource(self.owner(zone)))?;
+        ctx.check(UPDATE_PERMISSION, &self.resource(self.owner(zone)))?;
         let primary = zone.primary().ok_or_else(|| {
             invalid(format!("`{}` is a built-in zone and has no options", zone.name()))
                 .hint("its transfers are set in `[flashdns.transfers]`")
@@ -533,7 +554,7 @@ impl App {
         reference: &str,
         update: ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
-        let mut zone = match self.open_zone(ctx, UPDATE, reference) {
+        let mut zone = match self.open_zone(ctx, UPDATE_PERMISSION, reference) {
             // `open_zone` reports a secondary zone with this error.
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
                 return self
@@ -543,9 +564,10 @@ impl App {
             result => result?,
         };
 
-        // The options and the serial are separate writes, so validate the serial first.
-        let mut options = update.clone();
-        let new_serial = options.serial.take();
+        // The options and the serial are separate writes. Validate the serial first, so that a bad serial
+        // does not leave the request half applied.
+        let mut options_update = update.clone();
+        let new_serial = options_update.serial.take();
         let current_serial = self.details(&zone).serial;
         if let Some(new_serial) = new_serial
             && new_serial != current_serial
@@ -557,12 +579,13 @@ impl App {
             .hint("a serial can only rise, by less than 2147483648 at a time (RFC 1982)"));
         }
 
-        if options != ZoneUpdate::default() {
+        if options_update != ZoneUpdate::default() {
             zone = self
-                .update_options(ctx, &zone, &|changed| apply_update(&options, changed))
+                .update_options(ctx, &zone, &|options| apply_update(&options_update, options))
                 .await?;
         }
         if let Some(new_serial) = new_serial {
+            // `with_serial` changes only the SOA among the sets at the apex.
             let set_serial = |names: &mut Names| {
                 for set in names.values_mut().flat_map(|data| &mut data.sets) {
                     *set = serial::with_serial(set, new_serial);
@@ -573,8 +596,9 @@ impl App {
             self.change_names(&Editor::new(ctx, "serial raised"), &zone, &apex, &set_serial)
                 .await?;
         }
-        // The change is already committed, so building the response must not require another permission.
-        Ok(self.details_with_warnings(&self.open_zone(ctx, UPDATE, &zone.id())?))
+        // Open the zone again to get its new state. The change is already committed, so this must not require
+        // any permission other than the one that was checked above.
+        Ok(self.details_with_warnings(&self.open_zone(ctx, UPDATE_PERMISSION, &zone.id())?))
     }
 
     /// Deletes a primary zone with its records, keys and history, or a secondary zone.
@@ -582,13 +606,17 @@ impl App {
         let zone = match self.open_zone(ctx, "dns.zone.list", reference) {
             Ok(ZoneRef::Primary(zone)) => zone,
             Err(error) if error.kind == ErrorKind::InvalidArgument => return Err(error),
+            // Secondary zones are deleted with `dns.record.delete` on the root. A caller without that
+            // permission gets "not found" for a missing zone, and not the denial that `delete_secondary`
+            // would return.
             Err(error)
                 if error.kind == ErrorKind::NotFound
                     && ctx.check("dns.record.delete", &ResourceRef::Root).is_err() =>
             {
                 return Err(error);
             }
-            // This also gives the errors for a built-in zone, and for a missing one.
+            // Any other name may be a secondary zone. `delete_secondary` also returns the right error if the
+            // zone is built in or missing.
             _ => return self.delete_secondary(ctx, reference).await,
         };
         ctx.check("dns.zone.delete", &self.resource(Some(zone.head.project)))?;
@@ -628,7 +656,8 @@ impl App {
     }
 
     pub(crate) async fn notify_again(&self, zone: ZoneId) {
-        // Sending fails in a restore drill, where no task receives these requests.
+        // Sending fails only when no task receives these requests. That is the case in a restore drill, a
+        // trial run on restored data.
         let _ = self.notify_requests.send(zone).await;
     }
 }

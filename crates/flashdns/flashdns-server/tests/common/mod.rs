@@ -58,6 +58,7 @@ pub struct TestRng(u64);
 
 impl TestRng {
     pub fn new() -> Self {
+        // Setting the lowest bit avoids the seed 0, for which xorshift returns only zeros.
         Self(test_env::seed(0x9e37_79b9) | 1)
     }
 
@@ -73,6 +74,8 @@ impl TestRng {
     }
 }
 
+/// Not a test. [`Members`] starts each Chainfire member by running the test binary again with this entry
+/// point.
 #[test]
 #[ignore = "entry point of a child process"]
 fn child() {
@@ -213,6 +216,7 @@ impl TestCluster {
         .await;
     }
 
+    /// Returns a configuration that reaches all Chainfire members directly.
     pub fn config(&self, data_dir: PathBuf) -> Config {
         let mut config = self.config_via(data_dir, self.chainfire.all[0].client_port());
         config.chainfire_client = ClientConfig::new(self.chainfire.endpoints());
@@ -262,7 +266,7 @@ impl TestCluster {
         }
     }
 
-    /// Publishes a running VM as PlasmaVMC does.
+    /// Publishes a running VM's name in the project `default`, as the VM service PlasmaVMC does.
     pub async fn publish(&self, name: &str, addresses: &[&str]) -> PublishedName {
         let published = PublishedName {
             project: "default".parse().unwrap(),
@@ -270,6 +274,7 @@ impl TestCluster {
             vm: "0190d0c0-0000-7000-8000-000000000001".parse().unwrap(),
             addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
             ttl_s: 30,
+            // The shared network.
             network: 0,
         };
         // Retry, because Chainfire may be electing a new leader.
@@ -284,7 +289,7 @@ impl TestCluster {
 /// A TCP proxy to Chainfire whose connections can be cut.
 pub struct Proxy {
     pub port: u16,
-    is_up: tokio::sync::watch::Sender<bool>,
+    is_connected: tokio::sync::watch::Sender<bool>,
     tasks: Tasks,
 }
 
@@ -292,14 +297,14 @@ impl Proxy {
     pub async fn start(target_port: u16) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (is_up, up) = tokio::sync::watch::channel(true);
+        let (is_connected, connected_rx) = tokio::sync::watch::channel(true);
         let tasks = Tasks::new();
         let connection_tasks = tasks.clone();
         tasks.spawn("proxy", Kind::Background, async move {
             while let Ok((mut client, _)) = listener.accept().await {
-                let mut up = up.clone();
+                let mut connected_rx = connected_rx.clone();
                 connection_tasks.spawn("proxied", Kind::Background, async move {
-                    if !*up.borrow_and_update() {
+                    if !*connected_rx.borrow_and_update() {
                         return Ok(());
                     }
                     let mut upstream = tokio::net::TcpStream::connect(("127.0.0.1", target_port)).await?;
@@ -307,7 +312,7 @@ impl Proxy {
                         // Check for the cut first, so that later data does not get through if this task is
                         // polled late.
                         biased;
-                        _ = up.wait_for(|up| !up) => {}
+                        _ = connected_rx.wait_for(|is_connected| !is_connected) => {}
                         _ = tokio::io::copy_bidirectional(&mut client, &mut upstream) => {}
                     }
                     Ok(())
@@ -315,12 +320,16 @@ impl Proxy {
             }
             Ok(())
         });
-        Self { port, is_up, tasks }
+        Self {
+            port,
+            is_connected,
+            tasks,
+        }
     }
 
     /// Cuts all connections and refuses new ones, or lets them through again.
-    pub fn set_connected(&self, up: bool) {
-        self.is_up.send_replace(up);
+    pub fn set_connected(&self, is_connected: bool) {
+        self.is_connected.send_replace(is_connected);
     }
 }
 
@@ -350,38 +359,48 @@ pub fn dig(server: SocketAddr, args: &[&str]) -> DigOutput {
         .args(args)
         .output()
         .unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
+    let text = sort_bare_addresses(&String::from_utf8(output.stdout).unwrap());
+    DigOutput {
+        status: text_between(&text, "status: ", ','),
+        flags: text_between(&text, ";; flags: ", ';'),
+        answer: section_records(&text, "ANSWER"),
+        authority: section_records(&text, "AUTHORITY"),
+        text,
+    }
+}
 
-    // The server rotates addresses, so sort those in `+short` output too.
+/// Sorts each run of lines that hold only an address, as `dig +short` prints them. The server rotates
+/// addresses, so their order would otherwise vary.
+fn sort_bare_addresses(text: &str) -> String {
     let address = |line: &&str| line.trim().parse::<IpAddr>().ok();
     let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
     for run in lines.chunk_by_mut(|a, b| address(a).is_some() && address(b).is_some()) {
         run.sort_by_key(address);
     }
-    let text = lines.concat();
+    lines.concat()
+}
 
-    let text_after = |mark: &str, end: char| {
-        let rest = text.split_once(mark).map_or("", |(_, rest)| rest);
-        rest.split(end).next().unwrap_or("").trim().to_owned()
+/// Returns the text between `start` and the next `end`, or an empty string if `start` does not occur.
+fn text_between(text: &str, start: &str, end: char) -> String {
+    let Some((_, rest)) = text.split_once(start) else {
+        return String::new();
     };
-    let section = |name: &str| {
-        let rest = text
-            .split_once(&format!(";; {name} SECTION:\n"))
-            .map_or("", |(_, rest)| rest);
-        let lines = rest.lines().take_while(|line| !line.is_empty());
-        let mut lines: Vec<String> = lines
-            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-            .collect();
-        lines.sort();
-        lines
+    rest.split(end).next().unwrap_or("").trim().to_owned()
+}
+
+/// Returns the sorted records of one section of `dig`'s output.
+fn section_records(text: &str, section: &str) -> Vec<String> {
+    let heading = format!(";; {section} SECTION:\n");
+    let Some((_, rest)) = text.split_once(&heading) else {
+        return Vec::new();
     };
-    DigOutput {
-        status: text_after("status: ", ','),
-        flags: text_after(";; flags: ", ';'),
-        answer: section("ANSWER"),
-        authority: section("AUTHORITY"),
-        text: text.clone(),
-    }
+    let mut records: Vec<String> = rest
+        .lines()
+        .take_while(|line| !line.is_empty())
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect();
+    records.sort();
+    records
 }
 
 /// Repeats the query until the predicate accepts the answer. Panics with the last answer on timeout.
@@ -400,6 +419,7 @@ pub async fn dig_until(
 /// Runs `nsupdate` with the script `lines`, and returns its output, which is empty on success.
 pub fn nsupdate(server: SocketAddr, key: Option<&str>, transport: Transport, lines: &str) -> String {
     let mut command = Command::new("nsupdate");
+    // Give up after 20 seconds, and retry twice over UDP. `-v` selects TCP.
     command.args(["-t", "20", "-r", "2"]);
     if matches!(transport, Transport::Tcp) {
         command.arg("-v");
@@ -433,13 +453,16 @@ pub fn exchange(server: SocketAddr, message: &[u8]) -> Vec<u8> {
 /// Waits until the server answers with the SOA of every zone, and prints how long that took.
 pub fn wait_for_zones(label: &str, server: SocketAddr, zones: &[String]) {
     use flashdns_core::incoming::{Query, encode_query, parse_soa_reply};
+    let query_id = [1, 1];
+    // One timeout covers all zones. It is longer in a long test run, which has more zones.
+    let timeout = WAIT_TIMEOUT * test_env::size(2, 10);
     let started = Instant::now();
     for zone in zones {
         let name = zone.parse().unwrap();
-        let remaining = (WAIT_TIMEOUT * test_env::size(2, 10)).saturating_sub(started.elapsed());
+        let remaining = timeout.saturating_sub(started.elapsed());
         wait::until(&format!("{zone} is served {label}"), remaining, || {
-            let reply = exchange(server, &encode_query(&name, [1, 1], Query::Soa));
-            parse_soa_reply(&name, [1, 1], &reply).is_ok()
+            let reply = exchange(server, &encode_query(&name, query_id, Query::Soa));
+            parse_soa_reply(&name, query_id, &reply).is_ok()
         });
     }
     println!("{} zones {label}: {:?}", zones.len(), started.elapsed());

@@ -11,9 +11,10 @@ use serde_json::json;
 use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
 use crate::common::{Response, free_port};
 
+/// The names in each certificate. The wildcard and `apps.example.org` share one challenge name.
 const NAMES: [&str; 3] = ["www.example.org", "*.apps.example.org", "apps.example.org"];
 
-/// Builds a command that does not inherit the host's proxy or CA settings.
+/// Builds a command that does not inherit the host's proxy or CA settings. It trusts `ca.crt` in `directory`.
 fn isolated_command(program: &str, directory: &Path) -> Command {
     let mut command = Command::new(program);
     command
@@ -34,14 +35,12 @@ fn combined_output(output: &Output) -> String {
 fn obtain_certificate(fixture: &PowerDnsFixture, client: &mut Command, certificate: &Path) {
     let output = client.output().unwrap();
     assert!(output.status.success(), "{}", combined_output(&output));
-    let mut openssl = Command::new("openssl");
-    let certificate_text = combined_output(
-        &openssl
-            .args(["x509", "-noout", "-text", "-in"])
-            .arg(certificate)
-            .output()
-            .unwrap(),
-    );
+    let openssl_output = Command::new("openssl")
+        .args(["x509", "-noout", "-text", "-in"])
+        .arg(certificate)
+        .output()
+        .unwrap();
+    let certificate_text = combined_output(&openssl_output);
     assert!(
         certificate_text.contains("Pebble Intermediate CA"),
         "{certificate_text}"
@@ -56,6 +55,7 @@ fn obtain_certificate(fixture: &PowerDnsFixture, client: &mut Command, certifica
     }
 }
 
+/// Starts Pebble, an ACME server for tests. Returns the process and the URL of its ACME directory.
 async fn start_pebble(fixture: &PowerDnsFixture) -> (Daemon, String) {
     let directory = fixture.cluster.pki.dir.path();
     let port = free_port();
@@ -69,6 +69,7 @@ async fn start_pebble(fixture: &PowerDnsFixture) -> (Daemon, String) {
         "-dnsserver",
         &fixture.server.dns.to_string(),
     ]);
+    // By default, Pebble delays validations and rejects some nonces at random.
     pebble.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")]);
     (
         Daemon::start(&mut pebble, port).await,
@@ -92,13 +93,14 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         "_acme-challenge.apps.example.org",
     ];
     let key = fixture
-        .create_owner_key(json!({"name": "acme", "names": challenges, "types": ["TXT"]}))
+        .create_project_admin_key(json!({"name": "acme", "names": challenges, "types": ["TXT"]}))
         .await;
+    // The same key serves as an API key (`NAME:SECRET`) and as a TSIG key.
     let secret = key.strip_prefix("acme:").unwrap();
     let directory = fixture.cluster.pki.dir.path();
     let dns = fixture.server.dns.to_string();
-    let (_pebble, url) = start_pebble(&fixture).await;
-    let api = format!("https://localhost:{}", fixture.server.api.port());
+    let (_pebble, acme_url) = start_pebble(&fixture).await;
+    let api_url = format!("https://localhost:{}", fixture.server.api.port());
 
     // lego works through both the PowerDNS API and dynamic updates.
     let lego = |provider: &str, names: &[&str]| {
@@ -108,7 +110,7 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
             "--email",
             "ops@example.org",
             "--server",
-            &url,
+            &acme_url,
             "--path",
             provider,
         ]);
@@ -116,7 +118,7 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         lego.args(["--dns", provider, "--dns.resolvers", &dns, "--dns.disable-cp"]);
         lego.args(names.iter().flat_map(|name| ["-d", name])).arg("run");
         lego.envs([
-            ("PDNS_API_URL", api.as_str()),
+            ("PDNS_API_URL", api_url.as_str()),
             ("PDNS_API_KEY", &key),
             ("RFC2136_NAMESERVER", &dns),
         ]);
@@ -139,7 +141,7 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         "{}",
         combined_output(&refused)
     );
-    check_certbot(&fixture, directory, &url, secret);
+    check_certbot(&fixture, directory, &acme_url, secret);
     fixture.server.stop().await;
 }
 
@@ -147,7 +149,7 @@ async fn create_zone(fixture: &PowerDnsFixture) {
     let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
     let Response { status, body } = fixture
         .call(
-            &fixture.owner_key,
+            &fixture.project_admin_key,
             "POST",
             &format!("{SERVER_PATH}/zones"),
             Some(zone),
@@ -157,7 +159,7 @@ async fn create_zone(fixture: &PowerDnsFixture) {
 }
 
 /// certbot uses dynamic updates.
-fn check_certbot(fixture: &PowerDnsFixture, directory: &Path, url: &str, secret: &str) {
+fn check_certbot(fixture: &PowerDnsFixture, directory: &Path, acme_url: &str, secret: &str) {
     let credentials = format!(
         "dns_rfc2136_server = 127.0.0.1\ndns_rfc2136_port = {}\ndns_rfc2136_name = acme.\n\
          dns_rfc2136_secret = {secret}\ndns_rfc2136_algorithm = HMAC-SHA256\n",
@@ -169,7 +171,7 @@ fn check_certbot(fixture: &PowerDnsFixture, directory: &Path, url: &str, secret:
         --logs-dir certbot --dns-rfc2136 --dns-rfc2136-credentials rfc2136.ini --dns-rfc2136-propagation-seconds 0";
     certbot
         .args(options.split(' '))
-        .args(["--server", url, "-d", &NAMES.join(",")]);
+        .args(["--server", acme_url, "-d", &NAMES.join(",")]);
     obtain_certificate(
         fixture,
         &mut certbot,

@@ -1,4 +1,8 @@
 //! Sends the requests of `requests.txt` to Debian's pdns-server and to FlashDNS, and compares the responses.
+//!
+//! Each line of that file is `METHOD PATH [BODY]`, or `DIG NAME TYPE` to compare DNS answers. A line may have
+//! a prefix: `~` compares only the status, and `!404/422 ` states a known difference, with the status of
+//! PowerDNS first.
 
 use std::{fs::File, net::SocketAddr, process::Command};
 
@@ -8,7 +12,7 @@ use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
 use crate::common::{Response, dig, free_port};
 
 const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
-const ZONE: &str = "zones/example.org.";
+const ZONE_PATH: &str = "zones/example.org.";
 
 /// The API and DNS endpoints of one of the two servers being compared.
 struct Peer {
@@ -20,10 +24,10 @@ struct Peer {
 
 impl Peer {
     /// Sends a request without a content type, as curl does, and returns the status and the normalized body.
-    /// A leading `Z` in `path` stands for the test zone.
+    /// A leading `Z` in `path` stands for the test zone. Other relative paths start at [`SERVER_PATH`].
     async fn send(&self, method: &str, path: &str, body: &str) -> Response<Value> {
         let path = match path.strip_prefix('Z') {
-            Some(rest) => format!("{SERVER_PATH}/{ZONE}{rest}"),
+            Some(rest) => format!("{SERVER_PATH}/{ZONE_PATH}{rest}"),
             None if path.starts_with('/') => path.to_owned(),
             None => format!("{SERVER_PATH}/{path}"),
         };
@@ -38,10 +42,7 @@ impl Peer {
             .unwrap();
         let status = response.status().as_u16();
         let text = response.text().await.unwrap();
-        // A body that is not JSON is a zone file. Compare it as a list of records.
-        let lines = text.lines().filter(|line| !line.starts_with('$'));
-        let lines = lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
-        let mut value = serde_json::from_str(&text).unwrap_or_else(|_| json!(Vec::from_iter(lines)));
+        let mut value = serde_json::from_str(&text).unwrap_or_else(|_| zone_file_records(&text));
         normalize(&mut value);
         Response { status, body: value }
     }
@@ -52,8 +53,18 @@ impl Peer {
     }
 }
 
-/// Removes the differences that the guide documents, and sorts lists, because PowerDNS does not preserve
-/// their order.
+/// Converts a body that is not JSON, which is a zone file, to a list of its records with single spaces.
+fn zone_file_records(text: &str) -> Value {
+    let records: Vec<String> = text
+        .lines()
+        .filter(|line| !line.starts_with('$'))
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect();
+    json!(records)
+}
+
+/// Removes the differences between the two servers that Hearth's user guide documents. Also sorts lists,
+/// because PowerDNS does not preserve their order.
 fn normalize(value: &mut Value) {
     match value {
         Value::Array(items) => {
@@ -68,10 +79,13 @@ fn normalize(value: &mut Value) {
                 "version",
                 "modified_at",
             ] {
-                // Timestamps set by the requests are small and are compared. All others come from the clock.
-                let is_from_request = |value: &Value| field == "modified_at" && value.as_u64().unwrap() < 100;
-                if let Some(value) = fields.get_mut(field).filter(|value| !is_from_request(value)) {
-                    // Mask the value, and compare only whether it is a number.
+                let Some(value) = fields.get_mut(field) else {
+                    continue;
+                };
+                // The requests set only timestamps below 100, and these are compared. Other values depend on
+                // the server or its clock, so compare only whether they are numbers.
+                let is_from_request = field == "modified_at" && value.as_u64().unwrap() < 100;
+                if !is_from_request {
                     *value = json!(value.is_number());
                 }
             }
@@ -89,7 +103,7 @@ fn normalize(value: &mut Value) {
             fields.values_mut().for_each(normalize);
         }
         Value::String(text) => {
-            // Mask the serial in an SOA record.
+            // Mask the serial in an SOA record, which ends with the mailbox, the serial and four timers.
             let mut words: Vec<&str> = text.split(' ').collect();
             if let [.., mailbox, serial, _, _, _, _] = &mut words[..]
                 && mailbox.ends_with('.')
@@ -145,10 +159,11 @@ async fn responses_match_powerdns() {
     let flashdns = Peer {
         client: powerdns.client.clone(),
         url: format!("https://127.0.0.1:{}", fixture.server.api.port()),
-        key: fixture.admin_key.clone(),
+        key: fixture.cluster_admin_key.clone(),
         dns: fixture.server.dns,
     };
 
+    // Fill in the file's two placeholders.
     let requests = include_str!("requests.txt").replace("LONG", &"A".repeat(400));
     let requests = requests.replace("NOTIFY_PORT", &free_port().to_string());
     let mut differences = Vec::new();
@@ -156,7 +171,7 @@ async fn responses_match_powerdns() {
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
     {
-        // `!POWERDNS/FLASHDNS` gives the two statuses of a known difference. `~` compares only the status.
+        // `known_difference` holds the two expected statuses, as `POWERDNS/FLASHDNS`.
         let (known_difference, request) = match line.strip_prefix('!').and_then(|rest| rest.split_once(' ')) {
             Some((statuses, request)) => (Some(statuses), request),
             None => (None, line.trim_start_matches('~')),
@@ -165,15 +180,14 @@ async fn responses_match_powerdns() {
         let method = words.next().unwrap_or_default();
         let path = words.next().unwrap_or_default();
         let body = words.next().unwrap_or_default();
-        let mut compare = |powerdns: String, flashdns: String| {
-            if powerdns != flashdns {
+        let mut compare = |expected: String, actual: String| {
+            if expected != actual {
                 differences.push(format!(
-                    "{line:.200}\n  PowerDNS: {powerdns}\n  FlashDNS: {flashdns}"
+                    "{line:.200}\n  PowerDNS: {expected}\n  FlashDNS: {actual}"
                 ));
             }
         };
 
-        // `DIG NAME TYPE` compares DNS answers instead.
         if method == "DIG" {
             let name = path;
             let rtype = body;
@@ -190,21 +204,24 @@ async fn responses_match_powerdns() {
             "{line}: {actual:?}"
         );
         let format_response = |Response { status, body }: &Response<Value>| format!("{status} {body}");
+        // Error messages are worded differently, so their bodies are not compared.
         let ignores_body = actual.status >= 400 || line.starts_with('~');
-        match known_difference {
-            Some(statuses) => compare(
-                statuses.to_owned(),
+        let status_match_suffices = ignores_body && expected.status == actual.status;
+        if let Some(known_statuses) = known_difference {
+            compare(
+                known_statuses.to_owned(),
                 format!("{}/{}", expected.status, actual.status),
-            ),
-            None if expected.status == actual.status && ignores_body => {}
-            None => compare(format_response(&expected), format_response(&actual)),
+            );
+        } else if !status_match_suffices {
+            compare(format_response(&expected), format_response(&actual));
         }
 
         // After a change, both servers must hold the same zone.
         if method != "GET" {
             let expected = powerdns.send("GET", "Z", "").await;
             let actual = flashdns.send("GET", "Z", "").await;
-            if expected.status != 404 || actual.status != 404 {
+            let is_missing_on_both = expected.status == 404 && actual.status == 404;
+            if !is_missing_on_both {
                 compare(format_response(&expected), format_response(&actual));
             }
         }

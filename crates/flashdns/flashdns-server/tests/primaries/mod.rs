@@ -18,30 +18,35 @@ use crate::secondaries::{PeerServer, ServerKind};
 pub struct Primary {
     pub server: PeerServer,
     dir: PathBuf,
+    /// The key in the format of `dig -y`.
     key: String,
+    /// The serial of the first zone. It is tracked only for NSD, whose zone file is rewritten.
     serial: u32,
 }
 
-/// Returns a zone file. `times` holds the SOA's refresh, retry and expire values.
-fn zone_file(serial: u32, times: &str, records: &str) -> String {
-    format!("$TTL 3600\n@ SOA ns hostmaster {serial} {times} 5\n@ NS ns\nns A 192.0.2.53\n{records}")
+/// Returns a zone file. `timers` holds the SOA's refresh, retry and expire values.
+fn zone_file(serial: u32, timers: &str, records: &str) -> String {
+    format!("$TTL 3600\n@ SOA ns hostmaster {serial} {timers} 5\n@ NS ns\nns A 192.0.2.53\n{records}")
 }
 
-/// The SOA's refresh, retry and expire values for each of the two [`zones`].
+/// The SOA's refresh, retry and expire values for each of the two [`zones`], in seconds.
 const SOA_TIMERS: [&str; 2] = ["3600 3600 604800", "1 1 2"];
 
 impl Primary {
-    /// Starts a server with the two [`zones`].
+    /// Starts a server with the two [`zones`]. It notifies `secondary`, and accepts transfer requests that
+    /// are signed with the TSIG key named `key`.
     pub fn start(kind: ServerKind, dir: &Path, secondary: SocketAddr, key: &str, secret: &str) -> Self {
         let dir = kind.create_dir(dir);
         let address = crate::secondaries::free_address();
         let zones = zones(kind);
+        // Six strings of 250 bytes make a TXT record that does not fit into a datagram.
         let long = format!("\"{}\" ", "x".repeat(250)).repeat(6);
         let records = format!(
             "www A 192.0.2.1\n*.w MX 10 Mail\nsub NS ns.sub\nns.sub A 192.0.2.54\ntext TXT \"a b\"\nlong TXT {long}\n"
         );
-        for (zone, times) in zones.iter().zip(SOA_TIMERS) {
-            std::fs::write(dir.join(format!("{zone}zone")), zone_file(1, times, &records)).unwrap();
+        for (zone, timers) in zones.iter().zip(SOA_TIMERS) {
+            // The zone's name ends with a dot, so this gives `NAME.zone`.
+            std::fs::write(dir.join(format!("{zone}zone")), zone_file(1, timers, &records)).unwrap();
         }
         let config = match kind {
             ServerKind::Nsd => nsd_config(&dir, address, secondary, key, secret, &zones),
@@ -65,6 +70,7 @@ impl Primary {
     pub fn set_www_address(&mut self, address: &str) {
         let zone = &zones(self.server.kind)[0];
         if self.server.kind == ServerKind::Nsd {
+            // NSD has no dynamic updates. Replace its zone file, and make it reload the file.
             self.serial += 1;
             let records = format!("www A {address}\n");
             let text = zone_file(self.serial, SOA_TIMERS[0], &records);
@@ -116,19 +122,39 @@ fn nsd_config(
     zones: &[String],
 ) -> String {
     let dir = dir.display();
+    let ip = address.ip();
+    let port = address.port();
+    let secondary_port = secondary.port();
     let mut config = format!(
-        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{dir}\"\n database: \"\"\n \
-         pidfile: \"{dir}/nsd.pid\"\n xfrdfile: \"{dir}/xfrd.state\"\n zonelistfile: \"{dir}/zone.list\"\n \
-         xfrdir: \"{dir}\"\n server-count: 1\n rrl-ratelimit: 0\n verbosity: 2\n\
-         remote-control:\n control-enable: no\nkey:\n name: \"{key}\"\n algorithm: hmac-sha256\n secret: \"{secret}\"\n",
-        address.ip(),
-        address.port(),
+        r#"server:
+ ip-address: {ip}@{port}
+ username: ""
+ chroot: ""
+ zonesdir: "{dir}"
+ database: ""
+ pidfile: "{dir}/nsd.pid"
+ xfrdfile: "{dir}/xfrd.state"
+ zonelistfile: "{dir}/zone.list"
+ xfrdir: "{dir}"
+ server-count: 1
+ rrl-ratelimit: 0
+ verbosity: 2
+remote-control:
+ control-enable: no
+key:
+ name: "{key}"
+ algorithm: hmac-sha256
+ secret: "{secret}"
+"#
     );
     for zone in zones {
         config += &format!(
-            "zone:\n name: \"{zone}\"\n zonefile: \"{zone}zone\"\n notify: 127.0.0.1@{} {key}\n \
-             provide-xfr: 127.0.0.1 {key}\n",
-            secondary.port()
+            r#"zone:
+ name: "{zone}"
+ zonefile: "{zone}zone"
+ notify: 127.0.0.1@{secondary_port} {key}
+ provide-xfr: 127.0.0.1 {key}
+"#
         );
     }
     config
@@ -143,17 +169,42 @@ fn knot_config(
     zones: &[String],
 ) -> String {
     let dir = dir.display();
+    let ip = address.ip();
+    let port = address.port();
+    let secondary_port = secondary.port();
     let mut config = format!(
-        "server:\n  listen: {}@{}\n  rundir: {dir}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         database:\n  storage: {dir}/db\nlog:\n  - target: stderr\n    any: info\n\
-         key:\n  - id: {key}\n    algorithm: hmac-sha256\n    secret: {secret}\n\
-         remote:\n  - id: secondary\n    address: 127.0.0.1@{}\n    key: {key}\n\
-         acl:\n  - id: known\n    key: {key}\n    action: [transfer, update]\n\
-         template:\n  - id: default\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
-         notify: secondary\n    acl: known\nzone:\n",
-        address.ip(),
-        address.port(),
-        secondary.port(),
+        "server:
+  listen: {ip}@{port}
+  rundir: {dir}
+  udp-workers: 1
+  tcp-workers: 1
+  background-workers: 1
+database:
+  storage: {dir}/db
+log:
+  - target: stderr
+    any: info
+key:
+  - id: {key}
+    algorithm: hmac-sha256
+    secret: {secret}
+remote:
+  - id: secondary
+    address: 127.0.0.1@{secondary_port}
+    key: {key}
+acl:
+  - id: known
+    key: {key}
+    action: [transfer, update]
+template:
+  - id: default
+    storage: {dir}
+    zonefile-sync: -1
+    semantic-checks: off
+    notify: secondary
+    acl: known
+zone:
+"
     );
     for zone in zones {
         config += &format!(
@@ -172,16 +223,22 @@ fn bind_config(
     secret: &str,
     zones: &[String],
 ) -> String {
+    let dir = dir.display();
+    let ip = address.ip();
+    let port = address.port();
+    let secondary_port = secondary.port();
     let mut config = format!(
-        "key \"{key}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\ncontrols {{ }};\n\
-         options {{ directory \"{}\"; listen-on port {} {{ {}; }}; listen-on-v6 {{ none; }}; pid-file none; \
-         session-keyfile none; recursion no; dnssec-validation no; empty-zones-enable no; zone-statistics none; \
-         notify explicit; notify-delay 0; also-notify {{ 127.0.0.1 port {} key \"{key}\"; }}; \
-         allow-transfer {{ key \"{key}\"; }}; }};\n",
-        dir.display(),
-        address.port(),
-        address.ip(),
-        secondary.port()
+        "key \"{key}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\n\
+         controls {{ }};\n\
+         options {{ \
+             directory \"{dir}\"; \
+             listen-on port {port} {{ {ip}; }}; listen-on-v6 {{ none; }}; \
+             pid-file none; session-keyfile none; \
+             recursion no; dnssec-validation no; empty-zones-enable no; zone-statistics none; \
+             notify explicit; notify-delay 0; \
+             also-notify {{ 127.0.0.1 port {secondary_port} key \"{key}\"; }}; \
+             allow-transfer {{ key \"{key}\"; }}; \
+         }};\n"
     );
     for zone in zones {
         config += &format!(

@@ -67,6 +67,7 @@ impl ServerKind {
 /// The primary from which a secondary transfers its zones.
 pub struct PrimaryConfig<'a> {
     pub address: SocketAddr,
+    /// The name of the TSIG key that signs the transfers.
     pub key: &'a str,
     pub secret: &'a str,
     pub zones: &'a [&'a str],
@@ -108,6 +109,7 @@ impl PeerServer {
     /// Starts a server with `config`. The configuration file and the log are written to `dir`.
     pub fn start_with_config(kind: ServerKind, address: SocketAddr, dir: &Path, config: String) -> Self {
         let program = kind.program();
+        // Stay in the foreground, as Knot does by default. BIND also gets IPv4 only, and one worker thread.
         let arguments: &[&str] = match kind {
             ServerKind::Nsd => &["-d"],
             ServerKind::Knot => &[],
@@ -150,6 +152,7 @@ impl PeerServer {
             3 * WAIT_TIMEOUT,
             || {
                 let answer = dig(self.address, &[zone, "SOA", "+short"]).text;
+                // The serial is the third field of the SOA.
                 let current = answer
                     .split(' ')
                     .nth(2)
@@ -185,24 +188,45 @@ pub fn records(server: SocketAddr, zone: &str, extra_args: &[&str]) -> Vec<Strin
 
 fn nsd_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> String {
     let dir = dir.display();
+    let ip = address.ip();
+    let port = address.port();
+    let primary_port = primary.address.port();
+    let key = primary.key;
+    let secret = primary.secret;
     let mut config = format!(
-        "server:\n ip-address: {}@{}\n username: \"\"\n chroot: \"\"\n zonesdir: \"{dir}\"\n database: \"\"\n \
-         pidfile: \"{dir}/nsd.pid\"\n xfrdfile: \"{dir}/xfrd.state\"\n zonelistfile: \"{dir}/zone.list\"\n \
-         xfrdir: \"{dir}\"\n xfrd-reload-timeout: 0\n server-count: 1\n rrl-ratelimit: 0\n verbosity: 2\n\
-         remote-control:\n control-enable: no\n\
-         key:\n name: \"{}\"\n algorithm: hmac-sha256\n secret: \"{}\"\n",
-        address.ip(),
-        address.port(),
-        primary.key,
-        primary.secret
+        r#"server:
+ ip-address: {ip}@{port}
+ username: ""
+ chroot: ""
+ zonesdir: "{dir}"
+ database: ""
+ pidfile: "{dir}/nsd.pid"
+ xfrdfile: "{dir}/xfrd.state"
+ zonelistfile: "{dir}/zone.list"
+ xfrdir: "{dir}"
+ xfrd-reload-timeout: 0
+ server-count: 1
+ rrl-ratelimit: 0
+ verbosity: 2
+remote-control:
+ control-enable: no
+key:
+ name: "{key}"
+ algorithm: hmac-sha256
+ secret: "{secret}"
+"#
     );
+    // A zone's name ends with a dot, so its file is `NAME.zone`.
     for zone in primary.zones {
         write!(
             config,
-            "zone:\n name: \"{zone}\"\n zonefile: \"{zone}zone\"\n request-xfr: 127.0.0.1@{} \"{}\"\n \
-             allow-notify: 127.0.0.1 NOKEY\n provide-xfr: 127.0.0.1 NOKEY\n",
-            primary.address.port(),
-            primary.key
+            r#"zone:
+ name: "{zone}"
+ zonefile: "{zone}zone"
+ request-xfr: 127.0.0.1@{primary_port} "{key}"
+ allow-notify: 127.0.0.1 NOKEY
+ provide-xfr: 127.0.0.1 NOKEY
+"#
         )
         .unwrap();
     }
@@ -211,22 +235,52 @@ fn nsd_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> S
 
 fn knot_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> String {
     let dir = dir.display();
+    let ip = address.ip();
+    let port = address.port();
+    let primary_port = primary.address.port();
+    let key = primary.key;
+    let secret = primary.secret;
+    // The template `member` applies to the zones that a catalog lists.
     let mut config = format!(
-        "server:\n  listen: {}@{}\n  rundir: {dir}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         database:\n  storage: {dir}/db\nlog:\n  - target: stderr\n    any: info\n\
-         key:\n  - id: {}\n    algorithm: hmac-sha256\n    secret: {}\n\
-         remote:\n  - id: primary\n    address: 127.0.0.1@{}\n    key: {}\n\
-         acl:\n  - id: notify\n    address: 127.0.0.1\n    action: notify\n  - id: transfer\n    address: 127.0.0.1\n    \
-         action: transfer\n\
-         template:\n  - id: default\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n\
-         \x20 - id: member\n    storage: {dir}\n    zonefile-sync: -1\n    semantic-checks: off\n    \
-         master: primary\n    acl: [notify, transfer]\nzone:\n",
-        address.ip(),
-        address.port(),
-        primary.key,
-        primary.secret,
-        primary.address.port(),
-        primary.key,
+        "server:
+  listen: {ip}@{port}
+  rundir: {dir}
+  udp-workers: 1
+  tcp-workers: 1
+  background-workers: 1
+database:
+  storage: {dir}/db
+log:
+  - target: stderr
+    any: info
+key:
+  - id: {key}
+    algorithm: hmac-sha256
+    secret: {secret}
+remote:
+  - id: primary
+    address: 127.0.0.1@{primary_port}
+    key: {key}
+acl:
+  - id: notify
+    address: 127.0.0.1
+    action: notify
+  - id: transfer
+    address: 127.0.0.1
+    action: transfer
+template:
+  - id: default
+    storage: {dir}
+    zonefile-sync: -1
+    semantic-checks: off
+  - id: member
+    storage: {dir}
+    zonefile-sync: -1
+    semantic-checks: off
+    master: primary
+    acl: [notify, transfer]
+zone:
+"
     );
     for zone in primary.zones {
         writeln!(
@@ -247,26 +301,30 @@ fn knot_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> 
 }
 
 fn bind_config(dir: &Path, address: SocketAddr, primary: &PrimaryConfig<'_>) -> String {
-    let source = format!(
-        "{{ 127.0.0.1 port {} key \"{}\"; }}",
-        primary.address.port(),
-        primary.key
-    );
+    let dir = dir.display();
+    let ip = address.ip();
+    let port = address.port();
+    let primary_port = primary.address.port();
+    let key = primary.key;
+    let secret = primary.secret;
+    let source = format!("{{ 127.0.0.1 port {primary_port} key \"{key}\"; }}");
     let catalogs = primary.catalog.map_or_else(String::new, |catalog| {
         format!(
             "catalog-zones {{ zone \"{catalog}\" default-primaries {source} in-memory yes min-update-interval 1; }};"
         )
     });
     let mut config = format!(
-        "options {{ {catalogs} directory \"{}\"; listen-on port {} {{ {}; }}; listen-on-v6 {{ none; }}; pid-file none; \
-         session-keyfile none; recursion no; notify no; dnssec-validation no; empty-zones-enable no; \
-         allow-transfer {{ 127.0.0.1; }}; zone-statistics none; serial-query-rate 100; }};\ncontrols {{ }};\n\
-         key \"{}\" {{ algorithm hmac-sha256; secret \"{}\"; }};\n",
-        dir.display(),
-        address.port(),
-        address.ip(),
-        primary.key,
-        primary.secret
+        "options {{ \
+             {catalogs} \
+             directory \"{dir}\"; \
+             listen-on port {port} {{ {ip}; }}; listen-on-v6 {{ none; }}; \
+             pid-file none; session-keyfile none; \
+             recursion no; notify no; dnssec-validation no; empty-zones-enable no; \
+             allow-transfer {{ 127.0.0.1; }}; \
+             zone-statistics none; serial-query-rate 100; \
+         }};\n\
+         controls {{ }};\n\
+         key \"{key}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\n"
     );
     for zone in primary.zones.iter().copied().chain(primary.catalog) {
         writeln!(
