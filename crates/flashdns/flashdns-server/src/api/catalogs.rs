@@ -1,5 +1,8 @@
 //! Projects' catalog zones (RFC 9432). A catalog is a primary zone whose member records the server maintains,
 //! so it has serials, IXFR and a history like any other zone.
+//!
+//! Each member zone has a generated name in the catalog, its *node*, whose PTR record names the member. A
+//! primary zone's *head* is the stored entry with its name, owner and options.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +28,7 @@ use super::{
     zones::INITIAL_SERIAL,
 };
 
-/// Maximum number of catalog zones per project. Every change of a zone checks each of them.
+/// Maximum number of catalog zones per project. Every change of a zone is checked against all of them.
 const MAX_CATALOGS: usize = 16;
 /// Maximum number of NOTIFY targets across a project's catalogs without an administrator's approval. Each
 /// target uses memory for every member.
@@ -35,11 +38,13 @@ fn name_too_long(_: ZoneError) -> ApiError {
     invalid("the catalog's name is too long for the names of its members")
 }
 
-/// Returns whether a catalog should list a zone. While any zone is unreadable, a listed member that is not
-/// found stays listed, so that secondaries do not delete it.
+/// Returns whether a catalog should list a zone. `is_listed` says whether the catalog lists it now.
 fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is_listed: bool) -> bool {
     let Some(zone) = zones.public(member) else {
-        return is_listed && !zones.unreadable.is_empty();
+        // The member may be among the zones that this server cannot load. It then stays listed, so that
+        // secondaries do not delete it.
+        let may_still_exist = !zones.unreadable.is_empty();
+        return is_listed && may_still_exist;
     };
     match zones.by_id.get(&catalog.id) {
         Some(current_catalog) => current_catalog.head.lists(zone),
@@ -50,7 +55,6 @@ fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is
 
 /// Returns the zones that a catalog currently lists.
 pub(super) fn listed_members(catalog: &PrimaryZone) -> Vec<DnsName> {
-    // Each member has a generated name, its *node*, whose PTR record names the member zone.
     let member = |node: &DnsName| {
         let data = catalog.get(node);
         let target = data.set(Rtype::PTR)?.rdatas().first()?;
@@ -70,8 +74,12 @@ impl App {
     pub(super) fn fill_catalog(&self, head: &Head, names: &mut Names) -> Result<(), ApiError> {
         let apex = &head.name;
 
-        // Check that a member's name fits below the apex, even if there are no members yet.
+        // Check that a member's node fits below the apex, even if there are no members yet. The apex stands
+        // in for a member here.
         catalog_zone::member(apex, apex).map_err(name_too_long)?;
+
+        // Replace any generated names that the caller supplied with the version record and the actual
+        // members.
         names.retain(|name, _| !catalog_zone::is_generated(apex, name));
         let zones = self.primaries.load();
         let members = zones.of_project(head.project).filter(|zone| head.lists(zone));
@@ -92,7 +100,8 @@ impl App {
         Ok(())
     }
 
-    /// Validates a zone's catalog options, as a producer or as a member. `old` is `None` for a new zone.
+    /// Validates a zone's catalog options, as a catalog (a "producer") or as a member. `head` has the new
+    /// options, and `old` is `None` for a new zone.
     pub(super) fn check_catalog_options(
         &self,
         ctx: &OpContext,
@@ -103,6 +112,8 @@ impl App {
         let zones = self.primaries.load();
         let is_catalog = new.producer().is_some();
         let member_of = new.member_of();
+
+        // A zone can be a catalog only from its creation.
         if is_catalog && old.is_some_and(|old| old.producer().is_none()) {
             return Err(invalid(format!("`{}` cannot become a catalog zone", head.name))
                 .hint("create one with `hearth dns zone create NAME --producer`"));
@@ -114,6 +125,7 @@ impl App {
             ));
         }
 
+        // Adding a NOTIFY target needs approval if the project's catalogs then have too many in total.
         let others = zones
             .catalogs(head.project)
             .filter(|other| other.head.name != head.name);
@@ -121,15 +133,14 @@ impl App {
             .flat_map(|other| &other.options().notify)
             .chain(&new.notify)
             .collect();
-        let adds_target = new
-            .notify
-            .iter()
-            .any(|target| old.is_none_or(|old| !old.notify.contains(target)));
+        let is_new_target = |target| old.is_none_or(|old| !old.notify.contains(target));
+        let adds_target = new.notify.iter().any(is_new_target);
         if is_catalog && adds_target && targets.len() > MAX_TARGETS {
             require_approval(ctx, || {
                 format!("the project's catalogs would notify more than {MAX_TARGETS} addresses")
             })?;
         }
+
         if new.visibility == Visibility::Private && (is_catalog || member_of.is_some()) {
             return Err(invalid(
                 "a private zone cannot be a catalog zone or a member of one",
@@ -140,13 +151,15 @@ impl App {
         let Some(catalog) = member_of else {
             return Ok(());
         };
-        if old.and_then(ZoneOptions::member_of).as_ref() == Some(&catalog) {
+        let was_member_of = old.and_then(ZoneOptions::member_of);
+        if was_member_of.as_ref() == Some(&catalog) {
             return Ok(());
         }
         if is_catalog {
             return Err(invalid("a catalog zone cannot be a member of another one"));
         }
-        if zones.catalogs(head.project).all(|zone| zone.head.name != catalog) {
+        let catalog_exists = zones.catalogs(head.project).any(|zone| zone.head.name == catalog);
+        if !catalog_exists {
             return Err(
                 invalid(format!("the project has no catalog zone `{catalog}`")).hint(format!(
                     "create it with `hearth dns zone create {catalog} --producer=assigned`"
@@ -163,6 +176,8 @@ impl App {
         catalog: &Arc<PrimaryZone>,
         candidates: &[DnsName],
     ) -> Result<(), ApiError> {
+        // Find the member records that look wrong in this server's state. If there are none, nothing is
+        // written.
         let zones = self.primaries.load_full();
         let mut mismatched = BTreeMap::new();
         for member in candidates {
@@ -177,13 +192,14 @@ impl App {
         }
 
         let edit = |names: &mut Names| {
-            // Decide again with the current zones. This server has now loaded the catalog's latest change,
-            // and with it everything that the change's writer knew, so a lagging server cannot undo a newer
-            // update.
+            // Decide again, because the first decision may have used outdated zones. Before this edit runs,
+            // the server has loaded the catalog's latest change, and so every zone that the writer of that
+            // change knew. A lagging server therefore cannot undo a newer update.
             let zones = self.primaries.load();
             for (node, (member, record)) in &mismatched {
                 let data = names.entry(node.clone()).or_default();
-                if should_list(&zones, catalog, member, data.set(Rtype::PTR).is_some()) {
+                let is_listed = data.set(Rtype::PTR).is_some();
+                if should_list(&zones, catalog, member, is_listed) {
                     data.put(record.clone());
                 } else {
                     data.remove(Rtype::PTR);
@@ -194,7 +210,7 @@ impl App {
         let editor = Editor::system("catalog members changed");
         let nodes = mismatched.keys().cloned().collect();
         self.change_names(&editor, &ZoneRef::Primary(catalog.clone()), &nodes, &edit)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 }

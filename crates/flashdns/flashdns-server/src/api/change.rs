@@ -4,7 +4,8 @@
 //! ```text
 //!   read the names ── apply the caller's edit ── diff ── validate, authorize ── one guarded write, with its history entry
 //! ```
-//! `builtin` and `primary` do the reading and writing for the two ways in which zones are stored.
+//! Zones are stored in two ways, and a module of the same name reads and writes each: `builtin` for the zones
+//! that exist by configuration, and `primary` for those that projects create.
 //!
 //! A name can *follow* a VM or floating IP: the server then keeps the name's address records up to date.
 
@@ -29,6 +30,7 @@ use super::{
     zone_ref::{ZoneRef, check_record_type, check_within_zone},
 };
 
+// The IAM permissions for records.
 pub(crate) const CREATE: &str = "dns.record.create";
 pub(crate) const DELETE: &str = "dns.record.delete";
 pub(crate) const LIST: &str = "dns.record.list";
@@ -53,12 +55,13 @@ pub(crate) type EditFn<'a> = &'a (dyn Fn(&mut Names) -> Result<(), ApiError> + S
 pub(crate) struct Editor {
     /// The caller, or `None` for a change that FlashDNS makes itself.
     ctx: Option<OpContext>,
+    /// The zones, names and types that a TSIG key may change. Unrestricted if no key is used.
     scope: Arc<KeyScope>,
     pub(crate) author: Author,
     /// Permissions that are required at each name even if the name does not change.
     pub(crate) required_permissions: BTreeMap<DnsName, BTreeSet<&'static str>>,
-    /// Whether the edit itself sets which names follow a VM. Otherwise a name stops following when its
-    /// addresses are edited.
+    /// Whether the edit sets `NameData::follows` itself. If not, a name stops following its VM when the
+    /// name's addresses are edited.
     pub(crate) manages_follows: bool,
     /// Set if the request consists of this change alone, so that its audit record can be committed with the
     /// change.
@@ -130,7 +133,9 @@ impl Editor {
     /// Whether the caller may add records that belong to the cluster.
     pub(super) fn may_edit_cluster(&self) -> bool {
         let is_allowed = |ctx: &OpContext| ctx.check(CREATE, &iam_client::ResourceRef::Root).is_ok();
-        self.scope.allows_owner(None) && self.ctx.as_ref().is_none_or(is_allowed)
+        // The cluster's records have no owning project.
+        let cluster_owner = None;
+        self.scope.allows_owner(cluster_owner) && self.ctx.as_ref().is_none_or(is_allowed)
     }
 }
 
@@ -145,8 +150,9 @@ impl ChangePlan {
             self.serial = serial::may_follow(requested, current).then_some(requested);
             after.put(serial::with_serial(new, self.serial.unwrap_or(current)));
         }
-        // Editing a name's addresses ends its following, or the server would overwrite the edit.
-        if !editor.manages_follows && before.follows == after.follows && !before.has_addresses_of(&after) {
+        // A name whose addresses are edited stops following its VM, or the server would overwrite the edit.
+        let keeps_follows_implicitly = !editor.manages_follows && before.follows == after.follows;
+        if keeps_follows_implicitly && !before.has_addresses_of(&after) {
             after.follows = None;
         }
         before.normalize();
@@ -160,8 +166,11 @@ impl ChangePlan {
         }
     }
 
-    /// Adds the edit that an import makes at a name. A zone file cannot express annotations or followed VMs,
-    /// so these are retained unless the file removes their records.
+    /// Adds the edit that an import makes at a name. `desired` is `None` if the import omits the name.
+    ///
+    /// A zone file cannot express annotations or followed VMs. Unless `desired` has any, the existing ones
+    /// are therefore retained: an annotation until its records are removed, and a followed VM until the name
+    /// becomes a CNAME.
     pub(super) fn replace(
         &mut self,
         editor: &Editor,
@@ -194,6 +203,7 @@ impl ChangePlan {
         Ok(plan)
     }
 
+    /// Summarises the plan of a zone replacement. `desired` are the names that the caller requested.
     pub(super) fn into_replaced(self, desired: &Names, transactions: usize) -> Replaced {
         let changed = self.edits.iter().filter(|edit| desired.contains_key(&edit.name));
         Replaced {
@@ -209,6 +219,7 @@ impl ChangePlan {
 pub(super) struct ChangeAuthorizer<'a> {
     app: &'a App,
     editor: &'a Editor,
+    /// The permissions that were already granted, each with the owner for which it was checked.
     allowed: HashSet<(Option<ProjectId>, &'static str)>,
 }
 
@@ -237,17 +248,18 @@ impl<'a> ChangeAuthorizer<'a> {
         Ok(())
     }
 
-    /// Checks that a name is within the key's scope. `zones` are the IDs of the zones that contain the name.
+    /// Checks that a name is within the key's scope. `zone_ids` identify the zones that contain the name; the
+    /// scope must allow at least one of them.
     fn check_scope(
         &self,
-        zones: &[String],
+        zone_ids: &[String],
         name: &DnsName,
         owner: Option<ProjectId>,
     ) -> Result<(), ApiError> {
         let scope = &self.editor.scope;
         if scope.allows_owner(owner)
             && scope.allows_name(name)
-            && zones.iter().any(|zone| scope.allows_zone(zone))
+            && zone_ids.iter().any(|zone| scope.allows_zone(zone))
         {
             return Ok(());
         }
@@ -258,11 +270,11 @@ impl<'a> ChangeAuthorizer<'a> {
     /// edit's errors can reveal the name's data.
     pub(super) fn check_access(
         &mut self,
-        zones: &[String],
+        zone_ids: &[String],
         name: &DnsName,
         owner: Option<ProjectId>,
     ) -> Result<(), ApiError> {
-        self.check_scope(zones, name, owner)?;
+        self.check_scope(zone_ids, name, owner)?;
         for action in self.editor.required_permissions.get(name).into_iter().flatten() {
             self.permit(owner, action)?;
         }
@@ -280,12 +292,12 @@ impl<'a> ChangeAuthorizer<'a> {
     pub(super) fn check(
         &mut self,
         zone: &ZoneRef,
-        zones: &[String],
+        zone_ids: &[String],
         edit: &Edit,
         owner: Option<ProjectId>,
     ) -> Result<(), ApiError> {
         let Edit { name, before, after } = edit;
-        self.check_scope(zones, name, owner)?;
+        self.check_scope(zone_ids, name, owner)?;
         if !self.editor.is_system() {
             refuse_generated(zone, name)?;
         }
@@ -293,13 +305,15 @@ impl<'a> ChangeAuthorizer<'a> {
             if !self.editor.scope.allows_type(rtype) {
                 return Err(outside_scope(format!("{} records", text::format_type(rtype))));
             }
+
+            // Removing a record needs `DELETE`, and adding one needs `CREATE`.
             let old = before.set(rtype).map_or(&[][..], RrSet::rdatas);
             let new = after.set(rtype).map_or(&[][..], RrSet::rdatas);
             let removes = old.iter().any(|rdata| new.binary_search(rdata).is_err());
             if removes {
                 self.permit(owner, DELETE)?;
             }
-            // An edit that neither adds nor removes records, such as a new TTL, counts as a creation.
+            // An edit that neither adds nor removes records, such as a new TTL, also needs `CREATE`.
             let adds = new.iter().any(|rdata| old.binary_search(rdata).is_err());
             if adds || !removes {
                 self.permit(owner, CREATE)?;
@@ -311,7 +325,7 @@ impl<'a> ChangeAuthorizer<'a> {
             }
         }
         let is_primary = zone.primary().is_some();
-        validate(is_primary, name, after)
+        validate_name_data(is_primary, name, after)
     }
 }
 
@@ -335,10 +349,11 @@ pub(super) fn validate_new(apex: &DnsName, edit: &Edit) -> Result<(), ApiError> 
     for set in &edit.after.sets {
         check_record_type(apex, is_primary, &edit.name, set.rtype()).map_err(invalid)?;
     }
-    validate(is_primary, &edit.name, &edit.after)
+    validate_name_data(is_primary, &edit.name, &edit.after)
 }
 
-fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), ApiError> {
+/// Checks the data that a name would have after an edit.
+fn validate_name_data(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), ApiError> {
     if data.set(Rtype::CNAME).is_some() && (data.sets.len() > 1 || data.follows.is_some()) {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
@@ -465,7 +480,7 @@ impl App {
     }
 
     /// Logs a committed change, and waits until this server serves it.
-    async fn log_and_wait(&self, editor: &Editor, zone: &ZoneRef, names: usize, revision: i64) {
+    async fn log_and_wait(&self, editor: &Editor, zone: &ZoneRef, name_count: usize, revision: i64) {
         let Author {
             actor,
             request,
@@ -478,7 +493,7 @@ impl App {
                 request,
                 zone = zone.id(),
                 what,
-                names,
+                names = name_count,
                 revision,
                 "records changed"
             );

@@ -1,8 +1,11 @@
 //! DNSSEC operations of the API: sign and unsign a zone, show, import, export and roll its keys, and confirm
 //! the parent's DS.
 //!
-//! A project's part of the domain is signed with the domain. A primary zone's keys are stored in its head
-//! (the entry with the zone's settings), and a built-in zone's in a separate entry.
+//! *Built-in* zones exist by configuration, whereas projects create *primary* zones. A primary zone's keys
+//! are stored in its head (the entry with the zone's settings), and a built-in zone's in a separate entry.
+//! A project's built-in zone, `PROJECT.DOMAIN`, has no keys: it is signed as part of the cluster's domain.
+//!
+//! A [`StoredZone`] is a zone's key set with its signing parameters, not its records.
 
 use chainfire_client::Update;
 use flashdns_client::{
@@ -45,7 +48,7 @@ use super::{
 const SIGN: &str = "dns.zone.sign";
 
 /// Computes a zone's new key set from its current one. `None` means that the zone is not signed.
-type KeysFn<'a> = &'a (dyn Fn(Option<StoredZone>) -> Result<Option<StoredZone>, ApiError> + Sync);
+type KeySetEdit<'a> = &'a (dyn Fn(Option<StoredZone>) -> Result<Option<StoredZone>, ApiError> + Sync);
 
 pub(super) fn import_error(error: ImportError) -> ApiError {
     match error {
@@ -73,22 +76,23 @@ fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
             "the key belongs to the zone `{owner}`, not to `{zone}`"
         )));
     }
-    // The parser's message would quote the text, which may be a private key in the wrong field.
     let rdata_start = type_index.map_or(0, |index| index + 1);
     let data = words[rdata_start..].join(" ");
+    // Drop the parser's message. It quotes the text, which may be a private key put into the wrong field.
     text::parse_rdata(Rtype::DNSKEY, &data).map_err(|_| invalid("`dnskey` is not a DNSKEY record"))
 }
 
 /// Parses a key from another server, given as a DNSKEY record, a private key file, or both.
 pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<ForeignKey, ApiError> {
-    let supplied = key
-        .dnskey
-        .as_deref()
-        .map(|text| read_dnskey(zone, text))
-        .transpose()?;
-    let read = |text| KeyFile::read(text, supplied.as_deref().map(keys::algorithm), now_s);
-    let file = key.private_key.as_deref().map(read).transpose();
-    let file = file.map_err(|error| invalid(format!("cannot read the private key: {error}")))?;
+    let supplied = match key.dnskey.as_deref() {
+        Some(text) => Some(read_dnskey(zone, text)?),
+        None => None,
+    };
+    let read_private_key = |text| {
+        KeyFile::read(text, supplied.as_deref().map(keys::algorithm), now_s)
+            .map_err(|error| invalid(format!("cannot read the private key: {error}")))
+    };
+    let file = key.private_key.as_deref().map(read_private_key).transpose()?;
 
     // Without an explicit role, the DNSKEY's SEP flag decides.
     let is_ksk = match key.role {
@@ -224,14 +228,17 @@ impl App {
 
     fn dnssec_status(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
         let primaries = self.primaries.load();
-        // `zone` may predate the caller's change, so the chain setting is read from the loaded version.
-        let current = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
+        // `zone` was opened before the caller's change, so read the chain setting from the latest loaded
+        // version.
+        let latest = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
         let zone = zone.name();
-        let state = stored.keys();
-        let ds_tags = state.requested_ds_tags().unwrap_or_default();
-        let mut keys = Vec::with_capacity(state.keys.len());
+        let key_set = stored.keys();
+
+        // List every key, and the DS records that the parent zone should have.
+        let ds_tags = key_set.requested_ds_tags().unwrap_or_default();
+        let mut keys = Vec::with_capacity(key_set.keys.len());
         let mut ds_records = Vec::new();
-        for key in &state.keys {
+        for key in &key_set.keys {
             let (dnskey, ds) = stored.dnskey_and_ds(zone, key.tag).map_err(key_set_error)?;
             let ds = text::format_rdata(Rtype::DS, &ds);
             if ds_tags.contains(&key.tag) {
@@ -240,10 +247,10 @@ impl App {
             let is_awaiting_ready = key.role == Role::Ksk && key.phase == Phase::Published;
             keys.push(SigningKey {
                 tag: key.tag,
-                role: role(key),
-                phase: phase(key),
+                role: role_view(key),
+                phase: phase_view(key),
                 since_s: key.since_s,
-                ready_s: is_awaiting_ready.then(|| state.ready_s(key, &self.timing)),
+                ready_s: is_awaiting_ready.then(|| key_set.ready_s(key, &self.timing)),
                 dnskey: text::format_rdata(Rtype::DNSKEY, &dnskey),
                 ds: (key.role == Role::Ksk).then_some(ds),
             });
@@ -253,16 +260,16 @@ impl App {
         status.zone = zone.to_string();
         status.keys = keys;
         status.ds = ds_records;
-        status.leaving = state.unsigning.is_some();
+        status.leaving = key_set.unsigning.is_some();
         status.denial = denial_view(&stored.denial().map_err(key_set_error)?);
-        status.denial.chain =
-            status.denial.mode != DenialMode::Compact && current.is_some_and(|zone| zone.head.serves_chain());
-        if let Some(rollover) = state.algorithm
+        let serves_chain = latest.is_some_and(|zone| zone.head.serves_chain());
+        status.denial.chain = serves_chain && status.denial.mode != DenialMode::Compact;
+        if let Some(rollover) = key_set.algorithm
             && let Some(algorithm) = Algorithm::from_number(stored.algorithm())
         {
             let mut view = AlgorithmRollover::default();
             view.algorithm = algorithm;
-            view.ready_s = state.next_stage(&self.timing).map(|(_, due_s)| due_s);
+            view.ready_s = key_set.next_stage(&self.timing).map(|(_, due_s)| due_s);
             view.stage = match rollover.stage {
                 Stage::NewSignatures => RolloverStage::NewSignatures,
                 Stage::NewKeys => RolloverStage::NewKeys,
@@ -280,8 +287,8 @@ impl App {
 
     pub(super) async fn export_keys(&self, ctx: &OpContext, zone: &str) -> Result<ExportedKeys, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        // A private key outlives the token, so exporting one requires the same kind of token as creating a
-        // credential.
+        // An exported private key outlives the caller's token. The export therefore needs the same kind of
+        // token as the creation of a long-lived credential.
         if !ctx.actor().can_create_credentials() {
             return Err(ApiError::new(
                 ErrorKind::Unauthenticated,
@@ -302,6 +309,7 @@ impl App {
         Ok(exported)
     }
 
+    /// Returns the zone's current key set, or an error if the zone is not signed.
     async fn read_keys(&self, zone: &ZoneRef) -> Result<StoredZone, ApiError> {
         let current = match zone.primary() {
             Some(primary) => self.latest(primary).await?.head.dnssec.clone(),
@@ -350,8 +358,8 @@ impl App {
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
         let add = |current: Option<StoredZone>| {
             let mut stored = current.unwrap_or_else(|| {
-                // Other servers answer with NXDOMAIN, so a migrated zone uses NSEC rather than compact denial
-                // to keep doing so.
+                // The zone is migrating from a server that answers NXDOMAIN for missing names. NSEC keeps
+                // that behaviour, whereas the default, compact denial, would not.
                 let mut stored = StoredZone::empty(now_s);
                 stored.set_denial(&signing::Denial::Nsec);
                 stored
@@ -363,6 +371,8 @@ impl App {
         self.dnssec_status(&zone, &require_signed(name, stored)?)
     }
 
+    /// Chooses how the zone proves that a name does not exist. With `denial.chain`, negative answers use the
+    /// precomputed NSEC or NSEC3 chain instead of a proof that is signed for each query.
     pub(crate) async fn set_denial(
         &self,
         ctx: &OpContext,
@@ -378,7 +388,7 @@ impl App {
                 "`chain` applies only to primary zones: that of a built-in zone would list every project's names",
             ));
         }
-        let chain = denial.chain;
+        let serves_chain = denial.chain;
         let denial = read_denial(&denial)?;
         check_denial(zone.name(), &denial)?;
         let change = |current| {
@@ -387,11 +397,12 @@ impl App {
             Ok(Some(stored))
         };
         let stored = self
-            .store_keys_and_chain(ctx, &zone, "denial changed", &change, Some(chain))
+            .store_keys_and_chain(ctx, &zone, "denial changed", &change, Some(serves_chain))
             .await?;
         self.dnssec_status(&zone, &require_signed(zone.name(), stored)?)
     }
 
+    /// Starts a rollover to another signing algorithm, or cancels a rollover that is under way.
     pub(super) async fn set_algorithm(
         &self,
         ctx: &OpContext,
@@ -406,7 +417,8 @@ impl App {
             return self.dnssec_status(&zone, &before);
         }
 
-        // A request for the old algorithm during a rollover cancels the rollover.
+        // The zone has keys of this algorithm although it is not the newest one, so a rollover away from it
+        // is under way. The request cancels that rollover.
         if before.has_algorithm(number) {
             let cancel = |stored: &mut StoredZone| {
                 let mut keys = stored.keys();
@@ -419,11 +431,12 @@ impl App {
                 .await;
         }
 
+        // Generate the new keys on a copy of the key set, and then store the copy.
         before.keys().may_roll_algorithm().map_err(rollover_error)?;
         let app = self.clone();
         let name = zone.name().clone();
         let mut after = before.clone();
-        // An RSA key takes up to a second to generate.
+        // This runs on a blocking thread, because an RSA key takes up to a second to generate.
         let add_new_keys = move || {
             let mut keys = after.keys();
             let mut add = |role| {
@@ -440,7 +453,7 @@ impl App {
         };
         let after = self.run_blocking(add_new_keys).await??;
         self.change_keys(ctx, &zone, "algorithm rollover started", &|stored| {
-            // The new keys were derived from `before`, so they must not overwrite a concurrent change.
+            // `after` is based on `before`, so storing it would overwrite any concurrent change.
             if *stored != before {
                 return Err(contended(zone.name()));
             }
@@ -473,10 +486,8 @@ impl App {
                 Some(_) => Ok(None),
                 None => Err(not_signed(zone.name())),
             };
-            return self
-                .store_keys(ctx, zone, "zone unsigned", &remove)
-                .await
-                .map(|_| ());
+            self.store_keys(ctx, zone, "zone unsigned", &remove).await?;
+            return Ok(());
         }
         // Delete a built-in zone's entry without reading it, so that an unreadable one can be removed.
         let zone = zone.name();
@@ -560,29 +571,29 @@ impl App {
         ctx: &OpContext,
         zone: &ZoneRef,
         description: &'static str,
-        edit: KeysFn<'_>,
+        edit: KeySetEdit<'_>,
     ) -> Result<Option<StoredZone>, ApiError> {
         self.store_keys_and_chain(ctx, zone, description, edit, None)
             .await
     }
 
-    /// Like [`Self::store_keys`], but `chain` also sets whether a primary zone answers queries with its NSEC
-    /// or NSEC3 chain. `None` keeps the setting, which is off for a newly signed zone.
+    /// Like [`Self::store_keys`], but `serves_chain` also sets whether a primary zone answers queries with
+    /// its NSEC or NSEC3 chain. `None` keeps the setting, which is off for a newly signed zone.
     async fn store_keys_and_chain(
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
         description: &'static str,
-        edit: KeysFn<'_>,
-        chain: Option<bool>,
+        edit: KeySetEdit<'_>,
+        serves_chain: Option<bool>,
     ) -> Result<Option<StoredZone>, ApiError> {
         let stored = if let Some(primary) = zone.primary() {
             let change = |head: &mut Head| {
-                let current_chain = head.serves_chain() && head.dnssec.is_some();
-                head.set_chain(chain.unwrap_or(current_chain));
+                let served_chain_before = head.serves_chain() && head.dnssec.is_some();
+                head.set_chain(serves_chain.unwrap_or(served_chain_before));
                 head.dnssec = edit(head.dnssec.take())?;
-                let has_changed = true;
-                Ok(has_changed)
+                let changes_served_data = true;
+                Ok(changes_served_data)
             };
             let updated = self.change_head(primary, NameGuard::Skip, &change).await?;
             updated.head.dnssec.clone()
@@ -610,14 +621,14 @@ impl App {
     }
 }
 
-fn role(key: &Key) -> KeyRole {
+fn role_view(key: &Key) -> KeyRole {
     match key.role {
         Role::Ksk => KeyRole::Ksk,
         Role::Zsk => KeyRole::Zsk,
     }
 }
 
-fn phase(key: &Key) -> KeyPhase {
+fn phase_view(key: &Key) -> KeyPhase {
     match key.phase {
         Phase::Published => KeyPhase::Published,
         Phase::Ready => KeyPhase::Ready,

@@ -1,6 +1,10 @@
 //! Dry runs of changes to zones and records.
 //!
 //! A dry run executes the real handlers on a copy of [`App`] whose Chainfire client commits nothing.
+//!
+//! Normally the state task watches Chainfire, and reloads a primary zone when the zone's *head* (the entry
+//! that describes its current version) changes. No watch reports a dry run's writes, so a dry run reloads its
+//! own copy of the zones.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,6 +21,7 @@ use iam_client::OpContext;
 
 use super::{app::App, primary::primary_error};
 
+/// The IDs of the API operations that a dry run may contain.
 pub(super) const OPERATIONS: &[&str] = &[
     "create_zone",
     "get_zone",
@@ -51,6 +56,7 @@ impl DryRunState for App {
     fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>> {
         Box::pin(async {
             self.load_registry().await?;
+            // The receiver is dropped, so that a dry run sends no NOTIFY messages.
             let (notify_requests, _discarded) = tokio::sync::mpsc::channel(1);
             Ok(Self {
                 // The zones are copied before the dry run's first read from Chainfire, so no zone is newer
@@ -77,7 +83,8 @@ impl DryRunState for App {
 }
 
 impl App {
-    /// Loads a zone whose head a dry run has changed, since no watch reports such changes.
+    /// Reloads the zone whose head is stored at `key`, and ignores any other key. `follows_loaded_head`
+    /// states that the stored head directly follows the loaded one, so only the difference needs to be read.
     pub(super) async fn reload_zone(&self, key: &[u8], follows_loaded_head: bool) -> Result<(), ApiError> {
         assert!(self.store.is_dry_run(), "only the state task publishes zones");
         let mut zones = PrimaryZones::clone(&self.primaries.load());

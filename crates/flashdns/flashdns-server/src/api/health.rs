@@ -46,7 +46,7 @@ async fn report(
             "this route requires the monitor's certificate",
         ));
     }
-    // A node without a monitor is checked with the operator's certificate.
+    // Other certificates need a permission. An operator uses one to check a node that has no monitor.
     if !ctx.actor().is_service("monitor") {
         ctx.check("cluster.health.get", &iam_client::ResourceRef::Root)?;
     }
@@ -65,15 +65,17 @@ async fn report(
 /// Lists the signed zones that wait for a DS record in their parent zone.
 async fn zones_awaiting_ds(app: &App) -> Result<Vec<Value>, ApiError> {
     let mut problems = Vec::new();
+    // Built-in zones, which belong to the cluster, keep their keys in a table.
     for zone in dnssec::table(&app.store).list().await?.iter() {
-        if let Some(tag) = ready_ksk(&zone.value) {
+        if let Some(tag) = ready_ksk_tag(&zone.value) {
             problems.push(problem(&zone.name, NO_PROJECT, &tag));
         }
     }
+    // A project's primary zone keeps its keys with its settings.
     for zone in app.primaries.load().iter() {
         if let Some(keys) = &zone.head.dnssec
             && let Some(project) = app.authorizer.project_by_id(zone.head.project)
-            && let Some(tag) = ready_ksk(keys)
+            && let Some(tag) = ready_ksk_tag(keys)
         {
             problems.push(problem(&zone.head.name.to_string(), project.name.as_str(), &tag));
         }
@@ -106,6 +108,7 @@ fn rejected_notifies(app: &App, context: &ServerContext) -> Vec<Value> {
 }
 
 struct SecondaryProblems {
+    /// Zones that are excluded, have no usable copy, or are catalogs whose list of members cannot be used.
     unserved: Vec<Value>,
     /// Zones that are still served, but whose refresh fails.
     stale: Vec<Value>,
@@ -115,8 +118,10 @@ fn secondary_problems(app: &App) -> SecondaryProblems {
     let secondaries = app.secondaries.load();
     let mut unserved = Vec::new();
     let mut stale = Vec::new();
+
+    // Zones that are configured or listed in a catalog, but that this server does not transfer.
     for (zone, reasons) in &secondaries.excluded {
-        // With `Primary` and `OtherCatalog`, the zone is still served from another source.
+        // `Primary` and `OtherCatalog` are harmless: the zone is still served from another source.
         let exclusion = reasons
             .iter()
             .find(|(_, reason)| !matches!(reason, Exclusion::Primary | Exclusion::OtherCatalog(_)));
@@ -126,14 +131,16 @@ fn secondary_problems(app: &App) -> SecondaryProblems {
             unserved.push(problem(&zone.to_string(), NO_PROJECT, &reason.to_string()));
         }
     }
+
+    // Zones that this server does transfer.
     for zone in secondaries.iter() {
         let status = zone.refresh.status();
         let is_served = zone.records.soa().is_some() && status.catalog_problem.is_none();
-        let list = if is_served { &mut stale } else { &mut unserved };
+        let problems = if is_served { &mut stale } else { &mut unserved };
         if let Some(detail) = status.catalog_problem.or(status.problem)
-            && list.len() < MAX_PROBLEMS
+            && problems.len() < MAX_PROBLEMS
         {
-            list.push(problem(&zone.name.to_string(), NO_PROJECT, &detail));
+            problems.push(problem(&zone.name.to_string(), NO_PROJECT, &detail));
         }
     }
     SecondaryProblems { unserved, stale }
@@ -144,11 +151,11 @@ fn problem(zone: &str, project: &str, detail: &str) -> Value {
 }
 
 /// Returns the tag of the KSK whose DS may now be published.
-fn ready_ksk(zone: &StoredZone) -> Option<String> {
-    let state = zone.keys();
-    let ready = state
-        .keys
-        .iter()
-        .find(|key| key.phase == Phase::Ready && state.unsigning.is_none());
+fn ready_ksk_tag(zone: &StoredZone) -> Option<String> {
+    let key_set = zone.keys();
+    if key_set.unsigning.is_some() {
+        return None;
+    }
+    let ready = key_set.keys.iter().find(|key| key.phase == Phase::Ready);
     ready.map(|key| key.tag.to_string())
 }

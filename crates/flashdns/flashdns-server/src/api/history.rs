@@ -36,19 +36,18 @@ impl App {
         if !(1..=MAX_PAGE_SIZE).contains(&limit) {
             return Err(invalid(format!("`limit` must be 1 to {MAX_PAGE_SIZE}")));
         }
-        let before = query
-            .page_token
-            .as_ref()
-            .map(PageToken::position)
-            .or(query.before.as_deref());
+        // A page token holds the ID of the previous page's last change. It takes precedence over `before`.
+        let page_position = query.page_token.as_ref().map(PageToken::position);
+        let before = page_position.or(query.before.as_deref());
         if let Some(before) = before {
             check_id(before)?;
         }
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let changes = history::list(&self.store, &zone.history_scope(), before, limit).await;
-        let (changes, last_id) = changes.map_err(store_error)?;
+        let (changes, continue_from_id) = history::list(&self.store, &zone.history_scope(), before, limit)
+            .await
+            .map_err(store_error)?;
         Ok(ChangePage {
-            next_page_token: last_id.and_then(|id| PageToken::after(&id).ok()),
+            next_page_token: continue_from_id.and_then(|id| PageToken::after(&id).ok()),
             changes: changes.into_iter().map(change_view).collect(),
         })
     }
@@ -81,6 +80,7 @@ impl App {
         let names: BTreeSet<DnsName> = edits.iter().map(|edit| edit.name.clone()).collect();
         let mut editor = Editor::new(ctx, "undone");
         editor.author.undoes = Some(id.to_owned());
+        // An undo also restores which VM's addresses each name follows.
         editor.manages_follows = true;
         let committed = self
             .change_names(&editor, &zone, &names, &|names| revert_edits(names, &edits, id))
@@ -127,24 +127,15 @@ fn check_id(id: &str) -> Result<(), ApiError> {
 }
 
 fn change_view(change: Change) -> ZoneChange {
-    let records = |sets: &[RrSet]| -> Vec<String> {
-        let lines = sets.iter().flat_map(|set| {
-            set.rdatas().iter().map(move |rdata| {
-                let rtype = text::format_type(set.rtype());
-                let data = text::format_rdata(set.rtype(), rdata);
-                format!("{} {rtype} {data}", set.ttl_s())
-            })
-        });
-        lines.collect()
-    };
-    let names = change.edits.as_deref().unwrap_or(&[]).iter();
+    let edits = change.edits.as_deref().unwrap_or(&[]);
     ZoneChange {
         can_undo: change.edits.is_some(),
-        changed: names
+        changed: edits
+            .iter()
             .map(|edit| ChangedName {
                 name: edit.name.to_string(),
-                before: records(&edit.before.sets),
-                after: records(&edit.after.sets),
+                before: record_lines(&edit.before.sets),
+                after: record_lines(&edit.after.sets),
             })
             .collect(),
         id: change.id,
@@ -155,6 +146,19 @@ fn change_view(change: Change) -> ZoneChange {
         undoes: change.undoes,
         names: change.name_count,
     }
+}
+
+/// Formats each record as `TTL TYPE DATA`.
+fn record_lines(sets: &[RrSet]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for set in sets {
+        let rtype = text::format_type(set.rtype());
+        for rdata in set.rdatas() {
+            let data = text::format_rdata(set.rtype(), rdata);
+            lines.push(format!("{} {rtype} {data}", set.ttl_s()));
+        }
+    }
+    lines
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Imports zone files. Records of running VMs are not touched.
+//! Imports zone files. The records that the server generates for running VMs are not touched.
+//!
+//! A file can replace the contents of a *built-in* zone, which exists by configuration, or of a *primary*
+//! zone, which a project has created. It can also create a primary zone.
 
 use std::collections::BTreeMap;
 
@@ -96,24 +99,30 @@ pub(super) async fn import_zone_files(
     request: Request,
 ) -> Result<Json<ImportReport>, ApiError> {
     // The body can be large, so read it only if the caller may import into the zone or create it.
-    // A reference of the form `NAME@PROJECT` can select only an existing zone.
-    let opened = match app.open_for_import(&ctx, &zone) {
-        Err(error) if error.kind != ErrorKind::NotFound || zone.contains('@') => return Err(error),
-        Err(error) if !app.may_create_zones(&ctx) => {
-            return Err(
-                error.hint("check the zone's name; creating a zone needs the permission `dns.zone.create`")
-            );
+    let existing_zone = match app.open_for_import(&ctx, &zone) {
+        Ok(zone) => Ok(zone),
+        Err(error) => {
+            // A reference of the form `NAME@PROJECT` can select only an existing zone.
+            let is_creatable = error.kind == ErrorKind::NotFound && !zone.contains('@');
+            if !is_creatable {
+                return Err(error);
+            }
+            if !app.may_create_zones(&ctx) {
+                return Err(error
+                    .hint("check the zone's name; creating a zone needs the permission `dns.zone.create`"));
+            }
+            // Keep the "not found" error until the body tells whether to create the zone.
+            Err(error)
         }
-        opened => opened,
     };
     let Json(import) = Json::<ImportZone>::from_request(request, &()).await?;
     let _slot = app.reader_slot().await?;
-    match opened {
-        Ok(zone) => app.import_into(&ctx, &zone, import).await,
-        Err(_) if import.create => app.import_new(&ctx, parse_zone(&zone)?, import).await,
-        Err(error) => Err(error.hint("`hearth dns zone import` creates the zone")),
-    }
-    .map(Json)
+    let report = match existing_zone {
+        Ok(zone) => app.import_into(&ctx, &zone, import).await?,
+        Err(_) if import.create => app.import_new(&ctx, parse_zone(&zone)?, import).await?,
+        Err(not_found) => return Err(not_found.hint("`hearth dns zone import` creates the zone")),
+    };
+    Ok(Json(report))
 }
 
 impl App {
@@ -168,7 +177,8 @@ impl App {
     ) -> Result<ParsedZoneFile, ApiError> {
         let mut has_soa = false;
         let mut has_ns = false;
-        let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
+        let is_project_builtin = zone.as_ref().is_some_and(ZoneRef::is_project);
+        // Zones below this one that are served here. They shadow the file's records at and below their names.
         let mut child_zones = self.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
 
         // The parser calls this for each record, to decide whether it is kept, skipped or refused.
@@ -178,7 +188,7 @@ impl App {
             if zonefile::is_generated_by_signer(&apex, name, rtype) {
                 return Admission::Skip(DNSSEC_RECORDS_NOTE);
             }
-            if is_project && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
+            if is_project_builtin && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
                 return Admission::Skip(MANAGED_APEX_NOTE);
             }
             let checked = match &zone {
@@ -189,15 +199,16 @@ impl App {
                 }
             };
             if matches!(rtype, Rtype::NS | Rtype::DS) {
-                // Records below a delegation are glue, so they need no warning.
+                // The file delegates this child zone. Its records below the delegation are glue, and need no
+                // warning.
                 child_zones.remove(name);
             }
-            let is_hidden = !child_zones.is_empty()
+            let is_shadowed = !child_zones.is_empty()
                 && std::iter::successors(Some(name.clone()), DnsName::parent)
                     .any(|ancestor| child_zones.contains(&ancestor));
             match checked {
                 Err(reason) => Admission::Refuse(reason),
-                Ok(()) if is_hidden => Admission::Warn(SHADOWED_NAMES_NOTE),
+                Ok(()) if is_shadowed => Admission::Warn(SHADOWED_NAMES_NOTE),
                 Ok(()) => Admission::Keep,
             }
         };
@@ -218,10 +229,10 @@ impl App {
             )));
         }
         let mut skipped_apex_sets = 0;
-        if is_project && has_soa {
+        if is_project_builtin && has_soa {
             skipped_apex_sets += 1;
         }
-        if is_project && has_ns {
+        if is_project_builtin && has_ns {
             skipped_apex_sets += 1;
         }
         Ok(ParsedZoneFile {
@@ -246,10 +257,10 @@ impl App {
             self.complete_fragment(zone, &mut names).await?;
         }
         // DNS hosting providers often omit their own NS records from an export, so keep the existing ones.
-        if let Some(servers) = zone
+        let current_ns = zone
             .primary()
-            .and_then(|primary| primary.get(zone.name()).set(Rtype::NS).cloned())
-        {
+            .and_then(|primary| primary.get(zone.name()).set(Rtype::NS).cloned());
+        if let Some(servers) = current_ns {
             let apex = names.entry(zone.name().clone()).or_default();
             if apex.set(Rtype::NS).is_none() {
                 apex.put(servers);
@@ -263,9 +274,11 @@ impl App {
             .await
     }
 
-    /// Completes a file that has no SOA with the zone's current SOA and NS. Such a file is either a hosting
-    /// provider's export or a fragment that would empty the zone, so it is refused if it would remove any
-    /// other RRset.
+    /// Completes a file that has no SOA with the zone's current SOA and NS.
+    ///
+    /// Such a file may be a hosting provider's export of the whole zone. It may also be a mere fragment,
+    /// whose import would delete the rest of the zone. It is therefore refused if it would remove any other
+    /// RRset.
     async fn complete_fragment(&self, zone: &ZoneRef, names: &mut Names) -> Result<(), ApiError> {
         let apex = zone.name();
         for (name, data) in self.read_zone(zone, ReadConsistency::Linearizable).await? {
@@ -284,6 +297,7 @@ impl App {
                     return Err(invalid(message)
                         .hint("if it is the whole zone, add the SOA from `hearth dns zone export`"));
                 }
+                // The server generates the SOA and NS of a project's built-in zone.
                 if !zone.is_project() {
                     names.entry(name.clone()).or_default().put(set);
                 }
@@ -304,7 +318,9 @@ impl App {
             .await?;
         let mut names = std::mem::take(&mut parsed.names);
         let apex = names.entry(name.clone()).or_default();
-        for default in self.default_apex(&name, Vec::new(), INITIAL_SERIAL)? {
+        // An empty list selects the name servers of the cluster.
+        let nameservers = Vec::new();
+        for default in self.default_apex(&name, nameservers, INITIAL_SERIAL)? {
             if apex.set(default.rtype()).is_none() {
                 apex.put(default);
             }
@@ -316,7 +332,8 @@ impl App {
             names,
         };
 
-        // The edits are needed only by a dry run, for its checks and its diff.
+        // Only a dry run fills in `edits`, for its checks and its diff. The report therefore takes its count
+        // of added names from `added`.
         let mut replaced = Replaced {
             edits: Vec::new(),
             unchanged: 0,
@@ -381,6 +398,7 @@ fn add_diff(report: &mut ImportReport, edits: &[Edit]) {
     for edit in edits {
         let removals = ('-', &edit.before, &edit.after);
         let additions = ('+', &edit.after, &edit.before);
+        // Each pass lists the records of `version` that `other_version` lacks.
         for (sign, version, other_version) in [removals, additions] {
             for set in &version.sets {
                 // A different TTL makes every record of the set differ.

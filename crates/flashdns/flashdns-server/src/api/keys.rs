@@ -1,9 +1,11 @@
 //! Creates, lists and deletes TSIG keys. A secret is returned only once, in the response that creates the
 //! key.
 //!
-//! A key has its owner's permissions, within its *scope*. A `listed_only` key works only in the zones whose
-//! options list it. A key's *source* is the credential that created it; revoking that credential revokes the
-//! key.
+//! A TSIG key has its owner's permissions, within its *scope*: the project, zones, names and types that it is
+//! limited to. A `listed_only` key works only in the zones whose options list it.
+//!
+//! A key's *source* records the credential that created the key; revoking that credential revokes the key.
+//! The `delegation` in a source holds what the key inherits from that credential.
 
 use aws_lc_rs::rand;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -28,8 +30,8 @@ use super::{
 
 /// Maximum number of keys per principal.
 const MAX_KEYS_PER_OWNER: usize = 32;
-/// Separate limit for the `listed_only` keys of a principal who may edit the cluster's zones. An imported
-/// server may have one key per zone.
+/// A higher, separate limit for the `listed_only` keys of a cluster administrator. A DNS server that the
+/// administrator imports may have one key per zone.
 const MAX_KEYS_PER_IMPORTER: usize = 4096;
 /// Minimum length of a supplied secret (RFC 8945, 6.1: at least 128 bits).
 const MIN_SECRET_BYTES: usize = 16;
@@ -39,42 +41,44 @@ const MAX_SECRET_BYTES: usize = 128;
 const MAX_SCOPE_ENTRIES: usize = 64;
 
 fn key_details(ctx: &OpContext, name: &DnsName, tsig_key: &KnownKey) -> KeyDetails {
-    let mut key = KeyDetails::default();
+    let mut details = KeyDetails::default();
     let scope = &tsig_key.scope;
-    key.name = name.to_string();
-    key.algorithm = tsig_key.algorithm.name().to_owned();
-    key.owner.clone_from(&tsig_key.owner_name);
-    key.revoked = matches!(
+    details.name = name.to_string();
+    details.algorithm = tsig_key.algorithm.name().to_owned();
+    details.owner.clone_from(&tsig_key.owner_name);
+    // A key counts as revoked if it can no longer act for its owner.
+    details.revoked = matches!(
         tsig_key.actor(ctx.authorizer()),
         Err(AuthnError::Revoked | AuthnError::Key)
     );
-    key.transfer = tsig_key.may_transfer;
+    details.transfer = tsig_key.may_transfer;
+    // The scope stores the project's name too, which is shown if the project no longer exists.
     let project = scope.project.and_then(|id| ctx.authorizer().project_by_id(id));
-    key.project = project
+    details.project = project
         .map(|project| project.name)
         .or_else(|| scope.project_name.clone());
-    key.zones.clone_from(&scope.zones);
-    key.names = scope.names.iter().map(ToString::to_string).collect();
-    key.types = scope
+    details.zones.clone_from(&scope.zones);
+    details.names = scope.names.iter().map(ToString::to_string).collect();
+    details.types = scope
         .types
         .iter()
         .map(|rtype| text::format_type(Rtype(*rtype)))
         .collect();
-    key
+    details
 }
 
 /// Parses a name, or a pattern with one `*` label.
 fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
     let pattern = flashdns_core::user_input::parse_name(text)
         .map_err(|error| invalid(format!("invalid name `{text}`: {error}")))?;
-    let stars: Vec<&[u8]> = pattern.labels().filter(|label| label.contains(&b'*')).collect();
-    if !matches!(stars[..], [] | [b"*"]) {
+    let starred_labels: Vec<&[u8]> = pattern.labels().filter(|label| label.contains(&b'*')).collect();
+    if !matches!(starred_labels[..], [] | [b"*"]) {
         return Err(invalid(format!("`{text}` may have one `*`, as a whole label")));
     }
     Ok(pattern)
 }
 
-fn parse_name(name: &str) -> Result<DnsName, ApiError> {
+fn parse_key_name(name: &str) -> Result<DnsName, ApiError> {
     let parsed: DnsName = name
         .parse()
         .map_err(|error| invalid(format!("invalid key name `{name}`: {error}")))?;
@@ -99,8 +103,8 @@ impl App {
             || (project.is_some() && ctx.check(action, &self.resource(project)).is_ok())
     }
 
-    /// Validates the requested limits, and checks that the caller may create a key with them.
-    fn read_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
+    /// Builds the requested scope, and checks that the caller may create a key with it.
+    fn validate_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
         let list_lengths = [request.zones.len(), request.names.len(), request.types.len()];
         if list_lengths.iter().any(|&length| length > MAX_SCOPE_ENTRIES) {
             return Err(invalid(format!(
@@ -108,6 +112,8 @@ impl App {
             )));
         }
 
+        // The project. A key that may transfer zones reveals all their records, so it needs a stronger
+        // permission: in its project or, without a project, at the root.
         let mut scope = KeyScope::default();
         if let Some(name) = &request.project {
             let action = if request.transfer {
@@ -128,6 +134,7 @@ impl App {
             ));
         }
 
+        // The zones, names and types.
         for zone in &request.zones {
             let zone = self.open_zone(ctx, "dns.zone.list", zone)?;
             if !scope.allows_owner(self.owner(&zone)) {
@@ -148,6 +155,7 @@ impl App {
             scope.types.push(number);
         }
 
+        // A `listed_only` key has a special scope, which replaces all of the above.
         if !request.listed_only {
             return Ok(scope);
         }
@@ -174,13 +182,13 @@ impl App {
         ctx: &OpContext,
         request: CreateKey,
     ) -> Result<CreatedTsigKey, ApiError> {
-        let scope = self.read_scope(ctx, &request)?;
+        let scope = self.validate_scope(ctx, &request)?;
         let parent_key = None;
         self.create_scoped_key(ctx, request, scope, parent_key).await
     }
 
     /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
-    /// credentials.
+    /// credentials. `parent` is the TSIG key that the caller authenticated with, if any.
     fn check_creator(&self, ctx: &OpContext, parent: Option<&KnownKey>) -> Result<(), ApiError> {
         self.authorizer.check_freshness("dns.key.create")?;
         let projects = self.authorizer.projects_visible_to(ctx.actor());
@@ -200,17 +208,26 @@ impl App {
             )
             .hint("an administrator can grant you a role in a project"));
         }
-        if self.keys_need_credentials_token && parent.is_none() && !ctx.actor().can_create_credentials() {
-            return Err(ApiError::new(ErrorKind::Unauthenticated, "an ordinary access token cannot create long-lived credentials")
-                .reason(hearth_types::ErrorReason::CredentialsTokenRequired)
-                .hint(format!("upgrade `hearth`, or use an API key or a token for the audience `{DNS_KEYS_AUDIENCE}`; an administrator \
-                     can also turn off `flashdns.keys_need_credentials_token`")));
+
+        // A TSIG key is long-lived, so it may create another key. Other callers need a suitable token.
+        let needs_credentials_token = self.keys_need_credentials_token && parent.is_none();
+        if needs_credentials_token && !ctx.actor().can_create_credentials() {
+            let hint = format!(
+                "upgrade `hearth`, or use an API key or a token for the audience `{DNS_KEYS_AUDIENCE}`; \
+                 an administrator can also turn off `flashdns.keys_need_credentials_token`"
+            );
+            return Err(ApiError::new(
+                ErrorKind::Unauthenticated,
+                "an ordinary access token cannot create long-lived credentials",
+            )
+            .reason(hearth_types::ErrorReason::CredentialsTokenRequired)
+            .hint(hint));
         }
         Ok(())
     }
 
-    /// Binds keys that earlier releases created to their owners' current credentials, so that the next
-    /// revocation also revokes these keys.
+    /// Gives a source to each key that an earlier release created without one. The source is the current
+    /// state of the owner's credentials, so the next revocation of those credentials also revokes the key.
     pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
         for (name, tsig_key) in self.keys.load_full().iter() {
             let has_source = tsig_key.delegation.is_some();
@@ -218,6 +235,7 @@ impl App {
                 continue;
             }
             let Ok(actor) = tsig_key.actor(&self.authorizer) else {
+                // The key cannot act for its owner at present.
                 continue;
             };
             let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
@@ -247,7 +265,7 @@ impl App {
     pub(super) async fn create_scoped_key(
         &self,
         ctx: &OpContext,
-        spec: CreateKey,
+        request: CreateKey,
         scope: KeyScope,
         parent: Option<&KnownKey>,
     ) -> Result<CreatedTsigKey, ApiError> {
@@ -258,10 +276,12 @@ impl App {
             )
             .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
-        let name = parse_name(&spec.name)?;
+        let name = parse_key_name(&request.name)?;
+
+        // Describe the request for the audit log first, so that a refusal is recorded with these details.
         let detail = format!(
             "transfer: {}, limits: {}",
-            spec.transfer,
+            request.transfer,
             serde_json::json!(scope)
         );
         access::describe(
@@ -271,26 +291,27 @@ impl App {
             detail,
         );
         self.check_creator(ctx, parent)?;
-        let algorithm = Algorithm::from_name(&spec.algorithm).ok_or_else(|| {
+        let algorithm = Algorithm::from_name(&request.algorithm).ok_or_else(|| {
             let supported = Algorithm::ALL.map(Algorithm::name).join(", ");
             invalid(format!(
                 "unsupported algorithm `{}`; use one of {supported}",
-                spec.algorithm
+                request.algorithm
             ))
         })?;
 
         let subject = ctx.actor().subject();
         let keyring = self.keys.load();
         // Creating a `listed_only` key again with the same secret and settings succeeds without a change.
-        if spec.listed_only
+        if request.listed_only
             && let Some(existing) = keyring.get(&name)
-            && let Some(secret) = &spec.secret
+            && let Some(secret) = &request.secret
         {
             let is_same = existing.owner == *subject
                 && *existing.scope == scope
                 && existing.algorithm == algorithm
                 && existing.matches_secret(secret);
-            if !is_same || existing.actor(&self.authorizer).is_err() {
+            let is_revoked = || existing.actor(&self.authorizer).is_err();
+            if !is_same || is_revoked() {
                 let message =
                     format!("the key `{name}` exists with another owner, secret or limits, or is revoked");
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
@@ -306,22 +327,22 @@ impl App {
         Self::check_key_count(ctx, &keyring, &scope)?;
 
         // Store the sealed key and its source in one transaction, so that the key is always revocable.
-        let secret = decode_or_generate_secret(algorithm, spec.secret.as_deref())?;
+        let secret = decode_or_generate_secret(algorithm, request.secret.as_deref())?;
         let owner = keys::KeyOwner {
             subject,
             name: ctx.actor().name(),
         };
-        let value = keys::value(sealer, &name, algorithm, &secret, owner, spec.transfer, scope)
+        let value = keys::value(sealer, &name, algorithm, &secret, owner, request.transfer, scope)
             .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
         let source = KeySource {
             key: keys::id(&value),
             delegation: self.authorizer.delegation_of(ctx.actor()),
             parent: parent.map(|parent| parent.id.clone()),
         };
-        let key = keys::key(&name);
+        let store_key = keys::key(&name);
         let txn = Txn::new()
-            .when([Compare::absent(&key)])
-            .then([Op::put(&key, value), put_source(&name, &source)?]);
+            .when([Compare::absent(&store_key)])
+            .then([Op::put(&store_key, value), put_source(&name, &source)?]);
         let response = self.store.txn(txn).await.map_err(store_error)?;
         if !response.succeeded {
             return Err(ApiError::new(
@@ -329,24 +350,25 @@ impl App {
                 format!("the key `{name}` already exists"),
             ));
         }
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = spec.transfer, "key created");
+        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = request.transfer, "key created");
         self.wait_until_served(response.revision).await;
         Ok(CreatedTsigKey {
             name: name.to_string(),
             algorithm: algorithm.name().to_owned(),
             secret: STANDARD.encode(secret),
-            transfer: spec.transfer,
+            transfer: request.transfer,
         })
     }
 
-    /// Checks that the caller may own one more key with this scope. Each of the two limits counts only the
-    /// keys that fall under it.
+    /// Checks that the caller may own one more key with this scope. A key counts against either
+    /// [`MAX_KEYS_PER_IMPORTER`] or [`MAX_KEYS_PER_OWNER`], never against both.
     fn check_key_count(ctx: &OpContext, keyring: &keys::Keyring, scope: &KeyScope) -> Result<(), ApiError> {
         // Only a cluster administrator gets the higher limit for importing another server's keys.
         let is_importer = Self::may_manage_all_keys(ctx);
         let has_importer_limit =
             |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
-        let limit = if has_importer_limit(scope) {
+        let uses_importer_limit = has_importer_limit(scope);
+        let limit = if uses_importer_limit {
             MAX_KEYS_PER_IMPORTER
         } else {
             MAX_KEYS_PER_OWNER
@@ -354,7 +376,7 @@ impl App {
         let count = keyring
             .values()
             .filter(|key| key.owner == *ctx.actor().subject())
-            .filter(|key| has_importer_limit(&key.scope) == has_importer_limit(scope))
+            .filter(|key| has_importer_limit(&key.scope) == uses_importer_limit)
             .count();
         if count >= limit {
             return Err(ApiError::new(
@@ -379,23 +401,25 @@ impl App {
     }
 
     pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<KeyDetails, ApiError> {
-        let name = parse_name(name)?;
+        let name = parse_key_name(name)?;
         let tsig_key = self.find_key(ctx, "dns.key.list", &name)?;
         Ok(key_details(ctx, &name, &tsig_key))
     }
 
-    /// A restricted credential (one with a `cap`) has only some of its owner's permissions, so owning the key is
-    /// not enough. It must have created the key, or have the permission to delete it.
+    /// Checks a deletion by a restricted credential: a token or API key whose `cap` gives it only some of its
+    /// owner's permissions. Owning the key is then not enough. The credential must have created the key, or
+    /// have the permission to delete it.
     fn check_restricted_deletion(&self, ctx: &OpContext, tsig_key: &KnownKey) -> Result<(), ApiError> {
         let actor = ctx.actor();
-        let has_same_source = tsig_key.delegation.as_ref().is_some_and(|source| {
+        let is_restricted = actor.cap().is_some();
+        let created_the_key = tsig_key.delegation.as_ref().is_some_and(|source| {
             source.api_key == self.authorizer.delegation_of(actor).api_key && source.cap == actor.cap()
         });
-        let is_administered = Self::may_manage_all_keys(ctx)
+        let has_delete_permission = Self::may_manage_all_keys(ctx)
             || ctx
                 .check("dns.key.delete", &self.resource(tsig_key.scope.project))
                 .is_ok();
-        if actor.cap().is_some() && !has_same_source && !is_administered {
+        if is_restricted && !created_the_key && !has_delete_permission {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
                 "a restricted token or API key can delete only the TSIG keys that it has created",
@@ -406,7 +430,7 @@ impl App {
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
-        let name = parse_name(name)?;
+        let name = parse_key_name(name)?;
         let tsig_key = self.find_managed_key(ctx, &name)?;
         access::describe(
             "dns.key.delete",

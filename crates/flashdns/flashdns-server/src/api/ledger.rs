@@ -1,5 +1,8 @@
-//! In-memory accounting of the DNS quota that changes in progress have reserved. `quota` checks these amounts
-//! against the projects' limits.
+//! In-memory accounting of the DNS quota that changes in progress have reserved. The `quota` module checks
+//! these amounts against the projects' limits.
+//!
+//! The ledger also estimates how much each project has added to its change history, so that old entries are
+//! deleted (*trimmed*) in time.
 
 use std::{
     collections::HashMap,
@@ -53,13 +56,15 @@ impl Growth {
             add(&mut before, &edit.name, &edit.before);
             add(&mut after, &edit.name, &edit.after);
         }
-        // Assume that the replaced data is encoded as compactly as the new data.
+        // `before` and `after` are wire sizes, but the quota counts stored bytes. Scale the added wire bytes
+        // by the ratio of stored to wire size of the new data, and assume that the replaced data had that
+        // ratio too.
         let added_wire_bytes = after.bytes.saturating_sub(before.bytes);
-        let bytes = (written_bytes as u64 * added_wire_bytes).div_ceil(after.bytes.max(1));
+        let added_stored_bytes = (written_bytes as u64 * added_wire_bytes).div_ceil(after.bytes.max(1));
         Self {
             records: Amount {
                 names: after.names.saturating_sub(before.names),
-                bytes,
+                bytes: added_stored_bytes,
             },
             history_bytes: HISTORY_ENTRY_OVERHEAD_BYTES + HISTORY_SIZE_FACTOR * (before.bytes + after.bytes),
         }
@@ -68,8 +73,10 @@ impl Growth {
 
 #[derive(Debug, Default)]
 struct Account {
+    /// The sum of the project's current [`Reservation`]s.
     reserved: Amount,
-    /// Estimated bytes of history written since the last trim. `None` until this server has trimmed it once.
+    /// Estimated bytes of history written since the last trim. `None` until this server's first trim of the
+    /// project's history.
     history_bytes: Option<u64>,
 }
 
@@ -172,7 +179,7 @@ mod tests {
         let mut first = reservation();
         let mut second = reservation();
         first.set(project(1), amount);
-        // A second attempt replaces the first.
+        // Reserving again replaces the change's own reservation, which does not count as another one.
         assert_eq!(first.set(project(1), amount).names, 0);
         let others = second.set(project(1), amount);
         assert_eq!(others.names, 2);
@@ -203,7 +210,8 @@ mod tests {
                 before: addresses(before),
                 after: addresses(after),
             };
-            let growth = Growth::from_edits(std::iter::once(&edit), 40).records;
+            let written_bytes = 40;
+            let growth = Growth::from_edits(std::iter::once(&edit), written_bytes).records;
             assert_eq!(growth.names, names, "{before} to {after}");
             assert_eq!(growth.bytes > 0, adds_bytes, "{before} to {after}");
         }

@@ -2,8 +2,9 @@
 //! and the serial after a restore. Every server runs it. Each step is a compare-and-swap, so only one server
 //! applies it.
 //!
-//! A name that *follows* a VM or floating IP has its address records kept up to date. A zone's *head* is the
-//! Chainfire entry with its settings, serial and DNSSEC keys.
+//! A name that *follows* a VM or floating IP has its address records kept up to date. The addresses come from
+//! the entries that PlasmaVMC, the VM service, publishes in Chainfire. A zone's *head* is the Chainfire entry
+//! with its settings, serial and DNSSEC keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,13 +62,21 @@ struct MaintenanceState {
 }
 
 impl MaintenanceState {
-    /// Returns the IDs of the zones that need maintenance. Each catalog is mapped to the zones that may have
-    /// to be added to it or removed from it.
-    fn take_due_zones(&mut self, zones: Arc<PrimaryZones>, is_full: bool) -> BTreeMap<String, Vec<DnsName>> {
+    /// Compares `zones` with those of the last pass, and returns the IDs of the zones that need maintenance.
+    /// For a catalog, the map's value lists the zones that may have to be added or removed. For other zones
+    /// it is empty.
+    fn take_due_zones(
+        &mut self,
+        zones: Arc<PrimaryZones>,
+        is_full_pass: bool,
+    ) -> BTreeMap<String, Vec<DnsName>> {
         let before = std::mem::replace(&mut self.zones, zones.clone());
         let mut due = BTreeMap::<String, Vec<DnsName>>::new();
-        // The zones to check in full. For a catalog, this covers all its current and possible members.
+        // The zones that are due although they may be unchanged. For a catalog among them, all current and
+        // possible members are checked.
         let mut full_check = std::mem::take(&mut self.failed);
+
+        // Every zone that was created, changed or deleted is due.
         for (old, new) in zones.changes_since(&before) {
             let Some(zone) = new.or(old) else { continue };
             due.entry(zone.id.clone()).or_default();
@@ -76,7 +85,8 @@ impl MaintenanceState {
             } else {
                 self.following.remove(&zone.id);
             }
-            // `distribution` has the options that decide which catalogs list the zone.
+            // `distribution` has the options that decide which catalogs list the zone. If they differ, the
+            // zone is a candidate for each catalog of its project.
             let old_distribution = old.map(|zone| zone.options().distribution());
             let new_distribution = new.map(|zone| zone.options().distribution());
             if old_distribution != new_distribution {
@@ -89,10 +99,12 @@ impl MaintenanceState {
             }
         }
 
-        // A new cluster ID means that Chainfire was restored; a new hosts revision, that addresses changed.
-        if is_full || before.cluster != zones.cluster {
+        // A restore of Chainfire changes its cluster ID, and every zone then needs a new serial.
+        let was_restored = before.cluster != zones.cluster;
+        let have_addresses_changed = before.hosts_revision != zones.hosts_revision;
+        if is_full_pass || was_restored {
             full_check.extend(zones.by_id.keys().cloned());
-        } else if before.hosts_revision != zones.hosts_revision {
+        } else if have_addresses_changed {
             full_check.extend(self.following.iter().cloned());
         }
 
@@ -121,21 +133,29 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
     let mut clock_changes = app.clock.subscribe();
     let mut next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
     let mut state = MaintenanceState::default();
-    let mut next_full = Instant::now();
+    let mut next_full_pass = Instant::now();
     loop {
-        let is_full = Instant::now() >= next_full;
-        if is_full {
-            next_full = Instant::now() + FULL_PASS_INTERVAL;
+        let is_full_pass = Instant::now() >= next_full_pass;
+        if is_full_pass {
+            next_full_pass = Instant::now() + FULL_PASS_INTERVAL;
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = app.maintain(&mut state, is_full, &mut next_sweep) => {}
+            () = app.maintain(&mut state, is_full_pass, &mut next_sweep) => {}
         }
+
+        // Wait for a reason to run the next pass.
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            changed = changes.changed() => if changed.is_err() { return Ok(()) },
-            _ = clock_changes.changed() => next_full = Instant::now(),
-            () = tokio::time::sleep_until(next_full) => {}
+            changed = changes.changed() => {
+                let is_sender_dropped = changed.is_err();
+                if is_sender_dropped {
+                    return Ok(());
+                }
+            }
+            // After a change of the clock, key rollover steps may be due in any zone.
+            _ = clock_changes.changed() => next_full_pass = Instant::now(),
+            () = tokio::time::sleep_until(next_full_pass) => {}
             () = tokio::time::sleep(RETRY_DELAY), if !state.failed.is_empty() => {}
         }
         tokio::time::sleep(BATCH_DELAY).await;
@@ -160,20 +180,28 @@ fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
     name.key()
 }
 
-/// Sets a name's addresses to those of the VM or floating IP whose published entry is `value`. Addresses in a
-/// private network are meaningless outside the project, so only a private zone gets them.
-pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Follow, value: Option<&[u8]>) {
+/// Sets a name's addresses to those in the published entry of the followed VM or floating IP. Without an
+/// entry, the name has no addresses.
+pub(super) fn set_addresses(
+    data: &mut NameData,
+    zone: &PrimaryZone,
+    follow: &Follow,
+    published: Option<&[u8]>,
+) {
     data.remove(Rtype::A);
     data.remove(Rtype::AAAA);
-    if let Some(value) = value
-        && let Some(host) = parse_followed_host(zone, follow, value)
+    if let Some(published) = published
+        && let Some(host) = parse_followed_host(zone, follow, published)
     {
         data.sets.extend(host.records());
     }
 }
 
-fn parse_followed_host(zone: &PrimaryZone, follow: &Follow, value: &[u8]) -> Option<Host> {
-    if let Ok(vm) = names::parse(followed_key(zone, follow).as_bytes(), value)
+/// Returns the addresses in a published entry, or `None` if the entry is unreadable or not usable in `zone`.
+fn parse_followed_host(zone: &PrimaryZone, follow: &Follow, published: &[u8]) -> Option<Host> {
+    // A VM's entry. Addresses in a private network are meaningless outside the project, so only a private
+    // zone gets them.
+    if let Ok(vm) = names::parse(followed_key(zone, follow).as_bytes(), published)
         && (vm.network == NO_PRIVATE_NETWORK || zone.is_private())
     {
         return Some(Host {
@@ -182,8 +210,9 @@ fn parse_followed_host(zone: &PrimaryZone, follow: &Follow, value: &[u8]) -> Opt
             network: vm.network,
         });
     }
+    // A floating IP's entry.
     if follow.floating_ip.is_some()
-        && let Ok(address) = published_address(value)
+        && let Ok(address) = published_address(published)
     {
         return Some(Host {
             addresses: vec![address],
@@ -195,7 +224,8 @@ fn parse_followed_host(zone: &PrimaryZone, follow: &Follow, value: &[u8]) -> Opt
 }
 
 impl App {
-    async fn maintain(&self, state: &mut MaintenanceState, is_full: bool, next_sweep: &mut Instant) {
+    /// Runs one pass over the zones that are due.
+    async fn maintain(&self, state: &mut MaintenanceState, is_full_pass: bool, next_sweep: &mut Instant) {
         if let Err(error) = self.record_missing_key_sources().await {
             tracing::warn!(
                 error = error.message,
@@ -203,14 +233,15 @@ impl App {
             );
         }
         let primaries = self.primaries.load_full();
-        for (id, candidates) in state.take_due_zones(primaries.clone(), is_full) {
+        for (id, candidates) in state.take_due_zones(primaries.clone(), is_full_pass) {
             let Some(zone) = primaries.by_id.get(&id) else {
                 continue;
             };
+            // Most zones need no I/O, so yield now and then to let other tasks run.
             tokio::task::consume_budget().await;
             let results = [
                 self.sync_catalog(zone, &candidates).await,
-                self.follow_vms(zone).await,
+                self.update_followers(zone).await,
                 self.maintain_head(zone, primaries.cluster).await,
             ];
             for error in results.into_iter().filter_map(Result::err) {
@@ -238,7 +269,7 @@ impl App {
 
     /// Reads the published entry of the followed VM or floating IP. PlasmaVMC publishes a VM's entry while
     /// the VM runs.
-    pub(super) async fn read_vm(
+    pub(super) async fn read_followed_entry(
         &self,
         zone: &PrimaryZone,
         follow: &Follow,
@@ -248,7 +279,7 @@ impl App {
     }
 
     /// Updates the names whose addresses differ from those of the VM or floating IP that they follow.
-    async fn follow_vms(&self, zone: &Arc<PrimaryZone>) -> Result<(), ApiError> {
+    async fn update_followers(&self, zone: &Arc<PrimaryZone>) -> Result<(), ApiError> {
         let keys: Vec<String> = zone
             .followers()
             .map(|(_, follow)| followed_key(zone, follow))
@@ -256,26 +287,31 @@ impl App {
         if keys.is_empty() {
             return Ok(());
         }
+
+        // Find the outdated names, using this server's copy of the published entries.
+        let local_entries = self.local_values(keys).await?;
         let mut stale = Vec::new();
-        for ((name, follow), value) in zone.followers().zip(self.local_values(keys).await?) {
+        for ((name, follow), published) in zone.followers().zip(local_entries) {
             let mut desired = NameData::default();
-            set_addresses(&mut desired, zone, follow, value.as_deref());
+            set_addresses(&mut desired, zone, follow, published.as_deref());
             if !desired.has_addresses_of(&zone.get(name)) {
-                // Read the entry again from Chainfire, because this server may lag behind another one that
-                // has already applied a newer address.
-                stale.push((name, follow, self.read_vm(zone, follow).await?));
+                // Read the entry again from Chainfire. This server may lag, and must not overwrite a newer
+                // address that another server has already applied.
+                let latest = self.read_followed_entry(zone, follow).await?;
+                stale.push((name, follow, latest));
             }
         }
         if stale.is_empty() {
             return Ok(());
         }
 
+        // Update those names, unless they have stopped following the same target in the meantime.
         let update = |names: &mut Names| {
-            for (name, follow, value) in &stale {
+            for (name, follow, published) in &stale {
                 if let Some(data) = names.get_mut(*name)
                     && data.follows.as_ref() == Some(*follow)
                 {
-                    set_addresses(data, zone, follow, value.as_deref());
+                    set_addresses(data, zone, follow, published.as_deref());
                 }
             }
             Ok(())
@@ -284,39 +320,40 @@ impl App {
         let mut editor = Editor::system("VM addresses followed");
         editor.manages_follows = true;
         self.change_names(&editor, &ZoneRef::Primary(zone.clone()), &names, &update)
-            .await
-            .map(|_| ())
+            .await?;
+        Ok(())
     }
 
     /// Applies due key rollover steps, and increases the serial if Chainfire has been restored from a backup.
-    async fn maintain_head(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
+    async fn maintain_head(&self, zone: &PrimaryZone, cluster_id: u64) -> Result<(), ApiError> {
         let now_s = self.clock.now_s();
-        // A restore gives Chainfire a new cluster ID. Writing the head records it and increases the serial.
-        let needs_serial = |head: &Head| head.cluster != cluster;
-        let is_rolling = zone
+        // A restore gives Chainfire a new cluster ID. Increasing the serial also stores that ID in the head.
+        let needs_serial = |head: &Head| head.cluster != cluster_id;
+        let has_due_rollover_step = zone
             .head
             .dnssec
             .as_ref()
-            .is_some_and(|keys| keys.keys().next(now_s, &self.timing).is_some());
-        if !needs_serial(&zone.head) && !is_rolling {
+            .is_some_and(|stored| stored.keys().next(now_s, &self.timing).is_some());
+        if !needs_serial(&zone.head) && !has_due_rollover_step {
             return Ok(());
         }
         let edit_head = |head: &mut Head| {
-            let change = match (&mut head.dnssec, &self.sealer) {
-                (Some(keys), Some(sealer)) => {
-                    rollover::advance(&head.name, keys, sealer, now_s, &self.timing)
-                }
-                _ => Ok(None),
-            };
-            let change = change.map_err(|error| ApiError::internal("rolling the zone's keys", error))?;
-            if matches!(change, Some(Change::Delete)) {
+            // Rollover steps need the sealer, which encrypts new private keys.
+            let mut key_change = None;
+            if let Some(keys) = &mut head.dnssec
+                && let Some(sealer) = &self.sealer
+            {
+                key_change = rollover::advance(&head.name, keys, sealer, now_s, &self.timing)
+                    .map_err(|error| ApiError::internal("rolling the zone's keys", error))?;
+            }
+            if matches!(key_change, Some(Change::Delete)) {
+                // The last step of unsigning the zone.
                 head.dnssec = None;
             }
-            let must_write = change.is_some() || needs_serial(head);
-            Ok(must_write)
+            let raises_serial = key_change.is_some() || needs_serial(head);
+            Ok(raises_serial)
         };
-        self.change_head(zone, NameGuard::Skip, &edit_head)
-            .await
-            .map(|_| ())
+        self.change_head(zone, NameGuard::Skip, &edit_head).await?;
+        Ok(())
     }
 }

@@ -68,10 +68,12 @@ const MAX_KEYS_BYTES: u64 = 256 << 10;
 const MAX_CHANGES_BYTES: u64 = 16 << 20;
 /// Media type of zone files (RFC 4027).
 const ZONE_FILE: &str = "text/dns";
-/// Key prefix of the idempotency records and locks. It is outside the watched prefix `/flashdns/v1/`, so
-/// these writes do not change the serial.
+/// Key prefix of the idempotency records and locks. It is outside the prefix `/flashdns/v1/` that the servers
+/// watch for DNS data, so these writes do not raise the SOA serial of any zone.
 pub(crate) const REQUESTS_PREFIX: &str = "/flashdns/requests/v1/";
 
+/// Describes the API: its routes, and their exceptions to the shared conventions. The strings in the lists
+/// are operation IDs.
 fn api() -> Api<App> {
     let routes = OpenApiRouter::with_openapi(pdns::openapi())
         .routes(routes!(list_zones, create_zone))
@@ -92,6 +94,7 @@ fn api() -> Api<App> {
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
     Api::new("FlashDNS", description, routes)
+        // This operation may use Chainfire's reserved space, so it works when Chainfire is nearly full.
         .essential(&["update_zone"])
         .dry_runs(&["dry_run_flashdns"], dry_run::OPERATIONS)
         .body_limit_of(
@@ -110,8 +113,10 @@ fn api() -> Api<App> {
         .body_limit_of(&["import_zone"], flashdns_client::import::MAX_IMPORT_BYTES as u64)
         .body_limit_of(&["import_zone_files"], import::MAX_REQUEST_BYTES as u64)
         .streams(&["export_zone", "powerdns_export_zone"])
+        // The PowerDNS API is a foreign protocol, to which the conventions do not apply.
         .protocol(pdns::PREFIX)
         .edit_document(pdns::complete_document)
+        // Wherever a response has the first field, the second one is derived from it.
         .alias("next_page", "next_page_token")
         .timestamp("when_s", TimeUnit::Seconds, "created_at")
         .timestamp("refreshed_s", TimeUnit::Seconds, "refreshed_at")
@@ -125,8 +130,8 @@ pub(crate) fn router(app: App, tasks: &Tasks, extra_routes: Router) -> Router {
     let mut requests = RequestStore::new(&app.store, REQUESTS_PREFIX, tasks, move |parts| {
         authorizer.caller_scope(parts)
     });
-    // Stored responses may contain TSIG secrets, so seal them. Without a seal key, no response contains a
-    // secret.
+    // The responses that are stored for idempotent retries may contain TSIG secrets, so encrypt them. Without
+    // a seal key, TSIG keys cannot be created, so no response contains a secret.
     if let Some(sealer) = &app.sealer {
         requests = requests.sealed(&sealer.derive_key("flashdns requests"));
     }
@@ -172,17 +177,14 @@ async fn get_zone(
     PathParams(zone): PathParams<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<ZoneDetails>), ApiError> {
     let zone = app.get_zone(&ctx, &zone)?;
-    // The ETag omits the serial, the size and the refresh status, which change independently of the zone's
-    // settings.
-    let etag = etag_of(&(
-        &zone.name,
-        zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),
-        &zone.secondary,
-        zone.primary.clone().map(|mut primary| {
-            primary.names = 0;
-            primary
-        }),
-    ));
+    // The ETag covers only the zone's settings. It omits the serial, the number of names and the refresh
+    // status, which change independently of the settings.
+    let inbound_transfer = zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key));
+    let mut primary_settings = zone.primary.clone();
+    if let Some(primary) = &mut primary_settings {
+        primary.names = 0;
+    }
+    let etag = etag_of(&(&zone.name, inbound_transfer, &zone.secondary, primary_settings));
     Ok(([(ETAG, etag)], Json(zone)))
 }
 

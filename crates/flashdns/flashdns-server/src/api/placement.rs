@@ -1,7 +1,10 @@
 //! Checks which names and options a project may give a primary zone. No zone may shadow another tenant's
 //! names.
 //!
-//! The *registry* is one Chainfire key that serializes these checks; see [`App::guard_names`].
+//! A *private* zone answers only its project's guests (VMs), so its name need not be unique. *Built-in* zones
+//! exist by configuration. A zone's *head* is the stored entry with its name, project and options.
+//!
+//! The *registry* is one Chainfire key that serializes the checks of names; see [`App::guard_names`].
 
 use chainfire_client::{Compare, Op};
 use flashdns_client::zones::Visibility;
@@ -50,7 +53,8 @@ impl App {
     pub(super) async fn load_registry(&self) -> Result<i64, ApiError> {
         let entry = self.store.get(REGISTRY_KEY).await.map_err(store_error)?;
         let revision = entry.map_or(0, |kv| kv.mod_revision);
-        // If no zone was ever created, waiting for revision 1 still ensures that the state is loaded.
+        // Without a registry key the revision is 0, which any server has reached. Wait for revision 1
+        // instead, which proves that this server has loaded its state.
         if !self.wait_until_zone_served(revision.max(1)).await {
             return Err(
                 ApiError::new(ErrorKind::Unavailable, "this server has not loaded all zones")
@@ -72,8 +76,8 @@ impl App {
         Ok(())
     }
 
-    /// Checks that the zone `id` may have its name and visibility. With `promotes`, the zone replaces a
-    /// secondary zone of the same name.
+    /// Checks that the zone `id` may have the name and visibility in `head`. `promotes` means that the zone
+    /// replaces a secondary zone of the same name.
     pub(super) fn check_placement(
         &self,
         ctx: &OpContext,
@@ -89,11 +93,13 @@ impl App {
             return Err(invalid(format!("`{name}` is not ASCII"))
                 .hint("give an internationalized name in its `xn--` form"));
         }
-        if self.zones.all().contains(name) {
+        let is_builtin_name = self.zones.all().contains(name);
+        if is_builtin_name {
             return Err(already_exists(name));
         }
         let primaries = self.primaries.load();
-        if primaries.by_id.len() >= MAX_ZONES && !primaries.by_id.contains_key(id) {
+        let is_new_zone = !primaries.by_id.contains_key(id);
+        if is_new_zone && primaries.by_id.len() >= MAX_ZONES {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the limit of {MAX_ZONES} zones per cluster is reached"),
@@ -121,6 +127,7 @@ impl App {
             require_approval(ctx, || format!("`{name}` is a top-level domain"))?;
         }
 
+        // Check the public zones of other projects that are directly above this zone or anywhere below it.
         let closest_above = std::iter::successors(name.parent(), DnsName::parent)
             .find_map(|ancestor| primaries.public(&ancestor));
         let below = primaries.within(name).filter(|zone| !zone.is_private());
@@ -134,6 +141,7 @@ impl App {
     /// Checks a zone that is above or below a built-in or secondary zone.
     fn check_cluster_overlap(&self, ctx: &OpContext, head: &Head) -> Result<(), ApiError> {
         let name = &head.name;
+        // Within `PROJECT.DOMAIN`, a project's built-in zone, only that project may create zones.
         if let Some(zone) = self.zones.project_zone_of(name)
             && let Some(project) = self.project_at(&zone)
         {
@@ -146,11 +154,12 @@ impl App {
                 )));
             }
         }
+
+        // Any overlap with a zone of the cluster needs an administrator.
         let secondaries = self.secondaries.load();
-        let above = name.parent().and_then(|parent| secondaries.enclosing(&parent));
-        let secondary_overlap = above
-            .or_else(|| secondaries.within(name).find(|other| other.name != *name))
-            .map(|zone| &zone.name);
+        let secondary_above = name.parent().and_then(|parent| secondaries.enclosing(&parent));
+        let secondary_below = || secondaries.within(name).find(|other| other.name != *name);
+        let secondary_overlap = secondary_above.or_else(secondary_below).map(|zone| &zone.name);
         let builtin_overlap = self.zones.overlap(name);
         match builtin_overlap.or(secondary_overlap) {
             Some(other) => {
@@ -174,8 +183,10 @@ impl App {
             )
             .hint("an administrator of both projects can create it; a private zone can have any name"));
         }
+        // A zone below `other` hides the names that `other` has there, unless `other` delegates them.
         let is_delegated = || other.get(name).set(Rtype::NS).is_some();
-        if name.is_within(apex) && !is_delegated() && !other.tree().names_within(name).is_empty() {
+        let has_names_there = || !other.tree().names_within(name).is_empty();
+        if name.is_within(apex) && !is_delegated() && has_names_there() {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 format!("the zone `{apex}` of another project has records at or below `{name}`"),
@@ -205,7 +216,8 @@ impl App {
             )));
         }
 
-        // The addresses of ALIAS targets do not count, because the server stores them itself.
+        // The server itself stores the addresses of ALIAS targets in the metadata. They do not count towards
+        // the limit.
         let mut metadata = new.metadata.clone();
         metadata.remove(flashdns_nameserver::store::inputs::ALIAS_TARGETS);
         if serde_json::to_vec(&metadata).is_ok_and(|json| json.len() > MAX_METADATA_BYTES) {
@@ -255,8 +267,11 @@ impl App {
         Ok(())
     }
 
-    /// Sets `key_owners` to the owners of the TSIG keys that `new` names. The caller must manage each key,
-    /// unless the zone already trusts it.
+    /// Sets `key_owners` to the owners of the TSIG keys that `new` names. A key grants access to the zone
+    /// only if its owner is in that list, so nobody gains access by creating a key with the name of a deleted
+    /// one.
+    ///
+    /// The caller must manage each key, unless the zone already trusts it.
     fn update_key_owners(
         &self,
         ctx: &OpContext,
@@ -264,23 +279,25 @@ impl App {
         new: &ZoneOptions,
         key_owners: &mut Vec<Subject>,
     ) -> Result<(), ApiError> {
-        let keys =
+        let key_names =
             |options: &ZoneOptions| [&options.transfer_keys[..], options.notify_key.as_slice()].concat();
         let keyring = self.keys.load();
-        let old_keys = keys(old);
+        let old_keys = key_names(old);
         let mut owners = Vec::new();
-        for name in keys(new) {
-            let already_trusted = keyring
-                .get(&name)
-                .filter(|key| old_keys.contains(&name) && key_owners.contains(&key.owner));
-            if let Some(key) = already_trusted {
+        for name in key_names(new) {
+            let was_listed = old_keys.contains(&name);
+            if was_listed
+                && let Some(key) = keyring.get(&name)
+                && key_owners.contains(&key.owner)
+            {
+                // The zone already trusts this key.
                 owners.push(key.owner.clone());
                 continue;
             }
             match self.find_managed_key(ctx, &name) {
                 Ok(key) => owners.push(key.owner),
                 // A key that was deleted must not block other changes.
-                Err(_) if old_keys.contains(&name) => {}
+                Err(_) if was_listed => {}
                 Err(error) => {
                     return Err(invalid(error.message).hint("create it with `hearth dns key create`"));
                 }

@@ -3,7 +3,8 @@
 //!
 //! The *head* is the Chainfire entry with a zone's settings and the list of its *runs*, which are immutable
 //! batches of records. A commit writes a run and then swaps the head, so a crash in between leaves the old
-//! zone and an unused run, which `maintenance` deletes.
+//! zone and an unused run, which `maintenance` deletes. If another change has swapped the head first,
+//! `Commit::run` returns `None`, and the functions here retry with the newer zone.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -40,8 +41,10 @@ pub(super) type HeadFn<'a> = &'a (dyn Fn(&mut Head) -> Result<bool, ApiError> + 
 /// Whether a change of a head depends on the names of other zones.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NameGuard {
-    /// Retry if another zone is created or changes its visibility between the edit and the commit.
+    /// The change depends on them. It is retried if another zone is created or changes its visibility between
+    /// the edit and the commit.
     Hold,
+    /// The change does not depend on them.
     Skip,
 }
 
@@ -81,6 +84,8 @@ pub(super) fn add_edits(
 
     let old_bytes: usize = plan.edits.iter().map(|edit| edit.before.size()).sum();
     let new_bytes: usize = plan.edits.iter().map(|edit| edit.after.size()).sum();
+    // The amounts that are removed are added to the limits, so that no subtraction can underflow. A zone that
+    // is already too large may still shrink.
     let has_too_many_names = current_name_count + added > MAX_NAMES_PER_PRIMARY + removed;
     let grows_too_large =
         new_bytes > old_bytes && commit.head.stored_bytes() + new_bytes > MAX_ZONE_BYTES + old_bytes;
@@ -96,30 +101,37 @@ pub(super) fn add_edits(
     }
 
     let history_entry = history::entry_ops([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
-    let (history_ops, id) =
+    let (history_ops, change_id) =
         history_entry.map_err(|error| ApiError::internal("recording the change", error))?;
     commit.then.extend(history_ops);
-    let bytes = run::size(&rows);
+
+    let stored_bytes = run::size(&rows);
     if commit.rows.is_empty() {
         commit.rows = rows;
     } else {
+        // The commit already has the edits of other changes.
         commit.rows.extend(rows);
     }
-    Ok((id, bytes))
+    Ok((change_id, stored_bytes))
 }
 
 impl App {
     /// Returns the zone with every change that Chainfire has acknowledged.
     pub(super) async fn latest(&self, zone: &PrimaryZone) -> Result<Arc<PrimaryZone>, ApiError> {
-        let head = self.store.get(primary::head_key(&zone.id)).await;
-        let revision = head.map_err(store_error)?.ok_or(Denied::Invisible)?.mod_revision;
-        self.at_revision(&zone.id, revision).await
+        let head = self
+            .store
+            .get(primary::head_key(&zone.id))
+            .await
+            .map_err(store_error)?;
+        // Without a head, the zone has been deleted.
+        let head = head.ok_or(Denied::Invisible)?;
+        self.at_revision(&zone.id, head.mod_revision).await
     }
 
     /// Returns the zone at the given revision of its head or a later one, and waits for this server to load
     /// it if necessary.
     pub(super) async fn at_revision(&self, id: &str, revision: i64) -> Result<Arc<PrimaryZone>, ApiError> {
-        let local = || {
+        let loaded_zone = || {
             self.primaries
                 .load()
                 .by_id
@@ -127,16 +139,17 @@ impl App {
                 .filter(|zone| zone.revision >= revision)
                 .cloned()
         };
-        if local().is_none() {
+        if loaded_zone().is_none() {
             self.wait_until_zone_served(revision).await;
         }
-        // No watch updates a dry run's copy of the zones.
-        if self.store.is_dry_run() && local().is_none() {
+        // Only a watch on Chainfire updates the loaded zones, and a dry run has none. It therefore reads the
+        // zone itself, in full, because it may have missed several versions of the head.
+        if self.store.is_dry_run() && loaded_zone().is_none() {
             let follows_loaded_head = false;
             self.reload_zone(primary::head_key(id).as_bytes(), follows_loaded_head)
                 .await?;
         }
-        local().ok_or_else(|| {
+        loaded_zone().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::Unavailable,
                 "this server has not loaded the zone's latest change",
@@ -157,16 +170,16 @@ impl App {
         plan: &ChangePlan,
     ) -> Result<(), ApiError> {
         let mut authorizer = ChangeAuthorizer::new(self, editor);
-        let reference = [zone.reference()];
+        let zone_ids = [zone.reference()];
         let zone_ref = ZoneRef::Primary(zone.clone());
         for edit in &plan.edits {
-            authorizer.check(&zone_ref, &reference, edit, Some(zone.head.project))?;
+            authorizer.check(&zone_ref, &zone_ids, edit, Some(zone.head.project))?;
         }
         Ok(())
     }
 
     /// Checks a plan and prepares its commit. Also returns the ID of the history entry.
-    fn prepare(
+    fn prepare_commit(
         &self,
         editor: &Editor,
         zone: &Arc<PrimaryZone>,
@@ -175,10 +188,11 @@ impl App {
         self.check_plan(editor, zone, plan)?;
         let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
         self.advance_serial(&mut commit.head, plan.serial);
-        let (id, _) = add_edits(&mut commit, editor, plan, zone.name_count())?;
-        Ok((commit, id))
+        let (change_id, _) = add_edits(&mut commit, editor, plan, zone.name_count())?;
+        Ok((commit, change_id))
     }
 
+    /// Applies `edit` to the given names. Returns `None` if the edit changed nothing.
     pub(super) async fn change_primary(
         &self,
         editor: &Editor,
@@ -188,21 +202,24 @@ impl App {
         reserved: &mut Reservation,
     ) -> Result<Option<CommittedChange>, ApiError> {
         let mut authorizer = ChangeAuthorizer::new(self, editor);
-        let reference = [zone.reference()];
+        let zone_ids = [zone.reference()];
         for name in names {
-            authorizer.check_access(&reference, name, Some(zone.head.project))?;
+            authorizer.check_access(&zone_ids, name, Some(zone.head.project))?;
         }
-        // Two kinds of change bypass group commit: an edit of the apex, which may test or set the serial, and
-        // FlashDNS's own edits, which are exempt from the quota.
+
+        // Most changes join a batch of concurrent changes that share one commit. Two kinds do not: an edit of
+        // the apex, which may test or set the serial, and FlashDNS's own edits, which are exempt from the
+        // quota.
         let may_batch = !names.contains(&zone.head.name) && !editor.is_system();
         if may_batch {
-            let batched = self.change_in_batch(zone, Change { editor, names, edit }).await;
-            if let Some(result) = batched {
+            // `None` means that the batch as a whole exceeded a quota, although this change alone may fit.
+            let batch_result = self.change_in_batch(zone, Change { editor, names, edit }).await;
+            if let Some(result) = batch_result {
                 return result;
             }
         }
 
-        // Commit the change on its own. `Commit::run` returns `None` if the head has changed meanwhile.
+        // Commit the change on its own.
         let _write_guard = self.zone_locks.lock(&zone.id).await;
         let mut retry = Retry::new();
         loop {
@@ -213,10 +230,13 @@ impl App {
             if plan.edits.is_empty() {
                 return Ok(None);
             }
-            let (commit, id) = self.prepare(editor, &zone, &plan)?;
+            let (commit, change_id) = self.prepare_commit(editor, &zone, &plan)?;
             self.admit_commit(editor, &commit, &plan.edits, reserved).await?;
             if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
-                return Ok(Some(CommittedChange { revision, id }));
+                return Ok(Some(CommittedChange {
+                    revision,
+                    id: change_id,
+                }));
             }
         }
     }
@@ -235,23 +255,28 @@ impl App {
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
+
+            // Compare the whole zone with the desired names, on a blocking thread.
             let app = self.clone();
             let zone = self.latest(zone).await?;
-            let author = editor.clone();
-            let names = desired.clone();
-            let compare = move || {
-                let mut plan = ChangePlan::default();
-                for (name, data) in names.iter() {
-                    plan.replace(&author, name, zone.get(name), Some(data));
+            let prepare_replacement = {
+                let editor = editor.clone();
+                let desired = desired.clone();
+                move || {
+                    let mut plan = ChangePlan::default();
+                    for (name, data) in desired.iter() {
+                        plan.replace(&editor, name, zone.get(name), Some(data));
+                    }
+                    // Remove the names that are not desired.
+                    for name in zone.names().iter().filter(|name| !desired.contains_key(*name)) {
+                        plan.replace(&editor, name, zone.get(name), None);
+                    }
+                    let (commit, _change_id) = app.prepare_commit(&editor, &zone, &plan)?;
+                    let transactions = if plan.edits.is_empty() { 0 } else { 1 };
+                    Ok::<_, ApiError>((commit, plan.into_replaced(&desired, transactions)))
                 }
-                for name in zone.names().iter().filter(|name| !names.contains_key(*name)) {
-                    plan.replace(&author, name, zone.get(name), None);
-                }
-                let (commit, _) = app.prepare(&author, &zone, &plan)?;
-                let transactions = if plan.edits.is_empty() { 0 } else { 1 };
-                Ok::<_, ApiError>((commit, plan.into_replaced(&names, transactions)))
             };
-            let (commit, replaced) = self.run_blocking(compare).await??;
+            let (commit, replaced) = self.run_blocking(prepare_replacement).await??;
             if dry_run || replaced.edits.is_empty() {
                 return Ok((replaced, None));
             }
@@ -283,7 +308,7 @@ impl App {
             if changes_served_data {
                 self.advance_serial(&mut commit.head, None);
             } else if serde_json::to_value(&commit.head).ok() == serde_json::to_value(&zone.head).ok() {
-                // The edit changed nothing.
+                // The edit changed nothing. Heads are compared in their stored form.
                 return Ok(zone);
             }
             if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {

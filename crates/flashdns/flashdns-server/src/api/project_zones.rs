@@ -3,11 +3,13 @@
 //! When a project is deleted, its records and history move to an archive. When it is restored, they move from
 //! the archive into the zone of the name that it is restored under.
 //!
-//! A zone's *marker* is its key under `owners/`. Its *successor* is the live project that has the name now.
+//! A zone's *marker* is its key under `owners/`, and names the zone's *recorded owner*. The zone's
+//! *successor* is the live project that has the zone's name now. If the two differ, the zone is handed over:
+//! the data of its former owners is archived, and the marker is updated.
 //!
 //! ```text
-//! /flashdns/deleted/v1/PROJECT_ID/names/NAME    as in the zone, with NAME relative to it
-//! /flashdns/deleted/v1/PROJECT_ID/history/ID    likewise
+//! /flashdns/deleted/v1/PROJECT_ID/names/NAME    the records of a name, with NAME relative to the zone
+//! /flashdns/deleted/v1/PROJECT_ID/history/ID    a history entry, whose names are also relative
 //! /flashdns/owners/v1/ZONE                      the ID of the project whose records the zone holds
 //! ```
 
@@ -53,6 +55,7 @@ fn parse_owner(marker: &KeyValue) -> Option<ProjectId> {
 pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
     let is_new = [
         Compare::absent(owner_key(zone)),
+        // No key has the prefix of the zone's history.
         Compare::create_revision(history::prefix(&zone.to_string()))
             .with_prefix()
             .equal(0),
@@ -64,8 +67,11 @@ pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
     )
 }
 
-/// Returns an upper bound on the time of `owner`'s last change to a zone: the creation time in the
-/// successor's UUID. There is no bound unless the successor is newer than `owner`.
+/// Returns an upper bound on the time of `owner`'s last change to a zone, in Unix milliseconds.
+///
+/// `owner` had given up the name by the time that a newer project was created with it. Project IDs are UUIDs
+/// that contain their creation time, so the bound is read from `successor`. Without a newer successor there
+/// is no bound, and the result is `u64::MAX`.
 fn latest_change_ms(owner: ProjectId, successor: Option<ProjectId>) -> u64 {
     if let Some(successor) = successor
         && successor > owner
@@ -93,6 +99,16 @@ struct FormerOwner {
     deleted_ms: u64,
 }
 
+/// How much of a zone's data belongs to a former owner.
+#[derive(Clone, Copy)]
+enum ArchiveBound {
+    /// No project has used the zone since, so everything up to this revision belongs to the former owner.
+    Revision(i64),
+    /// Another project has used the zone since. The former owner's data ends with the last history entry that
+    /// was written before its deletion.
+    LastChangeBeforeDeletion,
+}
+
 /// Returns a move that deletes `from` and writes `value` to `to`. It does nothing if `from` has changed since
 /// it was read, or if any key in `must_be_absent` exists.
 fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>) -> Move {
@@ -108,17 +124,19 @@ fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>)
 
 /// Like [`move_op`], for a history entry. The record names in the entry are rewritten with `rename`.
 fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> Move {
-    let value = history::with_names(&from.value, rename);
-    move_op(
-        from,
-        &format!("{to_prefix}{}", last_segment(from)),
-        value.as_deref().unwrap_or(&from.value),
-        Vec::new(),
-    )
+    let to = format!("{to_prefix}{}", last_segment(from));
+    // An entry that cannot be rewritten is moved unchanged.
+    let renamed = history::with_names(&from.value, rename);
+    let value = renamed.as_deref().unwrap_or(&from.value);
+    let must_be_absent = Vec::new();
+    move_op(from, &to, value, must_be_absent)
 }
 
-/// Returns the projects whose data may still be in a zone, oldest first. The data of those that preceded the
-/// recorded owner was archived before that owner was recorded.
+/// Returns the projects whose data may still be in a zone, oldest first. `deleted` are the deleted projects
+/// that had the zone's name, also oldest first.
+///
+/// Projects older than the recorded owner are left out: their data was archived before the marker was
+/// written.
 fn owners_to_archive(
     deleted: &[&FormerName],
     recorded_owner: Option<ProjectId>,
@@ -139,7 +157,8 @@ fn owners_to_archive(
     }
 
     // The recorded owner is not among the deleted projects: either Chainfire was restored from a backup that
-    // predates the owner's purge, or the owner was restored under another name. IDs sort by creation time.
+    // predates the owner's purge, or the owner was restored under another name. Treat it as a former owner
+    // anyway, followed by the newer projects. IDs sort by creation time.
     owners.retain(|former| former.id > recorded_owner);
     let next = owners.first().map(|former| former.id).or(successor);
     owners.insert(
@@ -157,6 +176,7 @@ impl App {
         Ok(self.store.list(prefix).await.map_err(store_error)?.kvs)
     }
 
+    /// Returns the projects that have an archive.
     pub(super) async fn archived_projects(&self) -> Result<BTreeSet<ProjectId>, ApiError> {
         let request = chainfire_client::wire::etcdserverpb::RangeRequest {
             key: ARCHIVES_PREFIX.into(),
@@ -165,17 +185,22 @@ impl App {
             ..Default::default()
         };
         let response = self.store.range(request).await.map_err(store_error)?;
-        let owner = |key: &[u8]| {
+        let project_of_key = |key: &[u8]| {
             let path = std::str::from_utf8(key).ok()?.strip_prefix(ARCHIVES_PREFIX)?;
             let project_id = path.split('/').next()?;
             project_id.parse().ok()
         };
-        Ok(response.kvs.iter().filter_map(|kv| owner(&kv.key)).collect())
+        Ok(response
+            .kvs
+            .iter()
+            .filter_map(|kv| project_of_key(&kv.key))
+            .collect())
     }
 
     /// Archives the zones of deleted projects, and restores the zones of projects that were restored.
     pub(super) async fn sync_builtin_zones(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
-        // Collect the zones of deleted and live projects and those with an owner marker.
+        // Collect the zones of deleted and live projects and those with a marker. Each zone is mapped to the
+        // deleted projects that had its name.
         let mut zones: BTreeMap<DnsName, Vec<&FormerName>> = BTreeMap::new();
         for former in deleted {
             if let Ok(zone) = self.zones.project_zone(&former.name) {
@@ -183,22 +208,26 @@ impl App {
             }
         }
         let markers = self.list_prefix(OWNERS_PREFIX).await?;
-        let owners: BTreeMap<DnsName, ProjectId> = markers
-            .iter()
-            .filter_map(|kv| Some((last_segment(kv).parse().ok()?, parse_owner(kv)?)))
-            .collect();
+        let mut recorded_owners: BTreeMap<DnsName, ProjectId> = BTreeMap::new();
+        for marker in &markers {
+            if let Ok(zone) = last_segment(marker).parse::<DnsName>()
+                && let Some(owner) = parse_owner(marker)
+            {
+                recorded_owners.insert(zone, owner);
+            }
+        }
         let snapshot = self.authorizer.snapshot();
         let live_zones = snapshot
             .world()
             .projects()
             .filter_map(|(_, project)| self.zones.project_zone(&project.name).ok());
-        for zone in live_zones.chain(owners.keys().cloned()) {
+        for zone in live_zones.chain(recorded_owners.keys().cloned()) {
             zones.entry(zone).or_default();
         }
 
         // Hand over each zone whose marker is missing or names another project.
         for (zone, former_owners) in &zones {
-            let is_marker_current = owners
+            let is_marker_current = recorded_owners
                 .get(zone)
                 .is_some_and(|owner| Some(*owner) == self.project_at(zone));
             if !is_marker_current {
@@ -225,6 +254,7 @@ impl App {
         zone: &DnsName,
         former_owners: &[&FormerName],
     ) -> Result<(), ApiError> {
+        // Read the marker, the IAM policy's revision, and whether the zone has data, all at one revision.
         let reads = [
             Op::get(owner_key(zone)),
             Op::get(iam_client::records::POLICY_KEY),
@@ -241,81 +271,89 @@ impl App {
         let has_history = response.get(2).is_some();
         let has_records = response.get(3).is_some();
 
-        // Only data written up to this read's revision is moved, so the IAM snapshot that names the zone's
-        // project must be at least as new as the read.
+        // The data that is moved may be as new as this read. Wait until the IAM snapshot is as new too, or
+        // the data of a project that it does not know yet could be taken for a former owner's.
         self.authorizer
             .wait_for_revision(policy_revision, iam_client::MAX_STALE_MUTATION)
             .await?;
         let successor = self.project_at(zone);
-        let owner = marker.and_then(parse_owner);
+        let recorded_owner = marker.and_then(parse_owner);
+        // A zone without a live project must be empty, even if it has no marker.
         let has_abandoned_data = successor.is_none() && (has_history || has_records);
-        if successor == owner && !has_abandoned_data {
+        if successor == recorded_owner && !has_abandoned_data {
             return Ok(());
         }
 
+        // Archive the data of each former owner in turn.
         let marker_unchanged =
             Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
-        let former_owners = owners_to_archive(former_owners, owner, successor);
+        let former_owners = owners_to_archive(former_owners, recorded_owner, successor);
+        // If a live project took over the zone before the zone had a marker, that project may rely on the
+        // records. Only the history is archived then.
+        let keeps_records = successor.is_some() && recorded_owner.is_none();
         for (index, former) in former_owners.iter().enumerate() {
             let is_last_owner = successor.is_none() && index + 1 == former_owners.len();
-            let max_revision = is_last_owner.then_some(response.revision);
-            let keeps_records = successor.is_some() && owner.is_none();
-            let moves = self
-                .archive_moves(zone, former, max_revision, keeps_records)
-                .await?;
-            // The guards fail if the former owner is deleted or restored before the moves commit.
-            let (name, mut guards) = current_name(&self.authorizer, former.id);
+            let bound = if is_last_owner {
+                ArchiveBound::Revision(response.revision)
+            } else {
+                ArchiveBound::LastChangeBeforeDeletion
+            };
+            let moves = self.archive_moves(zone, former, bound, keeps_records).await?;
 
-            // If the former owner has this name again, its data must stay.
-            if !moves.is_empty() && self.zones.project_of_zone(zone) == Some(name) {
+            // The guards fail if the former owner is deleted or restored before the moves commit.
+            let (former_name, mut guards) = current_name(&self.authorizer, former.id);
+            let owns_zone_again = self.zones.project_of_zone(zone) == Some(former_name);
+            if owns_zone_again && !moves.is_empty() {
+                // The project was restored in the meantime, so its data must stay.
                 return Err(contended(zone));
             }
             guards.push(marker_unchanged.clone());
             self.run_moves(zone, &guards, moves).await?;
         }
 
-        let update_marker = match (successor, owner) {
-            (Some(project), _) => Op::put(owner_key(zone), project.to_string()),
-            (None, Some(_)) => Op::delete(owner_key(zone)),
-            (None, None) => return Ok(()),
+        // Point the marker at the successor, or delete it if there is none.
+        let update_marker = match successor {
+            Some(project) => Op::put(owner_key(zone), project.to_string()),
+            None if recorded_owner.is_some() => Op::delete(owner_key(zone)),
+            None => return Ok(()),
         };
         self.store
             .txn(Txn::new().when([marker_unchanged]).then([update_marker]))
             .await
-            .map(drop)
-            .map_err(store_error)
+            .map_err(store_error)?;
+        Ok(())
     }
 
-    /// Returns the moves that archive everything written to `zone` up to revision `max_revision`.
-    ///
-    /// `max_revision` is `None` if another project has used the name since. The bound is then the last
-    /// history entry written before `former` was deleted.
-    ///
-    /// `keeps_records` is true if the zone passed to a live project before it had a recorded owner. Its records
-    /// then stay, because that project may rely on them, and only the history is archived.
+    /// Returns the moves that archive the data of `former` in `zone`. With `keeps_records`, the records stay
+    /// and only the history is archived.
     async fn archive_moves(
         &self,
         zone: &DnsName,
         former: &FormerOwner,
-        max_revision: Option<i64>,
+        bound: ArchiveBound,
         keeps_records: bool,
     ) -> Result<Vec<Move>, ApiError> {
         let apex = zone.to_string();
         let changes = self.list_prefix(&history::prefix(&apex)).await?;
         let names = self.list_prefix(&record::zone_prefix(zone)).await?;
-        let former_changes = changes
-            .iter()
-            .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.deleted_ms));
-        let max_revision = max_revision
-            .or_else(|| former_changes.map(|kv| kv.mod_revision).max())
-            .unwrap_or(0);
-        let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
+        let max_revision = match bound {
+            ArchiveBound::Revision(revision) => revision,
+            ArchiveBound::LastChangeBeforeDeletion => changes
+                .iter()
+                .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.deleted_ms))
+                .map(|kv| kv.mod_revision)
+                .max()
+                .unwrap_or(0),
+        };
+
+        let to_relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let mut moves = Vec::new();
         if !keeps_records {
             for kv in names.iter().filter(|kv| kv.mod_revision <= max_revision) {
-                if let Some(name) = relative(&last_segment(kv)) {
+                if let Some(name) = to_relative(&last_segment(kv)) {
                     let to = archived_names_prefix(former.id) + &name;
-                    moves.push(move_op(kv, &to, &kv.value, Vec::new()));
+                    let must_be_absent = Vec::new();
+                    moves.push(move_op(kv, &to, &kv.value, must_be_absent));
                 }
             }
         }
@@ -324,7 +362,7 @@ impl App {
             moves.push(move_history_op(
                 kv,
                 &archived_history_prefix(former.id),
-                &relative,
+                &to_relative,
             ));
         }
         Ok(moves)
@@ -333,22 +371,26 @@ impl App {
     /// Moves a restored project's archive into `zone`. A name that already exists in the zone, or that would
     /// become too long, stays in the archive.
     async fn unarchive(&self, zone: &DnsName, project: ProjectId) -> Result<(), ApiError> {
-        let (name, guards) = current_name(&self.authorizer, project);
-        if self.zones.project_of_zone(zone) != Some(name) {
+        // The guards fail if the project is deleted again before the moves commit.
+        let (project_name, guards) = current_name(&self.authorizer, project);
+        if self.zones.project_of_zone(zone) != Some(project_name) {
             return Err(contended(zone));
         }
-        let absolute = |name: &str| Some(format!("{name}{zone}"));
+        let to_absolute = |name: &str| Some(format!("{name}{zone}"));
+
+        // The first operation moves nothing: it writes the marker, under the same guards as the moves.
         let mut moves = vec![Move {
             op: Op::put(owner_key(zone), project.to_string()),
             value_bytes: 0,
         }];
         for kv in self.list_prefix(&archived_names_prefix(project)).await? {
             if let Ok(name) = format!("{}{zone}", last_segment(&kv)).parse::<DnsName>() {
+                // The name may already exist in the project's zone or in the cluster's domain.
                 let must_be_absent = self
                     .zones
                     .candidate_zones(&name)
                     .iter()
-                    .map(|holder| record::key(holder, &name))
+                    .map(|candidate| record::key(candidate, &name))
                     .collect();
                 moves.push(move_op(&kv, &record::key(zone, &name), &kv.value, must_be_absent));
             }
@@ -357,7 +399,7 @@ impl App {
             moves.push(move_history_op(
                 &kv,
                 &history::prefix(&zone.to_string()),
-                &absolute,
+                &to_absolute,
             ));
         }
         self.run_moves(zone, &guards, moves).await

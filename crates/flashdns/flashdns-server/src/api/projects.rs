@@ -1,6 +1,8 @@
-//! Project life cycle hooks: usage reports, name changes after a deletion or restore, and purging.
+//! Hooks for the life cycle of projects: they report a project's DNS usage, follow its name when it is
+//! deleted or restored, and purge what it leaves behind.
 //!
-//! A primary zone's *head* is the Chainfire entry with its owner and settings.
+//! A project has the *built-in* zone `PROJECT.DOMAIN`, and the *primary* zones that it creates. A primary
+//! zone's *head* is the Chainfire entry with its owner and settings.
 
 use std::collections::BTreeSet;
 
@@ -31,8 +33,8 @@ impl App {
             .collect()
     }
 
-    /// Updates the project name in the head of every primary zone. That name decides which guests see a
-    /// private zone, and which VMs the zone's records follow.
+    /// Updates the project name in the head of every primary zone. That name decides which guests (VMs) see a
+    /// private zone, and which VMs supply the addresses of the zone's records.
     async fn sync_primary_zones(&self) -> Result<(), ApiError> {
         // Read the heads from Chainfire: this server's cache may predate another server's update of the name.
         let heads_prefix = primary::head_key("");
@@ -44,6 +46,7 @@ impl App {
             while let Some(entry) = stored
                 && let Ok(mut head) = primary::Head::parse(&entry.value)
             {
+                // The guards fail if the project is deleted or restored before the commit.
                 let (name, guards) = current_name(&self.authorizer, head.project);
                 if head.project_name == name {
                     break;
@@ -56,6 +59,7 @@ impl App {
                 if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
                     self.wait_until_zone_served(revision).await;
                 }
+                // Read the head again, whether the commit succeeded or lost to a concurrent change.
                 stored = self.store.get(&key).await.map_err(store_error)?;
             }
         }
@@ -83,16 +87,20 @@ impl ProjectResources for App {
             // A deleted project's names are in its archive.
             None => archived_names_prefix(project),
         };
-        let names = self.list_prefix(&builtin_prefix).await?;
-        let primary = self.primary_usage(project);
-        let bytes: usize = names.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let builtin_entries = self.list_prefix(&builtin_prefix).await?;
+        let builtin_names = builtin_entries.len() as u64;
+        let builtin_bytes: usize = builtin_entries
+            .iter()
+            .map(|kv| kv.key.len() + kv.value.len())
+            .sum();
+        let primary_usage = self.primary_usage(project);
         let usage = [
             (
                 ResourceKind::DnsZones,
                 self.primary_zones_of(project).len() as u64,
             ),
-            (ResourceKind::DnsNames, primary.names + names.len() as u64),
-            (ResourceKind::DnsBytes, primary.bytes + bytes as u64),
+            (ResourceKind::DnsNames, primary_usage.names + builtin_names),
+            (ResourceKind::DnsBytes, primary_usage.bytes + builtin_bytes as u64),
             (
                 ResourceKind::TsigKeys,
                 self.project_key_names(project).len() as u64,
@@ -115,6 +123,7 @@ impl ProjectResources for App {
 
     async fn purge(&self, project: ProjectId) -> Result<(), ApiError> {
         self.load_registry().await?;
+        // Delete the project's TSIG keys, each with the record of the credential that created it.
         for name in self.project_key_names(project) {
             let deletes = [keys::key(&name), key_source::key(&name)].map(Op::delete);
             self.store
@@ -122,11 +131,12 @@ impl ProjectResources for App {
                 .await
                 .map_err(store_error)?;
         }
+        // Delete the archive of its built-in zone, and the last serials of its deleted primary zones.
         let deletes = [archive_prefix(project), primary::serials_prefix(project)].map(Op::delete_prefix);
         self.store
             .txn(Txn::new().then(deletes))
             .await
-            .map(drop)
-            .map_err(store_error)
+            .map_err(store_error)?;
+        Ok(())
     }
 }

@@ -71,16 +71,18 @@ fn copy_records(snapshot: &flashdns_core::Snapshot, apex: &DnsName, new_serial: 
     snapshot.names_within(apex).into_iter().map(name_entry).collect()
 }
 
-fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
-    apex.set(rtype).map_or(&[], RrSet::rdatas)
+fn rdatas(apex_data: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
+    apex_data.set(rtype).map_or(&[], RrSet::rdatas)
 }
 
 /// Returns whether the apex has an RRSIG that covers `rtype` and was made by the key with this `tag`.
-fn has_signed(apex: &NameData, tag: u16, rtype: Rtype) -> bool {
+fn is_signed_by(apex_data: &NameData, tag: u16, rtype: Rtype) -> bool {
     let is_match = |rrsig: &[u8]| {
         rrsig.starts_with(&rtype.0.to_be_bytes()) && rrsig.get(RRSIG_KEY_TAG) == Some(&tag.to_be_bytes())
     };
-    rdatas(apex, Rtype::RRSIG).iter().any(|rrsig| is_match(rrsig))
+    rdatas(apex_data, Rtype::RRSIG)
+        .iter()
+        .any(|rrsig| is_match(rrsig))
 }
 
 fn not_found(name: &DnsName) -> ApiError {
@@ -90,12 +92,13 @@ fn not_found(name: &DnsName) -> ApiError {
 
 /// Triggers a final refresh of each zone, and waits until it succeeds, fails or times out.
 ///
-/// A primary that signs a zone raises the serial by itself. If the promoted zone started from an older
-/// serial, other secondaries that have the newer one would not transfer it.
+/// The old primary may have raised the serial since the last refresh, for example by signing again. If the
+/// promoted zone continued from an older serial, secondaries that already have the newer one would not
+/// transfer it.
 async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
     let started_s = hearth_service::clock::now_s();
     let mut pending = secondaries.to_vec();
-    let refreshed = async {
+    let refresh_all = async {
         while !pending.is_empty() {
             for secondary in &pending {
                 secondary.refresh.wake.notify_one();
@@ -109,7 +112,8 @@ async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
             });
         }
     };
-    let _ = tokio::time::timeout(FINAL_REFRESH_TIMEOUT, refreshed).await;
+    // After a timeout, the promotion continues with the copies that this server has.
+    let _ = tokio::time::timeout(FINAL_REFRESH_TIMEOUT, refresh_all).await;
 }
 
 impl App {
@@ -151,16 +155,18 @@ impl App {
         let mut failures = Vec::new();
         for name in members.iter().map(|member| &member.name) {
             // The request holds the keys of all signed members. Keep only those that can belong to this
-            // member.
+            // member: a key without a DNSKEY names no zone, and `read_key` refuses a DNSKEY of another zone.
             let mut member_request = request.clone();
             let is_signed = self
                 .secondaries
                 .load()
                 .get(name)
                 .is_some_and(|member| member.records.tree().is_signed(name));
-            member_request.keys.retain(|key| {
-                is_signed && (key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok())
-            });
+            let may_belong_to_member =
+                |key: &ImportedKey| key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok();
+            member_request
+                .keys
+                .retain(|key| is_signed && may_belong_to_member(key));
             if let Err(error) = self.promote_secondary(ctx, name.clone(), member_request).await {
                 failures.push(format!("`{name}`: {}", error.message));
             }
@@ -189,17 +195,16 @@ impl App {
             .cloned()
             .ok_or_else(|| not_found(&name))?;
         let config = &secondary.definition;
+        // Who may transfer the zone from this server, and who is notified. The primary zone inherits this.
         let outbound = secondary.onward.clone();
-        // The generation of a stored configuration is its revision. A catalog's member has no stored
-        // configuration, and an absent key has the revision 0.
-        let config_revision = if config.catalog.is_some() {
-            0
-        } else {
-            config.generation
-        };
+        // The promotion needs the Chainfire revision of the stored configuration, which is its `generation`.
+        // A catalog's member has no stored configuration, and an absent key has the revision 0.
+        let is_catalog_member = config.catalog.is_some();
+        let config_revision = if is_catalog_member { 0 } else { config.generation };
         let snapshot = secondary.records.tree().clone();
         let current_serial = secondary.records.serial().ok_or_else(|| not_transferred(&name))?;
 
+        // Choose the serial and the options.
         let update = request.options.unwrap_or_default();
         if update.producer.is_some() {
             return Err(invalid("a promoted zone cannot become a catalog zone"));
@@ -211,11 +216,13 @@ impl App {
             )));
         }
         let mut options = ZoneOptions {
+            // Like the secondary zone, the promoted zone answers everyone, unless the request says otherwise.
             visibility: Visibility::Shared,
             ..outbound.options.clone()
         };
         apply_update(&update, &mut options)?;
 
+        // A signed zone keeps its keys, unless the request asks for an unsigned zone.
         let stays_signed = snapshot.is_signed(&name) && !request.unsigned;
         if !stays_signed && !request.keys.is_empty() {
             return Err(invalid(format!(
@@ -229,6 +236,7 @@ impl App {
             None
         };
 
+        // Copy the records, and replace the secondary zone.
         let apex = name.clone();
         let collect_names = move || copy_records(&snapshot, &apex, new_serial);
         let new_zone = NewPrimary {
@@ -251,38 +259,45 @@ impl App {
     fn adopt_keys(
         &self,
         zone: &DnsName,
-        apex: &NameData,
+        apex_data: &NameData,
         imported_keys: &[ImportedKey],
     ) -> Result<StoredZone, ApiError> {
         let now_s = self.clock.now_s();
-        let mut files = Vec::new();
+        let mut key_files = Vec::new();
         for key in imported_keys {
-            // The real role comes from the zone's DNSKEY records, so a key that has neither a role nor a
-            // DNSKEY gets a placeholder.
+            // `read_key` needs a role or a DNSKEY. If the key has neither, any role will do, because the real
+            // role is taken from the zone's DNSKEY records below.
             let mut key = key.clone();
             if key.role.is_none() && key.dnskey.is_none() {
                 key.role = Some(flashdns_client::types::KeyRole::Zsk);
             }
-            files.push(read_key(zone, &key, now_s)?);
+            key_files.push(read_key(zone, &key, now_s)?);
         }
 
         // Match each published DNSKEY with its private key, ignoring the flags.
         let mut foreign_keys = Vec::new();
-        for dnskey in rdatas(apex, Rtype::DNSKEY) {
+        for dnskey in rdatas(apex_data, Rtype::DNSKEY) {
             let tag = keys::tag(dnskey);
-            let file_index = files.iter().position(|file| {
-                file.pair.is_some()
-                    && file.dnskey.get(DNSKEY_ALGORITHM_OFFSET..) == dnskey.get(DNSKEY_ALGORITHM_OFFSET..)
+            let algorithm_and_public_key = dnskey.get(DNSKEY_ALGORITHM_OFFSET..);
+            let file_index = key_files.iter().position(|file| {
+                file.pair.is_some() && file.dnskey.get(DNSKEY_ALGORITHM_OFFSET..) == algorithm_and_public_key
             });
-            let pair = file_index.and_then(|index| files.swap_remove(index).pair);
-            if pair.is_none() && keys::is_secure_entry_point(dnskey) && has_signed(apex, tag, Rtype::DNSKEY) {
-                return Err(failed_precondition(format!("`{zone}` is signed, and the private key of its KSK {tag} is missing"))
-                    .hint("pass the old primary's key files with `--key-file`; `--unsigned` is safe only once the parent zone has no DS"));
+            let pair = file_index.and_then(|index| key_files.swap_remove(index).pair);
+
+            // The parent's DS may refer to a KSK that signs the DNSKEY set, so its private key is required.
+            let is_active_ksk =
+                keys::is_secure_entry_point(dnskey) && is_signed_by(apex_data, tag, Rtype::DNSKEY);
+            if is_active_ksk && pair.is_none() {
+                let message = format!("`{zone}` is signed, and the private key of its KSK {tag} is missing");
+                return Err(failed_precondition(message).hint(
+                    "pass the old primary's key files with `--key-file`; \
+                     `--unsigned` is safe only once the parent zone has no DS",
+                ));
             }
             foreign_keys.push(ForeignKey {
                 dnskey: dnskey.clone(),
                 pair,
-                is_inactive: !has_signed(apex, tag, Rtype::SOA),
+                is_inactive: !is_signed_by(apex_data, tag, Rtype::SOA),
             });
         }
 
@@ -290,7 +305,7 @@ impl App {
         stored
             .import(zone, &foreign_keys, self.sealer()?, now_s)
             .map_err(import_error)?;
-        let params = rdatas(apex, Rtype::NSEC3PARAM)
+        let params = rdatas(apex_data, Rtype::NSEC3PARAM)
             .iter()
             .find_map(|rdata| nsec3::Params::read(rdata));
         let denial = params.map_or(Denial::Nsec, Denial::Nsec3);
@@ -304,6 +319,9 @@ impl App {
 mod tests {
     use super::*;
 
+    const AT_APEX: bool = true;
+    const BELOW_APEX: bool = false;
+
     #[test]
     fn a_promotion_drops_key_records_only_at_the_apex() {
         for rtype in [
@@ -313,10 +331,12 @@ mod tests {
             ZONEMD,
             BIND_SIGNING_STATE,
         ] {
-            assert!(is_generated(rtype, true), "{}", rtype.0);
-            assert!(!is_generated(rtype, false), "{}", rtype.0);
+            let drops_at_apex = is_generated(rtype, AT_APEX);
+            let drops_below_apex = is_generated(rtype, BELOW_APEX);
+            assert!(drops_at_apex, "{}", rtype.0);
+            assert!(!drops_below_apex, "{}", rtype.0);
         }
-        assert!(is_generated(Rtype::RRSIG, false));
-        assert!(!is_generated(Rtype::NS, true));
+        assert!(is_generated(Rtype::RRSIG, BELOW_APEX));
+        assert!(!is_generated(Rtype::NS, AT_APEX));
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A change reserves the quota that it needs until this server has applied it, so concurrent changes on one
 //! server cannot exceed the quota together. A change that adds nothing is always admitted.
+//!
+//! The quota covers the project's *primary* zones, which it creates, and its *built-in* zone
+//! `PROJECT.DOMAIN`.
 
 use std::{
     collections::HashSet,
@@ -49,20 +52,21 @@ const DELETES_PER_TXN: usize = 100;
 pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), TaskError> {
     loop {
         let poll_once = async {
+            // Use the smallest quota among the members that answer.
             let members = app.store.status().await;
             let quota = members
                 .into_iter()
-                .filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok())
+                .filter_map(|(_, status)| status.ok())
+                .filter_map(|status| u64::try_from(status.db_size_quota).ok())
                 .min();
-            if let Some(bytes) = quota {
-                app.ledger.store_quota_bytes.store(bytes, Ordering::Relaxed);
-            }
-            tokio::time::sleep(if quota.is_some() {
-                STORE_QUOTA_POLL_INTERVAL
-            } else {
-                STORE_QUOTA_RETRY_INTERVAL
-            })
-            .await;
+            let delay = match quota {
+                Some(bytes) => {
+                    app.ledger.store_quota_bytes.store(bytes, Ordering::Relaxed);
+                    STORE_QUOTA_POLL_INTERVAL
+                }
+                None => STORE_QUOTA_RETRY_INTERVAL,
+            };
+            tokio::time::sleep(delay).await;
         };
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -72,15 +76,17 @@ pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), Task
 }
 
 impl App {
-    /// Reads a project's limits. If Chainfire's own quota is known and small, it lowers the default for storage.
+    /// Reads a project's limits. The default limit for DNS storage is lowered to the project's share of
+    /// Chainfire's quota, if that share is smaller.
     pub(super) async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
         let mut limits = Limits::read(&self.store, project).await?;
-        let share = self.ledger.store_quota_bytes.load(Ordering::Relaxed) / STORE_QUOTA_DIVISOR;
-        if share > 0
+        let share_bytes = self.ledger.store_quota_bytes.load(Ordering::Relaxed) / STORE_QUOTA_DIVISOR;
+        let is_store_quota_known = share_bytes > 0;
+        if is_store_quota_known
             && let Some(default_bytes) = ResourceKind::DnsBytes.info().default
-            && share < default_bytes
+            && share_bytes < default_bytes
         {
-            limits.set_fallback(ResourceKind::DnsBytes, share);
+            limits.set_fallback(ResourceKind::DnsBytes, share_bytes);
         }
         Ok(limits)
     }
@@ -120,7 +126,8 @@ impl App {
         }
         let mut growth = Growth::from_edits(edits.iter(), run::size(&commit.rows));
         if editor.is_system() {
-            // System edits are exempt, because a name that follows a VM must always get the VM's addresses.
+            // FlashDNS's own edits are exempt. For example, a name whose addresses track a VM must always get
+            // the VM's current addresses.
             growth.records = Amount::default();
         }
         self.admit(project, &limits, growth, reservation).await
@@ -140,27 +147,29 @@ impl App {
         // twice instead of not at all.
         let other_reservations = reservation.set(project, added);
         if added.names > 0 || added.bytes > 0 {
-            let mut outside_primaries = other_reservations;
+            // Add up what counts besides the primary zones: other changes in progress, and the built-in zone.
+            let mut other_usage = other_reservations;
             if let Some(zone) = self.builtin_zone_of(project) {
                 // Even an empty page reports the zone's totals.
                 let page_size = 0;
-                let page = self.list_local_names(&zone, None, page_size).await?;
-                outside_primaries.names += page.stored_names as u64;
-                outside_primaries.bytes += page.stored_bytes as u64;
+                let after = None;
+                let page = self.list_local_names(&zone, after, page_size).await?;
+                other_usage.names += page.stored_names as u64;
+                other_usage.bytes += page.stored_bytes as u64;
             }
             limits.admit(
                 ResourceKind::DnsNames,
-                outside_primaries.names + self.primary_usage(project).names,
+                other_usage.names + self.primary_usage(project).names,
                 added.names,
             )?;
             let check_bytes = || {
                 limits.admit(
                     ResourceKind::DnsBytes,
-                    outside_primaries.bytes + self.primary_usage(project).bytes,
+                    other_usage.bytes + self.primary_usage(project).bytes,
                     added.bytes,
                 )
             };
-            // The usage includes deleted records until their zones are compacted.
+            // Deleted records still count until their zones are compacted, so compact before refusing.
             if check_bytes().is_err() {
                 self.compact_zones(project).await?;
                 check_bytes()?;
@@ -206,18 +215,17 @@ impl App {
         Ok(())
     }
 
-    /// Deletes the project's oldest history entries until the rest fit into `budget_bytes`. The stored
-    /// serials of its deleted zones are trimmed separately, to the same budget.
+    /// Deletes the project's oldest history entries until the rest fit into `budget_bytes`. The last serial
+    /// of each deleted zone is also stored; those entries are trimmed separately, to the same budget.
     async fn trim_history(&self, project: ProjectId, budget_bytes: u64) -> Result<(), ApiError> {
         let mut prefixes: HashSet<_> = self
             .primary_zones_of(project)
             .iter()
             .map(|zone| history::prefix(&zone.id))
             .collect();
-        prefixes.extend(
-            self.builtin_zone_of(project)
-                .map(|zone| history::prefix(&zone.to_string())),
-        );
+        if let Some(zone) = self.builtin_zone_of(project) {
+            prefixes.insert(history::prefix(&zone.to_string()));
+        }
         self.delete_oldest(&prefixes, budget_bytes).await?;
         let serials = HashSet::from([primary::serials_prefix(project)]);
         self.delete_oldest(&serials, budget_bytes).await
@@ -225,6 +233,8 @@ impl App {
 
     /// Deletes the oldest entries under `prefixes` until the rest fit into `budget_bytes`.
     async fn delete_oldest(&self, prefixes: &HashSet<String>, budget_bytes: u64) -> Result<(), ApiError> {
+        // List the entries. With many prefixes, scan all history and keep the keys that are directly under
+        // one of the prefixes.
         let belongs_to_project =
             |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
         let ranges = if prefixes.len() > MAX_HISTORY_RANGES {
@@ -241,11 +251,12 @@ impl App {
             scan.await.map_err(store_error)?;
         }
 
-        // Add up the sizes from the newest revision to the oldest.
+        // Each entry starts with its revision, so sorting puts the oldest first. Add up the sizes from the
+        // newest entry backwards, and delete whatever lies beyond the budget.
         entries.sort_unstable();
         let mut total_bytes = 0;
         let mut excess = Vec::new();
-        for (_, key, value_bytes) in entries.into_iter().rev() {
+        for (_revision, key, value_bytes) in entries.into_iter().rev() {
             total_bytes += (key.len() + value_bytes) as u64;
             if total_bytes > budget_bytes {
                 excess.push(Op::delete(key));

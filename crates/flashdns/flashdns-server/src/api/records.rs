@@ -1,6 +1,8 @@
 //! The REST API's operations on records.
 //!
 //! A name can *follow* a VM or floating IP: the server then keeps the name's address records up to date.
+//! *Built-in* zones exist by configuration, projects create *primary* zones, and *secondary* zones are
+//! transferred from other servers and can only be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,6 +63,7 @@ impl Precondition {
         let set = data.set(rtype);
         let present = set.map_or(&[][..], RrSet::rdatas);
         if let Some(expected) = &self.rdatas {
+            // Addresses that follow a VM never equal an expected list of fixed records.
             let is_following = is_address(rtype) && data.follows.is_some();
             if is_following || expected.len() != present.len() {
                 return false;
@@ -85,9 +88,11 @@ struct SetChange {
 }
 
 enum Action {
+    /// Adds these records to the set.
     Add(Vec<Box<[u8]>>),
-    /// Fails if the record exists.
+    /// Adds one record, and fails if the record exists.
     Create(Box<[u8]>),
+    /// Replaces the set with these records.
     Set(Vec<Box<[u8]>>),
     /// Makes the name follow a VM or floating IP. `published` is its Chainfire entry with the addresses.
     Follow {
@@ -112,7 +117,8 @@ fn parse_stored_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
     parse_rdata(rtype, data).or_else(|error| text::parse_rdata(rtype, data).map_err(|_| error))
 }
 
-fn check_owner(zone: &ZoneRef, name: &str) -> Result<(), ApiError> {
+/// Refuses common mistakes in the name of a new record, such as an IP address followed by a reverse zone.
+fn check_owner_name(zone: &ZoneRef, name: &str) -> Result<(), ApiError> {
     user_input::check_owner(name, zone.name())
         .map_err(|error| invalid(format!("invalid record name: {error}")))
 }
@@ -151,8 +157,9 @@ fn to_api_records(listed: &ListedName, type_filter: Option<Rtype>) -> Vec<Record
         }
     };
     // A name that follows a VM but has no addresses is listed as one A record with empty data.
+    let has_addresses = data.set(Rtype::A).is_some() || data.set(Rtype::AAAA).is_some();
     if let Some(follow) = &data.follows
-        && data.has_addresses_of(&NameData::default())
+        && !has_addresses
     {
         add(Rtype::A, follow.ttl_s, String::new());
     }
@@ -166,6 +173,7 @@ fn to_api_records(listed: &ListedName, type_filter: Option<Rtype>) -> Vec<Record
 
 /// Returns one page of a primary or secondary zone, and whether more names follow. The page is the single
 /// name `name_filter` if that is set, and otherwise up to `limit` names that sort after `after`.
+/// `sorted_names` is a closure so that looking up a single name does not need the whole list.
 fn paginate_names<'a>(
     sorted_names: impl FnOnce() -> &'a [Box<str>],
     get: impl Fn(&DnsName) -> NameData,
@@ -209,14 +217,15 @@ impl SetChange {
             .unwrap_or(DEFAULT_TTL_S);
         let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
 
-        // Any change of a name's addresses ends its following.
+        // A change of a name's addresses stops the name from following its VM. `rdatas` keeps the current
+        // addresses of this type, and the action below is applied to them.
         let was_following = is_address(rtype) && data.follows.is_some();
         if was_following {
             data.follows = None;
             // Both the A and the AAAA records came from the VM, so both would go stale.
             data.sets.retain(|set| !is_address(set.rtype()));
         }
-        let position = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
+        let find_record = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
             rdatas
                 .iter()
                 .position(|existing| same_record(rtype, existing, rdata))
@@ -230,13 +239,15 @@ impl SetChange {
         };
 
         match &self.action {
-            Action::Create(rdata) if position(&rdatas, rdata).is_some() => {
-                return Err(ApiError::new(
-                    ErrorKind::AlreadyExists,
-                    format!("`{name}` already has this {type_name} record"),
-                ));
+            Action::Create(rdata) => {
+                if find_record(&rdatas, rdata).is_some() {
+                    return Err(ApiError::new(
+                        ErrorKind::AlreadyExists,
+                        format!("`{name}` already has this {type_name} record"),
+                    ));
+                }
+                rdatas.push(rdata.clone());
             }
-            Action::Create(rdata) => rdatas.push(rdata.clone()),
             Action::Add(new) => rdatas.extend_from_slice(new),
             Action::Set(new) => rdatas.clone_from(new),
             Action::Follow { follow, published } => {
@@ -246,14 +257,20 @@ impl SetChange {
                 }
                 return Ok(());
             }
-            Action::Delete(_) if rtype == Rtype::SOA => {
-                return Err(invalid("a zone's SOA cannot be deleted"));
-            }
-            Action::Delete(_) if rdatas.is_empty() && !was_following => return Err(missing()),
-            Action::Delete(selected) if selected.is_empty() => rdatas.clear(),
             Action::Delete(selected) => {
+                if rtype == Rtype::SOA {
+                    return Err(invalid("a zone's SOA cannot be deleted"));
+                }
+                // A name that followed a VM had something to delete, even if it had no addresses.
+                if rdatas.is_empty() && !was_following {
+                    return Err(missing());
+                }
+                let deletes_whole_set = selected.is_empty();
+                if deletes_whole_set {
+                    rdatas.clear();
+                }
                 for rdata in selected {
-                    let index = position(&rdatas, rdata).ok_or_else(missing)?;
+                    let index = find_record(&rdatas, rdata).ok_or_else(missing)?;
                     rdatas.swap_remove(index);
                 }
             }
@@ -266,9 +283,11 @@ impl SetChange {
     fn replace_set(&self, data: &mut NameData, ttl_s: u32, rdatas: Vec<Box<[u8]>>) -> Result<(), ApiError> {
         let name = &self.name;
         let rtype = self.rtype;
-        let has_others = data.sets.iter().any(|set| set.rtype() != rtype);
+        let has_other_types = data.sets.iter().any(|set| set.rtype() != rtype);
         data.remove(rtype);
-        let creates_beside_others = has_others && matches!(self.action, Action::Create(_));
+        // Only `Create` is checked against other types here. With another action, a later change in the same
+        // request may still remove them, and `change_names` checks the final result.
+        let creates_beside_others = has_other_types && matches!(self.action, Action::Create(_));
         if rtype == Rtype::CNAME && (rdatas.len() > 1 || creates_beside_others) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -277,13 +296,13 @@ impl SetChange {
             .hint("delete the existing records first (RFC 1034, 3.6.2)"));
         }
         if !rdatas.is_empty() {
-            let set = RrSet::new(rtype, ttl_s, rdatas);
-            data.put(set.map_err(|error| {
+            let set = RrSet::new(rtype, ttl_s, rdatas).map_err(|error| {
                 let type_name = text::format_type(rtype);
                 invalid(format!(
                     "this {type_name} record cannot be added to `{name}`: {error}"
                 ))
-            })?);
+            })?;
+            data.put(set);
         }
         Ok(())
     }
@@ -320,16 +339,17 @@ impl App {
                 .await?
             }
         };
-        let last = if has_more { names.last() } else { None };
-        let next_page = last
-            .map(|last| PageToken::after(&last.name.to_string()))
-            .transpose();
+        let mut next_page = None;
+        if has_more && let Some(last) = names.last() {
+            let token = PageToken::after(&last.name.to_string());
+            next_page = Some(token.map_err(|error| ApiError::internal("paging", error))?);
+        }
         Ok(RecordList {
             records: names
                 .iter()
                 .flat_map(|listed| to_api_records(listed, rtype))
                 .collect(),
-            next_page: next_page.map_err(|error| ApiError::internal("paging", error))?,
+            next_page,
         })
     }
 
@@ -345,12 +365,11 @@ impl App {
             // A built-in zone can only be listed, so finding one name takes the whole list.
             let limit = if name_filter.is_some() { usize::MAX } else { limit };
             let mut page = self.list_local_names(zone.name(), after, limit).await?;
-            page.names.retain(|listed| {
-                name_filter
-                    .as_ref()
-                    .is_none_or(|name_filter| listed.name == *name_filter)
-            });
-            // A stored SOA holds only an offset. Show the serial that is served.
+            if let Some(wanted) = &name_filter {
+                page.names.retain(|listed| listed.name == *wanted);
+            }
+            // The serial in a built-in zone's stored SOA is only an offset, so show the serial that is
+            // served. `with_serial` leaves sets of other types unchanged.
             for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
                 *set = serial::with_serial(set, self.builtin_serial(zone));
             }
@@ -375,7 +394,8 @@ impl App {
                 let name = user_input::parse_owner(text, &zone.name)
                     .or_else(|_| text.parse())
                     .map_err(|error| invalid(format!("`{text}`: {error}")))?;
-                super::zone_ref::check_within_zone(&zone.name, &name).map(|()| name)
+                super::zone_ref::check_within_zone(&zone.name, &name)?;
+                Ok(name)
             }
         }
     }
@@ -422,7 +442,7 @@ impl App {
         let name = self.parse_name_in_zone(&zone, &new.name)?;
         let rtype = parse_type(&new.rtype)?;
         self.check_record_allowed(&zone, &name, rtype).map_err(invalid)?;
-        check_owner(&zone, &new.name)?;
+        check_owner_name(&zone, &new.name)?;
         let rdata = parse_rdata(rtype, &new.data)?;
         let created = stored_record(&name, rtype, new.ttl_s, text::format_rdata(rtype, &rdata));
         let change = SetChange {
@@ -448,12 +468,16 @@ impl App {
         let zone = self.open_zone(ctx, DELETE, zone)?;
         let name = self.parse_name_in_zone(&zone, name)?;
         let rtype = parse_type(rtype)?;
-        let rdata = data.map(|data| parse_stored_rdata(rtype, data)).transpose()?;
+        let selected = match data {
+            Some(data) => vec![parse_stored_rdata(rtype, data)?],
+            // An empty list deletes the whole set.
+            None => Vec::new(),
+        };
         let change = SetChange {
             name,
             rtype,
             ttl_s: None,
-            action: Action::Delete(rdata.into_iter().collect()),
+            action: Action::Delete(selected),
             expected: Precondition::default(),
         };
         self.apply_changes(Editor::new(ctx, "record deleted"), &zone, &[change])
@@ -468,16 +492,18 @@ impl App {
         changes: Vec<RecordChange>,
     ) -> Result<ChangeResult, ApiError> {
         let only_deletes = changes.iter().all(|change| change.action == RecordAction::Delete);
-        let zone = self.open_zone(ctx, if only_deletes { DELETE } else { CREATE }, zone)?;
+        let permission = if only_deletes { DELETE } else { CREATE };
+        let zone = self.open_zone(ctx, permission, zone)?;
         if !(1..=MAX_CHANGES).contains(&changes.len()) {
             return Err(invalid(format!("a request must have 1 to {MAX_CHANGES} changes")));
         }
         let mut parsed = Vec::with_capacity(changes.len());
         for change in &changes {
-            parsed.push(self.parse_change(&zone, change).await.map_err(|mut error| {
+            let set_change = self.parse_change(&zone, change).await.map_err(|mut error| {
                 error.message = format!("{} {}: {}", change.name, change.rtype, error.message);
                 error
-            })?);
+            })?;
+            parsed.push(set_change);
         }
         let mut result = ChangeResult::default();
         result.id = self
@@ -489,10 +515,13 @@ impl App {
     async fn parse_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
         let name = self.parse_name_in_zone(zone, &change.name)?;
         let rtype = parse_type(&change.rtype)?;
-        let parse_data = if change.action == RecordAction::Delete {
+        let is_delete = change.action == RecordAction::Delete;
+        if !is_delete {
+            check_owner_name(zone, &change.name)?;
+        }
+        let parse_data = if is_delete {
             parse_stored_rdata
         } else {
-            check_owner(zone, &change.name)?;
             parse_rdata
         };
         // A TTL has 31 bits (RFC 2181, 8).
@@ -505,20 +534,25 @@ impl App {
         if change.vm.is_some() && change.floating_ip.is_some() {
             return Err(invalid("a name cannot follow both a VM and a floating IP"));
         }
-        let followed = change.vm.as_ref().or(change.floating_ip.as_ref());
-        let action = match (change.action, followed, &change.data) {
-            (_, _, Some(data)) if data.is_empty() => return Err(invalid("`data` must not be empty")),
-            (RecordAction::Add, None, Some(_)) => Action::Add(rdatas),
-            (RecordAction::Set, None, Some(_)) => Action::Set(rdatas),
-            (RecordAction::Delete, None, _) => Action::Delete(rdatas),
-            (RecordAction::Set, Some(_), None) if is_address(rtype) => {
+        if change.data.as_ref().is_some_and(|data| data.is_empty()) {
+            return Err(invalid("`data` must not be empty"));
+        }
+
+        let has_data = change.data.is_some();
+        let follows = change.vm.is_some() || change.floating_ip.is_some();
+        let action = match change.action {
+            RecordAction::Add if has_data && !follows => Action::Add(rdatas),
+            RecordAction::Set if has_data && !follows => Action::Set(rdatas),
+            RecordAction::Delete if !follows => Action::Delete(rdatas),
+            RecordAction::Set if follows && !has_data && is_address(rtype) => {
                 let follow = Follow {
                     vm: change.vm.clone(),
                     floating_ip: change.floating_ip.clone(),
                     ttl_s: change.ttl_s.unwrap_or(plasmavmc_dns::names::DEFAULT_TTL_S),
                 };
                 let published = match zone.primary() {
-                    Some(primary) => self.read_vm(primary, &follow).await?,
+                    Some(primary) => self.read_followed_entry(primary, &follow).await?,
+                    // Only a primary zone can follow a VM. `change_names` refuses the change in other zones.
                     None => None,
                 };
                 Action::Follow { follow, published }
@@ -548,13 +582,15 @@ impl App {
         })
     }
 
-    /// Applies `changes` as one change of the zone, and returns its ID in the history.
+    /// Applies `changes` as one change of the zone, and returns its ID in the history. Returns `None` if
+    /// nothing changed.
     async fn apply_changes(
         &self,
         mut editor: Editor,
         zone: &ZoneRef,
         changes: &[SetChange],
     ) -> Result<Option<String>, ApiError> {
+        // `SetChange::apply` decides itself which names follow a VM.
         editor.manages_follows = true;
         let mut by_name: BTreeMap<&DnsName, Vec<&SetChange>> = BTreeMap::new();
         for change in changes {
@@ -562,8 +598,9 @@ impl App {
         }
         let edit = |names: &mut Names| {
             for (name, data) in names {
-                let needs_ns =
-                    zone.primary().is_some() && name == zone.name() && data.set(Rtype::NS).is_some();
+                // A primary zone that has NS records at its apex must keep at least one.
+                let is_primary_apex = zone.primary().is_some() && name == zone.name();
+                let needs_ns = is_primary_apex && data.set(Rtype::NS).is_some();
                 for change in by_name.get(name).into_iter().flatten() {
                     change.apply(zone, data)?;
                 }

@@ -1,7 +1,8 @@
 //! Creates, shows, changes and deletes secondary zones. `flashdns_nameserver::transfer::secondary` refreshes them.
 //!
-//! A zone has two entries in Chainfire: where it is transferred from, and its *outbound* (or onward) options,
-//! which say who may transfer it from here.
+//! A zone has two entries in Chainfire. Its *configuration* (`SecondaryZone::definition`) says where the zone
+//! is transferred from. Its *outbound options* (`SecondaryZone::onward`) say who may transfer it from here.
+//! A member of a catalog zone is configured by the catalog, and has no entries of its own.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -27,8 +28,8 @@ use super::{
 
 /// Maximum number of primary servers for one zone.
 const MAX_PRIMARIES: usize = 8;
-/// A configuration's generation is the revision at which it was stored. It is unset before that, and for
-/// comparing two configurations.
+/// A configuration's generation is the revision at which it was stored. This placeholder is used before a
+/// configuration is stored, and when two configurations are compared by their settings alone.
 const UNSET_GENERATION: i64 = 0;
 
 /// A zone of any kind, opened for reading.
@@ -38,18 +39,20 @@ pub(super) enum ReadableZone {
     Secondary(Arc<SecondaryZone>),
 }
 
-fn describe(zone: &DnsName, definition: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
+/// Builds the API's view of a zone's settings. In it, `copy` describes the inbound transfer and `secondary`
+/// the rest. [`with_status`] adds the serial and the refresh status.
+fn describe(zone: &DnsName, config: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
     let unknown_serial = 0;
     let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, unknown_serial);
     details.copy = Some(SecondaryZoneStatus {
-        primaries: to_strings(&definition.primaries),
-        key: definition.key.as_ref().map(ToString::to_string),
+        primaries: to_strings(&config.primaries),
+        key: config.key.as_ref().map(ToString::to_string),
         refreshed_s: None,
         problem: None,
     });
     let secondary_view: &mut SecondaryDetails = details.secondary.get_or_insert_default();
-    secondary_view.catalog = definition.is_catalog;
-    secondary_view.member_of = definition.catalog.as_ref().map(ToString::to_string);
+    secondary_view.catalog = config.is_catalog;
+    secondary_view.member_of = config.catalog.as_ref().map(ToString::to_string);
     secondary_view.allow_transfer = to_strings(&options.allow_transfer);
     secondary_view.transfer_keys = to_strings(&options.transfer_keys);
     secondary_view.notify = to_strings(&options.notify);
@@ -101,22 +104,19 @@ impl App {
         &self,
         ctx: &OpContext,
         action: &'static str,
-        text: &str,
+        reference: &str,
     ) -> Result<ReadableZone, ApiError> {
-        match self.open_zone(ctx, action, text) {
+        match self.open_zone(ctx, action, reference) {
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                let zone = self
-                    .secondaries
-                    .load()
-                    .get(&parse_existing_zone(text)?)
-                    .cloned()
-                    .ok_or(error)?;
+                let name = parse_existing_zone(reference)?;
+                let zone = self.secondaries.load().get(&name).cloned().ok_or(error)?;
                 ctx.check(action, &ResourceRef::Root)?;
                 Ok(ReadableZone::Secondary(zone))
             }
-            // If a catalog member has the same name as an unapproved zone, the member is the one that is
-            // served. `NAME@PROJECT` still selects the unapproved zone.
-            Ok(zone) if action == LIST && !text.contains('@') => {
+            // A catalog member can have the same name as a project's zone that no administrator has approved.
+            // The member is then the zone that is served, so a listing by plain name shows the member to
+            // those who may see it. `NAME@PROJECT` still selects the project's zone.
+            Ok(zone) if action == LIST && !reference.contains('@') => {
                 let secondary_zone = self.secondaries.load().get(zone.name()).cloned();
                 if let Some(secondary_zone) = secondary_zone
                     && ctx.check(action, &ResourceRef::Root).is_ok()
@@ -130,8 +130,8 @@ impl App {
     }
 
     /// Opens a zone for reading its records.
-    pub(super) fn open_records(&self, ctx: &OpContext, text: &str) -> Result<ReadableZone, ApiError> {
-        match self.open_readable(ctx, LIST, text)? {
+    pub(super) fn open_records(&self, ctx: &OpContext, reference: &str) -> Result<ReadableZone, ApiError> {
+        match self.open_readable(ctx, LIST, reference)? {
             ReadableZone::Secondary(zone) if zone.records.soa().is_none() => Err(not_transferred(&zone.name)),
             zone => Ok(zone),
         }
@@ -206,7 +206,7 @@ impl App {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
         // The name of a new zone must meet stricter rules than `parse_secondary_config` applies.
         parse_zone(&new.name)?;
-        let (zone, definition) = self.parse_secondary_config(&new)?;
+        let (zone, config) = self.parse_secondary_config(&new)?;
         self.check_secondary_name(ctx, &zone)?;
         // A zone that was a catalog member until now keeps its outbound transfer options.
         let member_options = self
@@ -217,13 +217,14 @@ impl App {
             .map(|zone| zone.onward.clone());
         let outbound = self.updated_outbound_options(ctx, &member_options.unwrap_or_default(), options)?;
 
-        let key = secondary::key(&zone);
-        let value = definition
+        let config_key = secondary::key(&zone);
+        let value = config
             .value()
             .map_err(|error| ApiError::internal("storing the zone", error))?;
-        let txn = Txn::new()
-            .when([Compare::absent(&key)])
-            .then([Op::put(&key, value), put_outbound_options(&zone, &outbound)?]);
+        let txn = Txn::new().when([Compare::absent(&config_key)]).then([
+            Op::put(&config_key, value),
+            put_outbound_options(&zone, &outbound)?,
+        ]);
         let response = self.store.txn(txn).await.map_err(store_error)?;
         if !response.succeeded {
             return Err(ApiError::new(
@@ -236,7 +237,7 @@ impl App {
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
         }
         self.wait_until_zone_served(response.revision).await;
-        Ok(describe(&zone, &definition, &outbound.options))
+        Ok(describe(&zone, &config, &outbound.options))
     }
 
     fn check_secondary_name(&self, ctx: &OpContext, zone: &DnsName) -> Result<(), ApiError> {
@@ -244,13 +245,11 @@ impl App {
             return Err(invalid(format!("`{zone}` overlaps a built-in zone"))
                 .hint("a secondary zone cannot be the root, or have the name of a built-in zone"));
         }
-        if let Some(project) = self
-            .zones
-            .project_zone_of(zone)
-            .filter(|project| self.project_at(project).is_some())
+        if let Some(project_zone) = self.zones.project_zone_of(zone)
+            && self.project_at(&project_zone).is_some()
         {
             return Err(invalid(format!(
-                "`{zone}` overlaps the project's zone `{project}`"
+                "`{zone}` overlaps the project's zone `{project_zone}`"
             )));
         }
         let is_within_builtin_zone = self.zones.zone_of(zone).is_some();
@@ -277,6 +276,7 @@ impl App {
         let zone = parse_existing_zone(&new.name)?;
         let addresses = new.primaries.iter().map(|text| parse_socket_address(text));
         let mut primaries = addresses.collect::<Result<Vec<_>, _>>()?;
+        // Drop repeated addresses, but keep the order.
         let mut seen = BTreeSet::new();
         primaries.retain(|primary| seen.insert(*primary));
         if !(1..=MAX_PRIMARIES).contains(&primaries.len()) {
@@ -292,14 +292,14 @@ impl App {
             return Err(invalid(format!("there is no key `{name}`"))
                 .hint("import the primary's secret with `hearth dns key create NAME --secret-stdin`"));
         }
-        let definition = SecondaryConfig {
+        let config = SecondaryConfig {
             generation: UNSET_GENERATION,
             primaries,
             key,
             is_catalog: new.catalog,
             catalog: None,
         };
-        Ok((zone, definition))
+        Ok((zone, config))
     }
 
     /// Updates a secondary zone. After a change of the primaries or the key, servers keep serving their copy
@@ -312,11 +312,14 @@ impl App {
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
 
-        // Compute the new primaries and key. An empty key name removes the key.
-        let primaries = update.primaries.take();
-        let key_name = update.key.take();
-        let key = secondary::key(zone);
-        let stored = self.store.get(&key).await.map_err(store_error)?.ok_or_else(|| {
+        // Compute the new configuration. Its fields are taken out of `update`, because `apply_update` refuses
+        // them.
+        let requested_primaries = update.primaries.take();
+        let requested_key = update.key.take();
+        let config_key = secondary::key(zone);
+        let stored = self.store.get(&config_key).await.map_err(store_error)?;
+        // A secondary zone without a configuration of its own comes from a catalog.
+        let stored = stored.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
                 format!("`{zone}` is a member of a catalog zone"),
@@ -325,12 +328,18 @@ impl App {
         })?;
         let old = SecondaryConfig::parse(&stored.value, UNSET_GENERATION)
             .map_err(|error| ApiError::internal("reading the zone", error))?;
+        let primaries =
+            requested_primaries.unwrap_or_else(|| old.primaries.iter().map(ToString::to_string).collect());
+        let tsig_key = match requested_key {
+            // An empty name removes the key.
+            Some(name) if name.is_empty() => None,
+            Some(name) => Some(name),
+            None => old.key.as_ref().map(ToString::to_string),
+        };
         let (_, new) = self.parse_secondary_config(&NewZone {
             name: zone.to_string(),
-            primaries: primaries.unwrap_or_else(|| old.primaries.iter().map(ToString::to_string).collect()),
-            key: key_name
-                .or_else(|| old.key.as_ref().map(ToString::to_string))
-                .filter(|name| !name.is_empty()),
+            primaries,
+            key: tsig_key,
             catalog: old.is_catalog,
         })?;
 
@@ -347,18 +356,17 @@ impl App {
         // Write what differs, unless either entry has changed since it was read.
         let mut writes = Vec::new();
         if new != old {
-            writes.push(Op::put(
-                &key,
-                new.value()
-                    .map_err(|error| ApiError::internal("storing the zone", error))?,
-            ));
+            let value = new
+                .value()
+                .map_err(|error| ApiError::internal("storing the zone", error))?;
+            writes.push(Op::put(&config_key, value));
         }
         if outbound != old_outbound {
             writes.push(put_outbound_options(zone, &outbound)?);
         }
         if !writes.is_empty() {
             let unchanged = [
-                Compare::mod_revision(&key).equal(stored.mod_revision),
+                Compare::mod_revision(&config_key).equal(stored.mod_revision),
                 Compare::mod_revision(&outbound_key).equal(stored_options.map_or(0, |kv| kv.mod_revision)),
             ];
             let response = self

@@ -1,5 +1,5 @@
-//! The PowerDNS API for DNSSEC keys. FlashDNS manages key phases itself, so it accepts only requests that map
-//! to a rollover.
+//! The PowerDNS API for DNSSEC keys. Unlike PowerDNS, FlashDNS activates and retires keys itself. It
+//! therefore accepts only requests that sign or unsign a zone, import a key, or start a rollover.
 
 use axum::{Json, body::Body, http::StatusCode};
 use flashdns_client::{
@@ -16,8 +16,8 @@ use super::{
 };
 use crate::api::app::invalid;
 
-const GET: &str = "dns.zone.get";
-const SIGN: &str = "dns.zone.sign";
+const GET_PERMISSION: &str = "dns.zone.get";
+const SIGN_PERMISSION: &str = "dns.zone.sign";
 
 /// DNSKEY flags (RFC 4034, 2.1.1): the zone key bit, plus the secure entry point bit for a KSK.
 const ZSK_FLAGS: u16 = 256;
@@ -26,13 +26,13 @@ const KSK_FLAGS: u16 = 257;
 const PUBLIC_KEY_OFFSET: usize = 4;
 
 /// Returns the zone's DNSSEC status, or `None` if FlashDNS has no keys for this zone.
-async fn status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecStatus>, ApiError> {
-    let is_secondary = target.zone.is_none();
-    if is_secondary {
+async fn dnssec_status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecStatus>, ApiError> {
+    if target.is_secondary() {
         return Ok(None);
     }
     match call.app.signed_zone(&call.ctx, &target.details.id).await {
-        // The zone is unsigned (`NotFound`), or is a project's part of the domain (`InvalidArgument`).
+        // The zone is unsigned (`NotFound`), or is a project's built-in zone, which is signed as part of the
+        // cluster's domain (`InvalidArgument`).
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument) => Ok(None),
         other => other.map(Some),
     }
@@ -41,10 +41,10 @@ async fn status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecSta
 /// Returns the data of the zone's NSEC3PARAM record, if it has one and the caller may see its DNSSEC
 /// settings.
 pub(super) async fn nsec3param(call: &PdnsCall, target: &TargetZone) -> Result<Option<String>, ApiError> {
-    if !target.details.signed || call.open(GET, &target.details.id).is_err() {
+    if !target.details.signed || call.open_zone(GET_PERMISSION, &target.details.id).is_err() {
         return Ok(None);
     }
-    let denial = match status(call, target).await? {
+    let denial = match dnssec_status(call, target).await? {
         Some(status) if status.denial.mode == DenialMode::Nsec3 => status.denial,
         _ => return Ok(None),
     };
@@ -53,7 +53,8 @@ pub(super) async fn nsec3param(call: &PdnsCall, target: &TargetZone) -> Result<O
     Ok(Some(format!("1 0 {} {salt}", denial.iterations)))
 }
 
-/// Parses and validates the request's `nsec3param`. `is_signed` is the zone's state before the request.
+/// Parses and validates the request's `nsec3param`. Returns `None` if the field is absent or empty.
+/// `is_signed` is the zone's state before the request.
 pub(super) fn parse_nsec3param(
     request: &PowerDnsZoneRequest,
     is_signed: bool,
@@ -61,61 +62,74 @@ pub(super) fn parse_nsec3param(
     let Some(text) = request.nsec3param.as_deref().filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
-    if !request.dnssec.unwrap_or(is_signed) {
+    let will_be_signed = request.dnssec.unwrap_or(is_signed);
+    if !will_be_signed {
         return Err(invalid("`nsec3param` needs a signed zone"));
     }
     let format_error = || invalid("write `nsec3param` as `1 0 ITERATIONS SALT`; opt-out is not supported");
-    let ["1", "0", iterations, salt] = Vec::from_iter(text.split_whitespace())[..] else {
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    let ["1", "0", iterations, salt] = fields[..] else {
         return Err(format_error());
     };
     let mut denial = Denial::new(DenialMode::Nsec3);
     denial.iterations = iterations.parse().map_err(|_| format_error())?;
+    // An empty salt is written as `-`.
     denial.salt = salt.trim_start_matches('-').to_ascii_lowercase();
     Ok(Some(denial))
 }
 
 /// Signs a zone with NSEC, so that it answers NXDOMAIN as PowerDNS does.
-async fn sign(call: &PdnsCall, id: &str) -> Result<DnssecStatus, ApiError> {
-    call.app.sign_zone(&call.ctx, id).await?;
+async fn sign(call: &PdnsCall, zone_id: &str) -> Result<DnssecStatus, ApiError> {
+    call.app.sign_zone(&call.ctx, zone_id).await?;
     call.app
-        .set_denial(&call.ctx, id, Denial::new(DenialMode::Nsec))
+        .set_denial(&call.ctx, zone_id, Denial::new(DenialMode::Nsec))
         .await
 }
 
 /// Deletes a zone's keys without waiting for the parent zone to remove its DS.
-async fn unsign_at_once(call: &PdnsCall, id: &str) -> Result<(), ApiError> {
+async fn unsign_at_once(call: &PdnsCall, zone_id: &str) -> Result<(), ApiError> {
     let force = true;
-    call.app.unsign_zone(&call.ctx, id, force).await
+    call.app.unsign_zone(&call.ctx, zone_id, force).await
 }
 
 /// Applies the `dnssec` and `nsec3param` fields of a zone object.
-pub(super) async fn apply(call: &PdnsCall, id: &str, request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
-    let before = status(call, &call.open(GET, id)?).await?;
+pub(super) async fn apply(
+    call: &PdnsCall,
+    zone_id: &str,
+    request: &PowerDnsZoneRequest,
+) -> Result<(), ApiError> {
+    let before = dnssec_status(call, &call.open_zone(GET_PERMISSION, zone_id)?).await?;
     let nsec3 = parse_nsec3param(request, before.is_some())?;
-    let current = match (before, request.dnssec) {
-        (Some(_), Some(false)) => return unsign_at_once(call, id).await,
-        (Some(status), _) => status.denial,
-        (None, Some(true)) => sign(call, id).await?.denial,
-        (None, _) => return Ok(()),
-    };
 
-    // An empty `nsec3param` selects NSEC; an absent one changes nothing.
-    let ends_nsec3 = request.nsec3param.is_some() && current.mode == DenialMode::Nsec3;
-    let mut desired = match nsec3 {
-        Some(nsec3) => nsec3,
-        None if ends_nsec3 => Denial::new(DenialMode::Nsec),
+    // Sign or unsign the zone as `dnssec` asks. A zone that ends up unsigned needs nothing more.
+    let current = match before {
+        Some(_) if request.dnssec == Some(false) => return unsign_at_once(call, zone_id).await,
+        Some(status) => status.denial,
+        None if request.dnssec == Some(true) => sign(call, zone_id).await?.denial,
         None => return Ok(()),
     };
+
+    // Choose the denial of existence. An empty `nsec3param` switches an NSEC3 zone to NSEC, and an absent one
+    // changes nothing.
+    let is_nsec3param_empty = request.nsec3param.as_deref() == Some("");
+    let mut desired = match nsec3 {
+        Some(nsec3) => nsec3,
+        None if is_nsec3param_empty && current.mode == DenialMode::Nsec3 => Denial::new(DenialMode::Nsec),
+        None => return Ok(()),
+    };
+    // `chain` selects precomputed NSEC or NSEC3 records. The request cannot set it, so it is kept unless the
+    // mode changes.
     desired.chain = current.chain && desired.mode == current.mode;
     if desired != current {
-        call.app.set_denial(&call.ctx, id, desired).await?;
+        call.app.set_denial(&call.ctx, zone_id, desired).await?;
     }
     Ok(())
 }
 
 /// Returns the name of a DNSKEY's algorithm, and the key's size in bits.
-fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
-    // RFC 3110, 2: the exponent's length, the exponent, and the modulus.
+fn algorithm_and_bits(dnskey: &[u8]) -> (&'static str, u16) {
+    // An RSA public key consists of the exponent's length (one byte), the exponent, and the modulus
+    // (RFC 3110, 2). The key's size is that of the modulus.
     let modulus = dnskey
         .get(PUBLIC_KEY_OFFSET)
         .and_then(|length| dnskey.get(PUBLIC_KEY_OFFSET + 1 + usize::from(*length)..));
@@ -146,7 +160,8 @@ fn to_cryptokeys(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
     };
     let to_cryptokey = |key: &SigningKey| {
         let is_ksk = key.role == KeyRole::Ksk;
-        let (algorithm, bits) = algorithm(&text::parse_rdata(Rtype::DNSKEY, &key.dnskey).unwrap_or_default());
+        let rdata = text::parse_rdata(Rtype::DNSKEY, &key.dnskey).unwrap_or_default();
+        let (algorithm, bits) = algorithm_and_bits(&rdata);
         PowerDnsCryptokey {
             object: "Cryptokey",
             id: key.tag,
@@ -164,11 +179,8 @@ fn to_cryptokeys(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
 }
 
 async fn all_keys(call: &PdnsCall, target: &TargetZone) -> Result<Vec<PowerDnsCryptokey>, ApiError> {
-    Ok(status(call, target)
-        .await?
-        .as_ref()
-        .map(to_cryptokeys)
-        .unwrap_or_default())
+    let status = dnssec_status(call, target).await?;
+    Ok(status.as_ref().map(to_cryptokeys).unwrap_or_default())
 }
 
 /// Removes the key that the request path selects from `keys`, and returns it.
@@ -178,6 +190,14 @@ fn take_key(call: &PdnsCall, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerD
     let index =
         index.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("the zone has no key `{id}`")))?;
     Ok(keys.remove(index))
+}
+
+/// Returns whether a request's `algorithm`, a mnemonic or a number, is empty or selects ECDSAP256SHA256.
+fn is_default_algorithm(algorithm: &Value) -> bool {
+    let name = algorithm
+        .as_str()
+        .map_or_else(|| algorithm.to_string(), str::to_ascii_lowercase);
+    ["", "13", "ecdsa256", "ecdsap256sha256"].contains(&name.as_str())
 }
 
 const MANAGED_KEYS_MESSAGE: &str =
@@ -190,7 +210,9 @@ const MANAGED_KEYS_MESSAGE: &str =
     responses((status = 200, description = "Success", body = Vec<PowerDnsCryptokey>))
 )]
 pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>> {
-    Ok(Json(all_keys(&call, &call.managed_target(GET)?).await?))
+    Ok(Json(
+        all_keys(&call, &call.zone_to_manage(GET_PERMISSION)?).await?,
+    ))
 }
 
 /// Import or generate DNSSEC key
@@ -204,8 +226,8 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsCryptoke
 pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsCryptokey>)> {
     let app = &call.app;
     let ctx = &call.ctx;
-    let target = call.managed_target(SIGN)?;
-    let id = &target.details.id;
+    let target = call.zone_to_manage(SIGN_PERMISSION)?;
+    let zone_id = &target.details.id;
     let request = json::<PowerDnsCryptokeyRequest>(body).await?;
     let role = match request.keytype.as_deref() {
         Some("ksk" | "csk") => KeyRole::Ksk,
@@ -216,12 +238,9 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
         return unprocessable("inactive and unpublished keys are not supported; send `\"active\": true`");
     }
 
-    let is_default_algorithm = |algorithm: &Value| {
-        let name = algorithm
-            .as_str()
-            .map_or_else(|| algorithm.to_string(), str::to_ascii_lowercase);
-        ["", "13", "ecdsa256", "ecdsap256sha256"].contains(&name.as_str())
-    };
+    // Import the supplied private key. Without one, generate a key by signing the zone or starting a
+    // rollover.
+    let wants_default_algorithm = request.algorithm.as_ref().is_none_or(is_default_algorithm);
     let existing_keys = all_keys(&call, &target).await?;
     let private_key = request
         .privatekey
@@ -229,16 +248,16 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
         .filter(|key| !key.is_empty());
     let status = match private_key {
         Some(key) => {
-            app.import_keys(ctx, id, ImportKeys::new(vec![ImportedKey::new(key, role)]))
+            app.import_keys(ctx, zone_id, ImportKeys::new(vec![ImportedKey::new(key, role)]))
                 .await?
         }
-        None if !request.algorithm.iter().all(is_default_algorithm) => {
+        None if !wants_default_algorithm => {
             return unprocessable(
                 "generated keys are ECDSAP256SHA256; import a key of another algorithm with `privatekey`",
             );
         }
-        None if existing_keys.is_empty() => sign(&call, id).await?,
-        None => app.roll_key(ctx, id, role).await?,
+        None if existing_keys.is_empty() => sign(&call, zone_id).await?,
+        None => app.roll_key(ctx, zone_id, role).await?,
     };
 
     // Signing a zone creates two keys. Respond with the one that has the requested role.
@@ -263,7 +282,7 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
     responses((status = 200, description = "Success", body = PowerDnsCryptokey))
 )]
 pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsCryptokey>> {
-    let mut keys = all_keys(&call, &call.managed_target(GET)?).await?;
+    let mut keys = all_keys(&call, &call.zone_to_manage(GET_PERMISSION)?).await?;
     Ok(Json(take_key(&call, &mut keys)?))
 }
 
@@ -277,7 +296,7 @@ pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsCryptokey>> {
     responses((status = 204, description = "The key is in this state"))
 )]
 pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> {
-    let target = call.managed_target(SIGN)?;
+    let target = call.zone_to_manage(SIGN_PERMISSION)?;
     let mut keys = all_keys(&call, &target).await?;
     let key = take_key(&call, &mut keys)?;
     let request: PowerDnsCryptokeyRequest = json(body).await?;
@@ -296,8 +315,9 @@ pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode>
     responses((status = 204, description = "The zone is unsigned"))
 )]
 pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
-    let target = call.managed_target(SIGN)?;
+    let target = call.zone_to_manage(SIGN_PERMISSION)?;
     let mut keys = all_keys(&call, &target).await?;
+    // A key can be deleted only by unsigning the zone, which is right only if no other KSK or CSK remains.
     take_key(&call, &mut keys)?;
     let leaves_a_ksk = keys.iter().any(|other| other.keytype != "zsk");
     if leaves_a_ksk {

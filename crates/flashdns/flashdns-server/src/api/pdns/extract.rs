@@ -1,4 +1,7 @@
 //! Error responses, authentication and request extraction for all PowerDNS API handlers.
+//!
+//! The API key of a request is a TSIG key. It has its owner's permissions, within the key's *limits* (its
+//! `scope`): a project, zones, names and types. An `action` is the name of an IAM permission.
 
 use std::time::Instant;
 
@@ -17,7 +20,7 @@ use hearth_service::{
     server::RequestId,
     tasks::chain,
 };
-use iam_client::{Denied, OpContext};
+use iam_client::{Denied, OpContext, ResourceRef};
 use serde::de::DeserializeOwned;
 
 use super::{names, wire::PowerDnsError};
@@ -87,11 +90,12 @@ pub(super) async fn json<T: DeserializeOwned>(body: Body) -> PdnsResult<T> {
     Ok(value)
 }
 
-/// An authenticated request to the server `localhost`.
+/// An authenticated request. Its path names `localhost`, the only server ID that this API has, or no server.
 pub(super) struct PdnsCall {
     pub(super) app: App,
     pub(super) ctx: OpContext,
     pub(super) key: KnownKey,
+    /// The names and values of the path parameters.
     parameters: Vec<(String, String)>,
     uri: Uri,
 }
@@ -99,10 +103,22 @@ pub(super) struct PdnsCall {
 /// The zone that a request names.
 pub(super) struct TargetZone {
     pub(super) details: ZoneDetails,
-    /// `None` for a secondary zone.
-    pub(super) zone: Option<ZoneRef>,
+    /// The zone if its records are edited in this cluster, or `None` for a secondary zone.
+    pub(super) local: Option<ZoneRef>,
 }
 
+impl TargetZone {
+    pub(super) fn is_secondary(&self) -> bool {
+        self.local.is_none()
+    }
+
+    /// Whether the zone exists by configuration: the cluster's domain, a reverse zone or `PROJECT.DOMAIN`.
+    pub(super) fn is_builtin(&self) -> bool {
+        matches!(self.local, Some(ZoneRef::Cluster(_) | ZoneRef::Project(_)))
+    }
+}
+
+/// Returns the TSIG key that the header `X-API-Key: NAME:SECRET` names, if the secret is right.
 fn authenticate(parts: &Parts, app: &App) -> Option<KnownKey> {
     let api_key = parts.headers.get("x-api-key")?.to_str().ok()?;
     let (name, secret) = api_key.split_once(':')?;
@@ -125,18 +141,21 @@ impl FromRequestParts<App> for PdnsCall {
         let actor = key.actor(&app.authorizer).map_err(|error| {
             ApiError::new(ErrorKind::Unauthenticated, error.to_string()).hint("ask an administrator")
         })?;
+
         let parameters = RawPathParams::from_request_parts(parts, app).await;
         let parameters = parameters.map_err(|error| PdnsError::new(error.status(), error.body_text()))?;
-        if let Some((_, other)) = parameters
+        let unknown_server = parameters
             .iter()
-            .find(|(name, value)| *name == "server" && *value != "localhost")
-        {
-            let error = ApiError::new(ErrorKind::NotFound, format!("there is no server `{other}`"));
+            .find(|(name, value)| *name == "server" && *value != "localhost");
+        if let Some((_, server)) = unknown_server {
+            let error = ApiError::new(ErrorKind::NotFound, format!("there is no server `{server}`"));
             return Err(error.hint("the only one is `localhost`").into());
         }
+
         let request_id = parts.extensions.get::<RequestId>().map_or("", |id| &id.0);
         let deadline = Instant::now() + keys::CALL_DEADLINE;
         let ctx = OpContext::new(actor, request_id, deadline, app.authorizer.clone());
+        // Refuse the request if too many of the caller's audit records are still undelivered.
         hearth_api::audit::admit().await?;
         Ok(Self {
             app: app.clone(),
@@ -180,7 +199,8 @@ impl PdnsCall {
         }
     }
 
-    /// Rejects a key that has any limit. Used for operations that could bypass the limit.
+    /// Rejects a key that has any limit, even only a project. Used for operations that could bypass the
+    /// limit.
     pub(super) fn require_unlimited_key(&self) -> PdnsResult<()> {
         if self.key.scope.is_unlimited() {
             Ok(())
@@ -190,50 +210,59 @@ impl PdnsCall {
     }
 
     /// Returns the zone that the path names, if the caller may perform `action` on it.
-    pub(super) fn target(&self, action: &'static str) -> Result<TargetZone, ApiError> {
-        self.open(action, &names::from_id(self.parameter("zone")))
+    pub(super) fn zone_in_path(&self, action: &'static str) -> Result<TargetZone, ApiError> {
+        self.open_zone(action, &names::from_id(self.parameter("zone")))
     }
 
-    /// Like [`Self::target`], for operations that go beyond a zone's records.
-    pub(super) fn managed_target(&self, action: &'static str) -> PdnsResult<TargetZone> {
+    /// Like [`Self::zone_in_path`], but also rejects a key that is limited to certain zones, names or types.
+    pub(super) fn zone_to_manage(&self, action: &'static str) -> PdnsResult<TargetZone> {
         self.require_zone_management()?;
-        Ok(self.target(action)?)
+        Ok(self.zone_in_path(action)?)
     }
 
     /// Returns the zone that `reference` selects, if both the caller's permissions and the key's limits allow
     /// `action`.
-    pub(super) fn open(&self, action: &'static str, reference: &str) -> Result<TargetZone, ApiError> {
+    pub(super) fn open_zone(&self, action: &'static str, reference: &str) -> Result<TargetZone, ApiError> {
         match self.app.open_zone(&self.ctx, action, reference) {
-            Ok(zone) if self.app.key_allows_zone(&self.key, &zone) => Ok(TargetZone {
-                details: self.app.details(&zone),
-                zone: Some(zone),
-            }),
-            // `open_zone` returns `FailedPrecondition` for a secondary zone, after the permission check has
-            // passed.
-            Err(error) if error.kind == ErrorKind::FailedPrecondition && self.key.scope.is_unlimited() => {
+            Ok(zone) => {
+                if !self.app.key_allows_zone(&self.key, &zone) {
+                    return Err(Denied::Invisible.into());
+                }
                 Ok(TargetZone {
-                    details: self.app.get_zone(&self.ctx, reference)?,
-                    zone: None,
+                    details: self.app.details(&zone),
+                    local: Some(zone),
                 })
             }
-            Err(error) if error.kind != ErrorKind::FailedPrecondition => Err(error),
-            // The zone exists, but is outside the key's limits.
-            _ => Err(Denied::Invisible.into()),
+            // `App::open_zone` reports a secondary zone as `FailedPrecondition`, once the permission check
+            // has passed. Only a key without limits may see a secondary zone.
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => {
+                if !self.key.scope.is_unlimited() {
+                    return Err(Denied::Invisible.into());
+                }
+                Ok(TargetZone {
+                    details: self.app.get_zone(&self.ctx, reference)?,
+                    local: None,
+                })
+            }
+            Err(error) => Err(error),
         }
     }
 
     /// Returns all zones on which the caller may perform `action`.
-    pub(super) fn targets(&self, action: &'static str) -> Result<Vec<TargetZone>, ApiError> {
-        let zones = self.app.list_zones(&self.ctx)?.into_iter();
-        let target = |details: ZoneDetails| match details.copy {
-            // Check a secondary zone directly, because `open` would also compute its warnings.
-            Some(_) => {
-                let is_allowed =
-                    self.key.scope.is_unlimited() && self.ctx.check(action, &self.app.resource(None)).is_ok();
-                is_allowed.then_some(TargetZone { details, zone: None })
+    pub(super) fn permitted_zones(&self, action: &'static str) -> Result<Vec<TargetZone>, ApiError> {
+        let mut permitted = Vec::new();
+        for details in self.app.list_zones(&self.ctx)? {
+            let is_secondary = details.copy.is_some();
+            if is_secondary {
+                // Check a secondary zone directly, because `open_zone` would also compute the zone's
+                // warnings. Secondary zones belong to the cluster, so the permission is needed at the root.
+                if self.key.scope.is_unlimited() && self.ctx.check(action, &ResourceRef::Root).is_ok() {
+                    permitted.push(TargetZone { details, local: None });
+                }
+            } else if let Ok(target) = self.open_zone(action, &details.id) {
+                permitted.push(target);
             }
-            None => self.open(action, &details.id).ok(),
-        };
-        Ok(zones.filter_map(target).collect())
+        }
+        Ok(permitted)
     }
 }

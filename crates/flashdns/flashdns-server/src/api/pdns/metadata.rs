@@ -1,4 +1,7 @@
-//! The PowerDNS API for zone metadata. Some kinds map to a zone's options; the others are stored as they are.
+//! The PowerDNS API for zone metadata: lists of strings, each under a name that PowerDNS calls its *kind*.
+//!
+//! Some kinds, such as `ALSO-NOTIFY`, map to fields of a zone's options. The others are stored as they are,
+//! in `ZoneOptions::metadata`.
 
 use std::net::SocketAddr;
 
@@ -15,10 +18,12 @@ use super::{
 };
 use crate::api::{app::invalid, zones::apply_update};
 
-/// Metadata keys that store fields of the zone object. `kind` and `account` are not valid metadata kinds, so
-/// they are never listed.
+// These two entries store the zone object's fields of the same name. They are not metadata kinds in PowerDNS,
+// so this API never lists them.
 pub(super) const KIND: &str = "kind";
 pub(super) const ACCOUNT: &str = "account";
+
+// Metadata kinds of PowerDNS.
 pub(super) const SOA_EDIT_API: &str = "SOA-EDIT-API";
 pub(super) const SOA_EDIT: &str = "SOA-EDIT";
 pub(super) const API_RECTIFY: &str = "API-RECTIFY";
@@ -57,13 +62,14 @@ const READ_ONLY_KINDS: &[&str] = &[
     "PRESIGNED",
 ];
 
-fn options(target: &TargetZone) -> Option<&ZoneOptions> {
-    Some(target.zone.as_ref()?.primary()?.options())
+/// Returns the options of a project's primary zone, or `None` for a built-in or secondary zone.
+fn primary_options(target: &TargetZone) -> Option<&ZoneOptions> {
+    Some(target.local.as_ref()?.primary()?.options())
 }
 
 /// Returns the first metadata value stored under `key`.
 pub(super) fn first_value(target: &TargetZone, key: &str) -> Option<String> {
-    options(target)?.metadata.get(key)?.first().cloned()
+    primary_options(target)?.metadata.get(key)?.first().cloned()
 }
 
 pub(super) fn without_default_port(address: &str) -> String {
@@ -74,18 +80,19 @@ pub(super) fn without_default_port(address: &str) -> String {
     }
 }
 
+/// Removes the prefix length from a network that is a single address.
+fn without_host_prefix(network: &str) -> String {
+    let is_ipv6 = network.contains(':');
+    let host_prefix = if is_ipv6 { "/128" } else { "/32" };
+    network.trim_end_matches(host_prefix).to_owned()
+}
+
 fn values_of_kind(options: &ZoneOptions, kind: &str) -> Vec<String> {
-    // A single address is shown without its prefix length.
-    let strip_host_prefix = |text: String| {
-        text.trim_end_matches(if text.contains(':') { "/128" } else { "/32" })
-            .to_owned()
-    };
     match kind {
         ALLOW_AXFR_FROM => options
             .allow_transfer
             .iter()
-            .map(ToString::to_string)
-            .map(strip_host_prefix)
+            .map(|network| without_host_prefix(&network.to_string()))
             .collect(),
         ALSO_NOTIFY => options
             .notify
@@ -97,6 +104,7 @@ fn values_of_kind(options: &ZoneOptions, kind: &str) -> Vec<String> {
     }
 }
 
+/// Reads a kind from a secondary zone's `onward` options, which govern the transfers that this server sends.
 fn secondary_values(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<Vec<String>, ApiError> {
     let name = super::names::parse(&target.details.name)?;
     Ok(call
@@ -135,17 +143,16 @@ fn entry(kind: &str, metadata: Vec<String>) -> PowerDnsMetadata {
     }
 }
 
-async fn read(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<PowerDnsMetadata, ApiError> {
-    let is_secondary = target.zone.is_none();
-    let secondary_status = &target.details.copy;
+async fn read_kind(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<PowerDnsMetadata, ApiError> {
     let values = match kind {
         NSEC3PARAM => Vec::from_iter(cryptokeys::nsec3param(call, target).await?),
-        AXFR_MASTER_TSIG => secondary_status
-            .iter()
-            .filter_map(|status| status.key.clone())
-            .collect(),
-        _ if is_secondary => secondary_values(call, target, kind)?,
-        _ => options(target)
+        // The key with which a secondary zone is fetched. Only a secondary zone has `details.copy`.
+        AXFR_MASTER_TSIG => {
+            let inbound_transfer = target.details.copy.as_ref();
+            Vec::from_iter(inbound_transfer.and_then(|transfer| transfer.key.clone()))
+        }
+        _ if target.is_secondary() => secondary_values(call, target, kind)?,
+        _ => primary_options(target)
             .map(|options| values_of_kind(options, kind))
             .unwrap_or_default(),
     };
@@ -186,7 +193,7 @@ async fn write_secondary(
 }
 
 /// Replaces the values of `kind`, or adds to the existing ones.
-async fn write(
+async fn write_kind(
     call: &PdnsCall,
     target: &TargetZone,
     kind: &str,
@@ -201,13 +208,14 @@ async fn write(
     {
         return Err(invalid(error.to_string()));
     }
-    let Some(zone) = &target.zone else {
+    let Some(zone) = &target.local else {
         write_secondary(call, target, kind, values, mode).await?;
-        return read(call, target, kind).await;
+        return read_kind(call, target, kind).await;
     };
 
     let edit = |options: &mut ZoneOptions| {
         let new_values = merge_values(values_of_kind(options, kind), values, mode);
+        // Two kinds are fields of the options, which `apply_update` parses. The others are stored as text.
         let mut update = ZoneUpdate::default();
         match kind {
             ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
@@ -233,20 +241,17 @@ async fn write(
     responses((status = 200, description = "Success", body = Vec<PowerDnsMetadata>))
 )]
 pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsMetadata>>> {
-    let target = call.managed_target("dns.zone.get")?;
-    let stored_kinds = options(&target)
-        .into_iter()
-        .flat_map(|options| options.metadata.keys());
+    let target = call.zone_to_manage("dns.zone.get")?;
+    // The candidates are all standard kinds, and the custom (`X-`) kinds that the zone has.
     let mut kinds = [WRITABLE_KINDS, READ_ONLY_KINDS].concat();
-    kinds.extend(
-        stored_kinds
-            .map(String::as_str)
-            .filter(|kind| kind.starts_with("X-")),
-    );
+    if let Some(options) = primary_options(&target) {
+        let stored_kinds = options.metadata.keys().map(String::as_str);
+        kinds.extend(stored_kinds.filter(|kind| kind.starts_with("X-")));
+    }
     kinds.sort_unstable();
     let mut entries = Vec::new();
     for kind in kinds {
-        entries.push(read(&call, &target, kind).await?);
+        entries.push(read_kind(&call, &target, kind).await?);
     }
     entries.retain(|entry| !entry.metadata.is_empty());
     Ok(Json(entries))
@@ -259,13 +264,11 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsMetadata
     responses((status = 201, description = "All values of the kind", body = PowerDnsMetadata))
 )]
 pub(super) async fn add(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsMetadata>)> {
-    let target = call.managed_target("dns.zone.update")?;
+    let target = call.zone_to_manage("dns.zone.update")?;
     let PowerDnsMetadataRequest { kind, metadata } = json(body).await?;
     let kind = kind.ok_or_else(|| invalid("metadata needs a `kind`"))?;
-    Ok((
-        StatusCode::CREATED,
-        Json(write(&call, &target, &kind, &metadata, WriteMode::Append).await?),
-    ))
+    let written = write_kind(&call, &target, &kind, &metadata, WriteMode::Append).await?;
+    Ok((StatusCode::CREATED, Json(written)))
 }
 
 /// Get zone metadata
@@ -275,12 +278,12 @@ pub(super) async fn add(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, J
     responses((status = 200, description = "Success", body = PowerDnsMetadata))
 )]
 pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsMetadata>> {
-    let target = call.managed_target("dns.zone.get")?;
+    let target = call.zone_to_manage("dns.zone.get")?;
     let kind = call.parameter("kind");
     if !is_writable(kind) && !READ_ONLY_KINDS.contains(&kind) {
         return Err(unsupported(kind).into());
     }
-    Ok(Json(read(&call, &target, kind).await?))
+    Ok(Json(read_kind(&call, &target, kind).await?))
 }
 
 /// Replace zone metadata
@@ -291,18 +294,11 @@ pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsMetadata>> {
     responses((status = 200, description = "Success", body = PowerDnsMetadata))
 )]
 pub(super) async fn replace(call: PdnsCall, body: Body) -> PdnsResult<Json<PowerDnsMetadata>> {
-    let target = call.managed_target("dns.zone.update")?;
+    let target = call.zone_to_manage("dns.zone.update")?;
     let request: PowerDnsMetadataRequest = json(body).await?;
-    Ok(Json(
-        write(
-            &call,
-            &target,
-            call.parameter("kind"),
-            &request.metadata,
-            WriteMode::Replace,
-        )
-        .await?,
-    ))
+    let kind = call.parameter("kind");
+    let written = write_kind(&call, &target, kind, &request.metadata, WriteMode::Replace).await?;
+    Ok(Json(written))
 }
 
 /// Delete zone metadata
@@ -312,7 +308,7 @@ pub(super) async fn replace(call: PdnsCall, body: Body) -> PdnsResult<Json<Power
     responses((status = 200, description = "Deleted"))
 )]
 pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
-    let target = call.managed_target("dns.zone.update")?;
-    write(&call, &target, call.parameter("kind"), &[], WriteMode::Replace).await?;
+    let target = call.zone_to_manage("dns.zone.update")?;
+    write_kind(&call, &target, call.parameter("kind"), &[], WriteMode::Replace).await?;
     Ok(StatusCode::OK)
 }

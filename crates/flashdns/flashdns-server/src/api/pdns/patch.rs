@@ -27,11 +27,15 @@ use crate::api::{app::invalid, change::Editor, zone_ref::ZoneRef};
 pub(super) async fn patch(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> {
     let app = &call.app;
     let zone = app.open_zone_for_change(&call.ctx, &names::from_id(call.parameter("zone")))?;
-    // In the cluster's domain, each name is checked against the key's limits, because it may belong to a project.
-    if !matches!(zone, ZoneRef::Cluster(_)) && !app.key_allows_zone(&call.key, &zone) {
+    // A change sent to the cluster's domain may concern a project's names, so the key need not allow the
+    // whole zone. `change_names` checks each name against the key's limits.
+    let is_cluster_zone = matches!(zone, ZoneRef::Cluster(_));
+    if !is_cluster_zone && !app.key_allows_zone(&call.key, &zone) {
         return Err(ApiError::from(Denied::Invisible).into());
     }
 
+    // Only a project's primary zone is held to all of PowerDNS's rules. Built-in zones, which exist by
+    // configuration, are parsed leniently.
     let parser = RrSetParser {
         is_strict: zone.primary().is_some(),
         now_s: app.clock.now_s(),
@@ -77,7 +81,7 @@ fn parse_changes(parser: &RrSetParser, patch: &Patch) -> Result<Vec<RrSetChange>
             .records
             .as_ref()
             .is_some_and(|records| records.served.is_some());
-        // Built-in zones are parsed leniently: they accept a repeated change that adds no records.
+        // A lenient parser accepts a repeated change, as long as the change adds no records.
         if parser.is_strict || adds_records {
             let is_first = seen.insert((change.name.clone(), change.rtype, kind));
             if !is_first {
@@ -87,7 +91,7 @@ fn parse_changes(parser: &RrSetParser, patch: &Patch) -> Result<Vec<RrSetChange>
         changes.push((adds_records, change));
     }
 
-    // The order is: DELETE, then REPLACE without served records, then REPLACE with them.
+    // `false` sorts first, so the order is: DELETE, REPLACE without served records, REPLACE with them.
     changes.sort_by_key(|(adds_records, change)| (change.kind == ChangeType::Replace, *adds_records));
     Ok(changes.into_iter().map(|(_, change)| change).collect())
 }
@@ -119,6 +123,7 @@ mod tests {
             is_strict: true,
             now_s: 0,
         };
+        // Parses a patch of `www.example. A`. `fields` is JSON text that is appended to the RRset's object.
         let changes = |fields: &str| {
             let text =
                 format!(r#"{{"rrsets": [{{"name": "www.example.", "type": "A", "ttl": 60{fields}}}]}}"#);
@@ -126,6 +131,8 @@ mod tests {
         };
         assert!(changes("").is_err());
         assert!(changes(r#", "changetype": "REPLACE""#).is_err());
+
+        // Each case says whether an existing A record survives the patch.
         for (fields, is_kept) in [
             (r#", "changetype": "REPLACE", "comments": []"#, true),
             (r#", "changetype": "REPLACE", "records": []"#, false),

@@ -1,7 +1,7 @@
 //! Converts between PowerDNS's RRsets and the data stored at a name.
 //!
-//! What PowerDNS stores but DNS does not serve (disabled records, comments and the original text of records)
-//! is kept in an [`Annotation`] beside the served records.
+//! What PowerDNS stores but DNS does not serve is kept in an [`Annotation`] beside the served records:
+//! disabled records, comments, and *spellings*, which are the records' text exactly as a client sent it.
 
 use std::collections::BTreeSet;
 
@@ -15,26 +15,33 @@ use super::{
 };
 use crate::api::app::invalid;
 
-/// Types whose content PowerDNS returns as it was sent: TXT and SPF.
-const VERBATIM_TYPES: [Rtype; 2] = [Rtype::TXT, Rtype(99)];
+const SPF: Rtype = Rtype(99);
+/// Types whose content PowerDNS returns as it was sent.
+const VERBATIM_TYPES: [Rtype; 2] = [Rtype::TXT, SPF];
 
+/// Formats a record's data as PowerDNS does.
 fn format_content(rtype: Rtype, rdata: &[u8]) -> String {
     let formatted = text::format_rdata(rtype, rdata);
     match rtype {
-        // PowerDNS quotes the ALPN list only if it contains special characters.
         Rtype::SVCB | Rtype::HTTPS => {
-            let unquote = |word: &str| match word
-                .strip_prefix("alpn=\"")
-                .and_then(|rest| rest.strip_suffix('"'))
-            {
-                Some(list) if !list.contains(['\\', ';', '(', ')']) => format!("alpn={list}"),
-                _ => word.to_owned(),
-            };
-            Vec::from_iter(formatted.split(' ').map(unquote)).join(" ")
+            let words: Vec<String> = formatted.split(' ').map(unquote_alpn).collect();
+            words.join(" ")
         }
         // Only names are unescaped. Data with quoted strings keeps its escapes.
         _ if formatted.contains('"') => formatted,
         _ => names::unescape_slashes(&formatted),
+    }
+}
+
+/// Turns `alpn="h2"` into `alpn=h2`, and leaves other words unchanged. PowerDNS quotes the ALPN list only if
+/// it contains special characters.
+fn unquote_alpn(word: &str) -> String {
+    let quoted_list = word
+        .strip_prefix("alpn=\"")
+        .and_then(|rest| rest.strip_suffix('"'));
+    match quoted_list {
+        Some(list) if !list.contains(['\\', ';', '(', ')']) => format!("alpn={list}"),
+        _ => word.to_owned(),
     }
 }
 
@@ -68,17 +75,18 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
         .filter(|rdata| !served.contains(rdata));
 
     // A record is shown as it was sent, if that text was stored.
-    let spellings = annotation.iter().flat_map(|annotation| &annotation.spellings);
-    let spellings =
-        Vec::from_iter(spellings.filter_map(|original_text| {
-            Some((text::parse_rdata(rtype, original_text).ok()?, original_text))
-        }));
-    let record = |rdata: &[u8], disabled| RecordPatch {
+    let mut spellings = Vec::new();
+    for original_text in annotation.iter().flat_map(|annotation| &annotation.spellings) {
+        if let Ok(parsed) = text::parse_rdata(rtype, original_text) {
+            spellings.push((parsed, original_text));
+        }
+    }
+    let record = |rdata: &[u8], is_disabled| RecordPatch {
         content: match spellings.iter().find(|(parsed, _)| **parsed == *rdata) {
             Some((_, original_text)) => (*original_text).clone(),
             None => format_content(rtype, rdata),
         },
-        disabled: Some(disabled),
+        disabled: Some(is_disabled),
     };
 
     let comments = annotation
@@ -94,6 +102,7 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
     PowerDnsRrSet {
         name: names::format_name(name),
         rtype: text::format_type(rtype),
+        // If all records are disabled, only the annotation has a TTL.
         ttl: set
             .map(RrSet::ttl_s)
             .or_else(|| annotation.map(|annotation| annotation.ttl_s))
@@ -103,12 +112,12 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
     }
 }
 
-/// The new records of an RRset.
+/// The new records of an RRset. The default has no records, and so deletes the RRset.
 #[derive(Default)]
 pub(super) struct NewRecords {
     pub(super) served: Option<RrSet>,
     disabled: Option<RrSet>,
-    /// The original text of records in [`VERBATIM_TYPES`] types, where it differs from the canonical form.
+    /// The original text of records of the [`VERBATIM_TYPES`], where it differs from the canonical form.
     spellings: Vec<String>,
 }
 
@@ -119,13 +128,14 @@ pub(super) struct RrSetChange {
     pub(super) kind: ChangeType,
     /// The new records, or `None` to leave them unchanged.
     pub(super) records: Option<NewRecords>,
+    /// The new comments, or `None` to leave them unchanged.
     comments: Option<Vec<Comment>>,
 }
 
 /// Parses and validates the RRsets of a request.
 pub(super) struct RrSetParser {
-    /// Whether to also reject input that only PowerDNS rejects. It is off for built-in zones, which have
-    /// always accepted such input.
+    /// Whether to also reject input that only PowerDNS rejects. It is off for the zones that exist by
+    /// configuration ("built-in" zones), which have always accepted such input.
     pub(super) is_strict: bool,
     pub(super) now_s: u64,
 }
@@ -133,12 +143,13 @@ pub(super) struct RrSetParser {
 impl RrSetParser {
     pub(super) fn parse(&self, rrset: &RrSetPatch, kind: ChangeType) -> Result<RrSetChange, ApiError> {
         let name = if self.is_strict {
-            names::parse_canonical(&rrset.name)
+            names::parse_canonical(&rrset.name)?
         } else {
-            names::parse(&rrset.name)
-        }?;
+            names::parse(&rrset.name)?
+        };
         let rtype = text::parse_type(&rrset.rtype).map_err(|error| invalid(error.to_string()))?;
-        // Start with a deletion, which replaces the records with none.
+        // This value describes a DELETE. For a REPLACE, the request's records and comments are filled in
+        // below.
         let mut change = RrSetChange {
             name,
             rtype,
@@ -147,9 +158,12 @@ impl RrSetParser {
             comments: None,
         };
         if kind == ChangeType::Replace {
-            let context = |reason| invalid(format!("RRset {} IN {}: {reason}", rrset.name, rrset.rtype));
+            let rrset_error = |reason| invalid(format!("RRset {} IN {}: {reason}", rrset.name, rrset.rtype));
             change.records = match &rrset.records {
-                Some(records) => Some(self.parse_records(rtype, rrset.ttl, records).map_err(context)?),
+                Some(records) => Some(
+                    self.parse_records(rtype, rrset.ttl, records)
+                        .map_err(rrset_error)?,
+                ),
                 None => None,
             };
             if let Some(comments) = &rrset.comments {
@@ -157,7 +171,7 @@ impl RrSetParser {
                     .iter()
                     .map(|comment| self.parse_comment(comment))
                     .collect();
-                change.comments = Some(parsed.map_err(context)?);
+                change.comments = Some(parsed.map_err(rrset_error)?);
             }
         }
         Ok(change)
@@ -198,6 +212,8 @@ impl RrSetParser {
                 served.push(rdata);
             }
         }
+
+        // Builds an RRset, or `None` if there are no records.
         let build_set = |rdatas: Vec<Box<[u8]>>| {
             if rdatas.is_empty() {
                 return Ok(None);
@@ -251,6 +267,7 @@ impl RrSetChange {
             comments: Vec::new(),
             spellings: Vec::new(),
         });
+
         if let Some(records) = &self.records {
             data.remove(rtype);
             data.sets.extend(records.served.clone());

@@ -1,6 +1,7 @@
 //! Searches the names, records and comments of the zones that the caller may read.
 
 use axum::Json;
+use flashdns_core::Rtype;
 use serde::Deserialize;
 
 use super::{
@@ -31,7 +32,9 @@ struct SearchQuery {
 
 #[derive(Clone)]
 struct Search {
+    /// The glob pattern, in lower case.
     pattern: Vec<char>,
+    /// `all`, `zone`, `record` or `comment`.
     object_type: String,
 }
 
@@ -43,19 +46,17 @@ impl Search {
     /// Matches `text` against the glob pattern, ignoring case and a trailing dot, which PowerDNS does not
     /// store.
     fn matches(&self, text: &str) -> bool {
-        let text: Vec<char> = text
-            .strip_suffix('.')
-            .unwrap_or(text)
-            .to_lowercase()
-            .chars()
-            .collect();
+        let without_dot = text.strip_suffix('.').unwrap_or(text);
+        let chars: Vec<char> = without_dot.to_lowercase().chars().collect();
+        // These two slices are the parts that remain to be matched.
         let mut pattern = self.pattern.as_slice();
-        let mut text = text.as_slice();
-        // The position to backtrack to if the pattern after the last `*` does not match.
+        let mut text = chars.as_slice();
+        // The pattern after the last `*`, and the text that this `*` has not consumed.
         let mut backtrack: Option<(&[char], &[char])> = None;
         loop {
             match (pattern, text) {
                 ([], []) => return true,
+                // A `*` first matches no characters.
                 (['*', pattern_rest @ ..], _) => {
                     pattern = pattern_rest;
                     backtrack = Some((pattern_rest, text));
@@ -66,6 +67,7 @@ impl Search {
                     pattern = pattern_rest;
                     text = text_rest;
                 }
+                // After a mismatch, let the last `*` consume one more character, and try again from there.
                 _ => match backtrack {
                     Some((pattern_rest, [_, text_rest @ ..])) => {
                         pattern = pattern_rest;
@@ -78,6 +80,8 @@ impl Search {
         }
     }
 
+    /// Returns the matching records and comments of an RRset. `zone` is the search result that describes the
+    /// RRset's zone; the new results take their zone fields from it.
     fn search_rrset(&self, zone: &PowerDnsSearchResult, rrset: PowerDnsRrSet) -> Vec<PowerDnsSearchResult> {
         let name_matches = self.matches(&rrset.name);
         let is_match = |object_type, content: &str| {
@@ -132,42 +136,43 @@ pub(super) async fn search(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsSearch
             "`q` must have 1 to {MAX_PATTERN_BYTES} bytes, and `max` must be at least 1"
         ));
     }
-    if !["zone", "record", "comment"]
+    let is_known_type = ["zone", "record", "comment"]
         .iter()
-        .any(|object_type| search.includes_type(object_type))
-    {
+        .any(|object_type| search.includes_type(object_type));
+    if !is_known_type {
         return unprocessable("`object_type` must be all, zone, record or comment");
     }
 
     // Matching zones come first.
-    let targets = call.targets(LIST)?;
-    let zone_results = Vec::from_iter(targets.iter().map(|target| PowerDnsSearchResult {
+    let targets = call.permitted_zones(LIST)?;
+    let all_zones = Vec::from_iter(targets.iter().map(|target| PowerDnsSearchResult {
         object_type: "zone",
         name: names::unescape_slashes(&target.details.name),
         zone_id: names::to_id(&target.details.id),
         ..PowerDnsSearchResult::default()
     }));
-    let matching = zone_results
+    let matching = all_zones
         .iter()
         .filter(|zone| search.includes_type("zone") && search.matches(&zone.name));
     let mut results: Vec<_> = matching.take(max).cloned().collect();
 
     // Records and comments fill the rest of the response.
-    for (target, zone) in targets.iter().zip(zone_results) {
+    for (target, zone) in targets.iter().zip(all_zones) {
         let remaining = max - results.len();
-        let search = search.clone();
         if remaining == 0 || search.object_type == "zone" {
             break;
         }
-        let zone_data = zones::read_zone_data(&call, target, None).await?;
+        let name_filter = None;
+        let zone_data = zones::read_zone_data(&call, target, name_filter).await?;
+        let search = search.clone();
         let scan = move || {
-            let sets = zone_data
+            let all_types = |_: Rtype| true;
+            zone_data
                 .iter()
-                .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &|_| true));
-            Vec::from_iter(
-                sets.flat_map(|rrset| search.search_rrset(&zone, rrset))
-                    .take(remaining),
-            )
+                .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &all_types))
+                .flat_map(|rrset| search.search_rrset(&zone, rrset))
+                .take(remaining)
+                .collect::<Vec<_>>()
         };
         results.extend(call.app.run_blocking(scan).await?);
     }

@@ -1,6 +1,11 @@
 //! The PowerDNS API for listing, reading, creating and deleting zones, and for actions such as NOTIFY.
 //!
-//! For a secondary zone, `TargetZone::zone` is `None`, and `details.copy` has its primaries and refresh status.
+//! The API hides most differences between three kinds of zone. *Built-in* zones exist by configuration,
+//! projects create *primary* zones, and *secondary* zones are transferred from other servers. In a zone's
+//! `details`, `copy` describes how this server fetches a secondary zone, whereas `primary` and `secondary`
+//! have the other options of a zone of that kind.
+
+use std::collections::BTreeMap;
 
 use axum::{
     Json,
@@ -29,7 +34,7 @@ use super::{
 };
 use crate::api::{
     app::invalid,
-    change::{CREATE, LIST, ReadConsistency},
+    change::{CREATE as CREATE_RECORDS_PERMISSION, LIST as LIST_RECORDS_PERMISSION, ReadConsistency},
     zone_ref::ZoneRef,
     zones::NewPrimary,
 };
@@ -37,23 +42,34 @@ use crate::api::{
 /// The TTL of the NS records created from `nameservers`, as in PowerDNS.
 const DEFAULT_TTL_S: u32 = 3600;
 
+/// Returns the name that PowerDNS uses for the zone's kind.
+fn kind_name(target: &TargetZone) -> String {
+    let details = &target.details;
+    if let Some(primary) = &details.primary
+        && primary.producer.is_some()
+    {
+        return "Producer".to_owned();
+    }
+    if let Some(secondary) = &details.secondary {
+        let kind = if secondary.catalog { "Consumer" } else { "Slave" };
+        return kind.to_owned();
+    }
+    // Native and Master behave alike, so report the kind that a client has stored.
+    metadata::first_value(target, metadata::KIND).unwrap_or_else(|| "Native".to_owned())
+}
+
 /// Returns a zone with only the fields that appear in list responses.
 fn summary(target: &TargetZone) -> PowerDnsZone {
     let details = &target.details;
-    let id = names::to_id(&target.details.id);
-    let primaries = details.copy.iter().flat_map(|copy| &copy.primaries);
-    let stored = |key| metadata::first_value(target, key);
+    let id = names::to_id(&details.id);
+    let inbound_transfer = details.copy.as_ref();
+    let primaries = inbound_transfer.iter().flat_map(|transfer| &transfer.primaries);
     PowerDnsZone {
         url: format!("{SERVER}/zones/{id}"),
         id,
         name: names::unescape_slashes(&details.name),
         object: "Zone",
-        kind: match (&details.primary, &details.secondary) {
-            (Some(primary), _) if primary.producer.is_some() => "Producer".to_owned(),
-            (_, Some(secondary)) if secondary.catalog => "Consumer".to_owned(),
-            (_, Some(_)) => "Slave".to_owned(),
-            _ => stored(metadata::KIND).unwrap_or_else(|| "Native".to_owned()),
-        },
+        kind: kind_name(target),
         catalog: details
             .primary
             .as_ref()
@@ -66,11 +82,9 @@ fn summary(target: &TargetZone) -> PowerDnsZone {
         masters: primaries
             .map(|address| metadata::without_default_port(address))
             .collect(),
-        account: stored(metadata::ACCOUNT).unwrap_or_default(),
-        last_check: details
-            .copy
-            .as_ref()
-            .and_then(|copy| copy.refreshed_s)
+        account: metadata::first_value(target, metadata::ACCOUNT).unwrap_or_default(),
+        last_check: inbound_transfer
+            .and_then(|transfer| transfer.refreshed_s)
             .unwrap_or(0),
         ..PowerDnsZone::default()
     }
@@ -84,27 +98,28 @@ pub(super) async fn read_zone_data(
 ) -> Result<Names, ApiError> {
     let app = &call.app;
     let apex = names::parse(&target.details.name)?;
-    let mut zone_data = match (&target.zone, name_filter) {
-        (_, Some(name)) if !name.is_within(&apex) => Names::new(),
-        (Some(ZoneRef::Primary(zone)), Some(name)) => Names::from([(name.clone(), zone.get(&name))]),
-        (Some(zone), name_filter) => {
-            let mut zone_data = app.read_zone(zone, ReadConsistency::Local).await?;
-            zone_data.retain(|name, _| name_filter.as_ref().is_none_or(|name_filter| name_filter == name));
-            zone_data
-        }
-        (None, name_filter) => {
-            let zone = app
-                .secondaries
-                .load()
-                .get(&apex)
-                .cloned()
-                .ok_or(iam_client::Denied::Invisible)?;
-            app.secondary_names(zone, name_filter).await?
-        }
+    if name_filter.as_ref().is_some_and(|name| !name.is_within(&apex)) {
+        return Ok(Names::new());
+    }
+    let Some(zone) = &target.local else {
+        let secondary = app.secondaries.load().get(&apex).cloned();
+        let secondary = secondary.ok_or(iam_client::Denied::Invisible)?;
+        return app.secondary_names(secondary, name_filter).await;
     };
+    // A primary zone can look up a single name, without reading the others.
+    if let Some(primary) = zone.primary()
+        && let Some(name) = &name_filter
+    {
+        return Ok(Names::from([(name.clone(), primary.get(name))]));
+    }
+
+    let mut zone_data = app.read_zone(zone, ReadConsistency::Local).await?;
+    if let Some(wanted) = &name_filter {
+        zone_data.retain(|name, _| name == wanted);
+    }
     // Hide the name server's default addresses. They cannot be deleted, so a tool that saw them would try to
     // delete them in every run.
-    if matches!(target.zone, Some(ZoneRef::Cluster(_)))
+    if matches!(zone, ZoneRef::Cluster(_))
         && let Ok(server) = app.zones.nameserver()
         && let Ok(defaults) = app.zones.server_addresses()
         && let Some(data) = zone_data.get_mut(&server)
@@ -130,21 +145,26 @@ struct ZoneQuery {
 async fn describe(call: &PdnsCall, target: &TargetZone, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
     let details = &target.details;
     let stored = |key| metadata::first_value(target, key);
-    let keys_as_primary = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
-    let keys_as_secondary = details
-        .secondary
-        .iter()
-        .flat_map(|secondary| &secondary.transfer_keys);
-    let transfer_keys = keys_as_primary.chain(keys_as_secondary);
-    let secondary_key = details.copy.iter().flat_map(|copy| &copy.key);
+
+    // The keys with which other servers may transfer the zone from this server.
+    let mut outbound_key_ids = Vec::new();
+    if let Some(primary) = &details.primary {
+        outbound_key_ids.extend(primary.transfer_keys.iter().map(|key| names::to_id(key)));
+    }
+    if let Some(secondary) = &details.secondary {
+        outbound_key_ids.extend(secondary.transfer_keys.iter().map(|key| names::to_id(key)));
+    }
+    // The key with which this server fetches a secondary zone.
+    let inbound_key = details.copy.as_ref().and_then(|copy| copy.key.as_deref());
+
     let mut zone = PowerDnsZone {
         soa_edit_api: stored(metadata::SOA_EDIT_API).or_else(|| Some("DEFAULT".to_owned())),
         soa_edit: Some(stored(metadata::SOA_EDIT).unwrap_or_default()),
         api_rectify: Some(stored(metadata::API_RECTIFY).is_some_and(|value| value == "1")),
         nsec3param: Some(cryptokeys::nsec3param(call, target).await?.unwrap_or_default()),
         nsec3narrow: Some(false),
-        master_tsig_key_ids: Some(transfer_keys.map(|key| names::to_id(key)).collect()),
-        slave_tsig_key_ids: Some(secondary_key.map(|key| names::to_id(key)).collect()),
+        master_tsig_key_ids: Some(outbound_key_ids),
+        slave_tsig_key_ids: Some(Vec::from_iter(inbound_key.map(names::to_id))),
         ..summary(target)
     };
 
@@ -190,7 +210,7 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsZone>>> 
         Some(name) => Some(names::parse_canonical(name)?.to_string()),
         None => None,
     };
-    let mut targets = call.targets("dns.zone.list")?;
+    let mut targets = call.permitted_zones("dns.zone.list")?;
     targets.retain(|target| {
         name_filter
             .as_ref()
@@ -208,7 +228,9 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsZone>>> 
     responses((status = 200, description = "Success", body = PowerDnsZone))
 )]
 pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsZone>> {
-    Ok(Json(describe(&call, &call.target(LIST)?, call.query()?).await?))
+    Ok(Json(
+        describe(&call, &call.zone_in_path(LIST_RECORDS_PERMISSION)?, call.query()?).await?,
+    ))
 }
 
 /// Create zone
@@ -220,17 +242,19 @@ pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsZone>> {
     responses((status = 201, description = "Created", body = PowerDnsZone))
 )]
 pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
+    // The zone's project is the one that the key is limited to. For a key without a project, it is the only
+    // project in which the key's owner may create zones or, if there are several, the project `default`.
     call.require_zone_management()?;
     let query = call.query()?;
     let request: PowerDnsZoneRequest = json(body).await?;
-    let name = names::parse_canonical(
-        request
-            .name
-            .as_deref()
-            .ok_or_else(|| invalid("a zone needs a `name`"))?,
-    )?;
-    // A private zone of this name also conflicts, because its ID would then select the new zone.
-    if call.open("dns.zone.get", &name.to_string()).is_ok() {
+    let name = request
+        .name
+        .as_deref()
+        .ok_or_else(|| invalid("a zone needs a `name`"))?;
+    let name = names::parse_canonical(name)?;
+    // The name must not select any zone yet, not even a private one. A plain name selects a private zone only
+    // while no public zone has that name, so the new zone would take over the requests that use the name.
+    if call.open_zone("dns.zone.get", &name.to_string()).is_ok() {
         return Err(ApiError::new(
             ErrorKind::AlreadyExists,
             format!("the zone `{name}` already exists"),
@@ -240,7 +264,7 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
     let kind =
         settings::parse_kind(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
     let target = match kind {
-        Kind::Secondary { catalog } => create_secondary(&call, name, request, catalog).await?,
+        Kind::Secondary { is_catalog } => create_secondary(&call, name, request, is_catalog).await?,
         _ => create_primary(&call, name, request).await?,
     };
     Ok((StatusCode::CREATED, Json(describe(&call, &target, query).await?)))
@@ -250,10 +274,11 @@ async fn create_secondary(
     call: &PdnsCall,
     name: DnsName,
     request: PowerDnsZoneRequest,
-    catalog: bool,
+    is_catalog: bool,
 ) -> PdnsResult<TargetZone> {
     call.require_unlimited_key()?;
     let options = settings::secondary_options(&request)?;
+    // An empty key name means that the zone is fetched without a key.
     let key = settings::secondary_key(&request)?.filter(|key| !key.is_empty());
     let has_rrsets = request.rrsets.is_some_and(|rrsets| !rrsets.is_empty());
     let has_zone_file = request.zone.is_some_and(|text| !text.is_empty());
@@ -264,10 +289,10 @@ async fn create_secondary(
         name: name.to_string(),
         key,
         primaries: request.masters.unwrap_or_default(),
-        catalog,
+        catalog: is_catalog,
     };
     let details = call.app.create_secondary(&call.ctx, new_zone, &options).await?;
-    Ok(TargetZone { details, zone: None })
+    Ok(TargetZone { details, local: None })
 }
 
 /// Creates a primary zone and applies its DNSSEC settings. If those fail, the zone is deleted again.
@@ -281,14 +306,18 @@ async fn create_primary(
     request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
     settings::apply(&request, &mut options)?;
     // Refuse an invalid `nsec3param` before the zone exists. `cryptokeys::apply` applies it below.
-    let is_signed = false;
-    cryptokeys::parse_nsec3param(&request, is_signed)?;
+    let was_signed_before = false;
+    cryptokeys::parse_nsec3param(&request, was_signed_before)?;
+
+    let records = initial_records(call, &name, &mut request).await?;
+    let project = call.key.scope.project.map(|id| {
+        // Only the name is needed, because `App::create_primary` looks the project up again.
+        let (name, _txn_conditions) = iam_client::projects::service::current_name(&app.authorizer, id);
+        name
+    });
     let new_zone = NewPrimary {
-        names: initial_records(call, &name, &mut request).await?,
-        project: call.key.scope.project.map(|id| {
-            let (project_name, _guards) = iam_client::projects::service::current_name(&app.authorizer, id);
-            project_name
-        }),
+        names: records,
+        project,
         name,
         options,
     };
@@ -297,7 +326,7 @@ async fn create_primary(
         app.delete_zone(&call.ctx, &id).await?;
         return Err(error.into());
     }
-    Ok(call.open(LIST, &id)?)
+    Ok(call.open_zone(LIST_RECORDS_PERMISSION, &id)?)
 }
 
 /// Builds a new zone's records from the request's zone file or RRsets and its `nameservers`, and adds a
@@ -308,17 +337,21 @@ async fn initial_records(
     request: &mut PowerDnsZoneRequest,
 ) -> Result<Names, ApiError> {
     let zone_file = request.zone.take().filter(|text| !text.is_empty());
-    let mut zone_data = match (zone_file, &request.rrsets) {
-        (Some(_), Some(_)) => return Err(invalid("give either `rrsets` or `zone`, not both")),
-        (Some(text), None) => {
-            let _slot = call.app.reader_slot().await?;
-            call.app
-                .read_zone_file(None, apex, text, Default::default())
-                .await?
-                .names
+    let mut zone_data = Names::new();
+    if let Some(text) = zone_file {
+        if request.rrsets.is_some() {
+            return Err(invalid("give either `rrsets` or `zone`, not both"));
         }
-        (None, _) => Names::new(),
-    };
+        // The slot is a permit that limits how many zone files are parsed at once.
+        let _slot = call.app.reader_slot().await?;
+        let existing_zone = None;
+        let includes = BTreeMap::new();
+        let parsed = call
+            .app
+            .read_zone_file(existing_zone, apex, text, includes)
+            .await?;
+        zone_data = parsed.names;
+    }
 
     add_rrsets(call, request, &mut zone_data)?;
     complete_apex(call, apex, request, &mut zone_data)?;
@@ -328,6 +361,8 @@ async fn initial_records(
     Ok(zone_data)
 }
 
+/// Adds the request's RRsets to a new zone. Entries with the same name and type are merged, because clients
+/// that convert a zone file send one entry per record.
 fn add_rrsets(call: &PdnsCall, request: &PowerDnsZoneRequest, zone_data: &mut Names) -> Result<(), ApiError> {
     let parser = RrSetParser {
         is_strict: true,
@@ -336,22 +371,19 @@ fn add_rrsets(call: &PdnsCall, request: &PowerDnsZoneRequest, zone_data: &mut Na
     for rrset in request.rrsets.iter().flatten() {
         let change = parser.parse(rrset, ChangeType::Replace)?;
         let data = zone_data.entry(change.name.clone()).or_default();
-        let existing = data.set(change.rtype).cloned();
+        let earlier_set = data.set(change.rtype).cloned();
         change.apply(data);
-        // Clients that convert a zone file send one entry per record.
-        if let Some(existing) = existing
+
+        // If this entry has records, `apply` has replaced those of the earlier entries. Add them back, with
+        // their TTL.
+        if let Some(earlier_set) = earlier_set
             && change.records.is_some()
         {
-            let added = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
-            let merged = RrSet::new(
-                change.rtype,
-                existing.ttl_s(),
-                [existing.rdatas(), added].concat(),
-            );
-            data.put(
-                merged
-                    .map_err(|error| invalid(format!("RRset {} IN {}: {error}", rrset.name, rrset.rtype)))?,
-            );
+            let new_rdatas = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
+            let all_rdatas = [earlier_set.rdatas(), new_rdatas].concat();
+            let merged = RrSet::new(change.rtype, earlier_set.ttl_s(), all_rdatas)
+                .map_err(|error| invalid(format!("RRset {} IN {}: {error}", rrset.name, rrset.rtype)))?;
+            data.put(merged);
         }
     }
 
@@ -365,21 +397,23 @@ fn complete_apex(
     request: &PowerDnsZoneRequest,
     zone_data: &mut Names,
 ) -> Result<(), ApiError> {
-    let servers = request
-        .nameservers
-        .iter()
-        .flatten()
-        .map(|server| Ok(names::parse_canonical(server)?.wire().into()));
-    let servers = servers.collect::<Result<Vec<Box<[u8]>>, ApiError>>()?;
+    let mut ns_rdatas: Vec<Box<[u8]>> = Vec::new();
+    for server in request.nameservers.iter().flatten() {
+        ns_rdatas.push(names::parse_canonical(server)?.wire().into());
+    }
     let data = zone_data.entry(apex.clone()).or_default();
-    if !servers.is_empty() {
+    if !ns_rdatas.is_empty() {
         if data.set(Rtype::NS).is_some() {
             return Err(invalid(
                 "give either `nameservers` or NS records at the apex, not both",
             ));
         }
-        data.put(RrSet::new(Rtype::NS, DEFAULT_TTL_S, servers).map_err(|error| invalid(error.to_string()))?);
+        let ns =
+            RrSet::new(Rtype::NS, DEFAULT_TTL_S, ns_rdatas).map_err(|error| invalid(error.to_string()))?;
+        data.put(ns);
     }
+
+    // The default SOA names the first name server as the zone's primary.
     if data.set(Rtype::SOA).is_none() {
         let servers = data
             .set(Rtype::NS)
@@ -405,8 +439,8 @@ fn complete_apex(
 )]
 pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     // `delete_zone` checks the permission to delete.
-    let target = call.managed_target("dns.zone.get")?;
-    if target.zone.is_some_and(|zone| zone.primary().is_none()) {
+    let target = call.zone_to_manage("dns.zone.get")?;
+    if target.is_builtin() {
         return unprocessable(
             "built-in zones cannot be deleted; they are defined by projects and by the server's configuration",
         );
@@ -424,19 +458,16 @@ pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     responses((status = 200, description = "Success", body = String))
 )]
 pub(super) async fn export(call: PdnsCall, headers: HeaderMap) -> PdnsResult<Response> {
-    let target = call.managed_target(LIST)?;
-    let (text, _) = call
+    let target = call.zone_to_manage(LIST_RECORDS_PERMISSION)?;
+    let (text, _etag) = call
         .app
         .export_zone(&call.ctx, &target.details.id, ReadConsistency::Local)
         .await?;
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-    Ok(
-        if accept.is_some_and(|accept| accept.contains("application/json")) {
-            Json(json!({"zone": text})).into_response()
-        } else {
-            text.into_response()
-        },
-    )
+    if accept.is_some_and(|accept| accept.contains("application/json")) {
+        return Ok(Json(json!({"zone": text})).into_response());
+    }
+    Ok(text.into_response())
 }
 
 /// Send NOTIFY to secondaries
@@ -446,14 +477,12 @@ pub(super) async fn export(call: PdnsCall, headers: HeaderMap) -> PdnsResult<Res
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
 pub(super) async fn notify(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
-    let target = call.target(CREATE)?;
-    match &target.zone {
-        Some(zone) => call.app.notify_zone(zone).await,
-        None => {
-            call.app
-                .notify_again(ZoneId::Secondary(names::parse(&target.details.name)?))
-                .await
-        }
+    let target = call.zone_in_path(CREATE_RECORDS_PERMISSION)?;
+    if let Some(zone) = &target.local {
+        call.app.notify_zone(zone).await;
+    } else {
+        let secondary = ZoneId::Secondary(names::parse(&target.details.name)?);
+        call.app.notify_again(secondary).await;
     }
     Ok(Json(PowerDnsResult {
         result: "Notification queued",
@@ -469,7 +498,8 @@ pub(super) async fn notify(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
 pub(super) async fn rectify(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
-    call.target(CREATE)?;
+    // There is nothing to do but to check that the zone exists and that the caller may change it.
+    call.zone_in_path(CREATE_RECORDS_PERMISSION)?;
     Ok(Json(PowerDnsResult { result: "Rectified" }))
 }
 
@@ -482,8 +512,8 @@ pub(super) async fn rectify(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> 
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
 pub(super) async fn retrieve(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>> {
-    let target = call.managed_target(CREATE)?;
-    if target.zone.is_some() {
+    let target = call.zone_to_manage(CREATE_RECORDS_PERMISSION)?;
+    if !target.is_secondary() {
         return unprocessable(format!("`{}` is not a secondary zone", target.details.name));
     }
     let name = names::parse(&target.details.name)?;
