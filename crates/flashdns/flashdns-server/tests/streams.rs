@@ -15,6 +15,9 @@ use crate::common::{
     wire::{self, NOERROR},
 };
 
+/// The server's limit of TCP connections from one address.
+const MAX_CONNECTIONS_PER_ADDRESS: u64 = 128;
+
 /// Builds an SOA query for the internal zone.
 fn soa_query() -> Vec<u8> {
     wire::query(0x1234, "hearth.internal", Rtype::SOA)
@@ -38,6 +41,7 @@ async fn tcp_queries_are_reassembled_and_invalid_streams_are_closed() {
     let server = cluster.serve().await;
     server.wait_until_serving().await;
 
+    // A query that arrives one byte at a time is answered.
     let mut slow_client = connect(server.dns);
     slow_client.set_nodelay(true).unwrap();
     for byte in wire::framed(&soa_query()) {
@@ -54,6 +58,7 @@ async fn tcp_queries_are_reassembled_and_invalid_streams_are_closed() {
         "the connection stays open"
     );
 
+    // Each of these inputs makes the server close the connection without a reply.
     for invalid_input in [
         // A length of zero.
         &[0, 0][..],
@@ -83,7 +88,7 @@ async fn greedy_clients_do_not_starve_others() {
     let server = cluster.serve().await;
     server.wait_until_serving().await;
 
-    // A client that sends queries and never reads the replies.
+    // This client sends queries and never reads the replies. It writes until the buffers are full.
     let mut non_reader = connect(server.dns);
     non_reader
         .set_write_timeout(Some(Duration::from_millis(500)))
@@ -91,16 +96,18 @@ async fn greedy_clients_do_not_starve_others() {
     let queries = wire::framed(&soa_query()).repeat(2000);
     while non_reader.write_all(&queries).is_ok() {}
 
-    // Open more idle connections than one address may have. The server closes the excess.
+    // Open more idle connections than one address may have. The server closes the excess, which includes at
+    // least the last 60.
     let mut idle: Vec<TcpStream> = (0..200).map(|_| connect(server.dns)).collect();
     let are_refused = idle.iter_mut().rev().take(60).all(|stream| {
         let _ = stream.write_all(&wire::framed(&soa_query()));
         read_reply(stream).is_none()
     });
     assert!(are_refused, "one address has more connections than allowed");
-    assert_eq!(server.metric(&cluster.pki, "flashdns_tcp_connections").await, 128);
+    let open_connections = server.metric(&cluster.pki, "flashdns_tcp_connections").await;
+    assert_eq!(open_connections, MAX_CONNECTIONS_PER_ADDRESS);
 
-    // Other clients are still served.
+    // The server still answers over UDP, and over TCP from another source address.
     assert_eq!(server.dig(&["hearth.internal", "SOA"]).status, "NOERROR");
     assert_eq!(
         server
@@ -134,6 +141,8 @@ async fn responses_and_noise_get_no_reply() {
         socket.send_to(datagram, server.dns).unwrap();
         assert!(socket.recv(&mut buffer).is_err(), "{datagram:?} was answered");
     }
+
+    // A query with 4000 trailing bytes does get a reply: a format error.
     socket.set_read_timeout(Some(common::WAIT_TIMEOUT)).unwrap();
     let long = [&soa_query()[..], &[0; 4000]].concat();
     socket.send_to(&long, server.dns).unwrap();

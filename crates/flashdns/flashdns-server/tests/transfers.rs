@@ -1,5 +1,8 @@
 //! Tests of outbound zone transfers: TSIG signatures, permissions, and NSD, Knot and BIND as real
 //! secondaries.
+//!
+//! The server stores its data in Chainfire, the cluster's key-value store. It serves the cluster's domain and
+//! its reverse zones, which hold the names of published VMs and the records that are added through the API.
 
 use std::{
     net::SocketAddr,
@@ -12,7 +15,7 @@ use crate::common::{
     DigOutput, Response, RunningServer, TestCluster, TestRng, WAIT_TIMEOUT, dig_until, wire,
 };
 use crate::secondaries;
-use crate::secondaries::{PeerServer, PrimaryConfig, ServerKind, records};
+use crate::secondaries::{PeerServer, PrimaryConfig, ServerKind, records as axfr_records};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_core::{
     Rtype,
@@ -27,7 +30,16 @@ const DOMAIN: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
 /// Chainfire's leader is killed once in this number of edits.
 const EDITS_PER_LEADER_KILL: usize = 30;
+/// Lets every loopback address transfer zones without a key.
+const LOOPBACK_NETWORKS: &[&str] = &["127.0.0.0/8"];
 
+// Labels of the metric `flashdns_transfers_total`.
+const NO_KEY: &str = "";
+const OUTCOME_FULL: &str = "whole";
+const OUTCOME_INCREMENTAL: &str = "changes";
+const OUTCOME_REFUSED: &str = "refused";
+
+/// A server, with the tokens of the cluster's administrator (`root`) and of an operator of the project `p`.
 struct TransferFixture {
     cluster: TestCluster,
     server: RunningServer,
@@ -38,18 +50,25 @@ struct TransferFixture {
 }
 
 impl TransferFixture {
-    async fn new(notify: &[SocketAddr], networks: &[&str]) -> Option<Self> {
-        Self::with_catalog(notify, networks, None).await
+    /// Starts a server that lets `keyless_networks` transfer zones without a key.
+    async fn new(keyless_networks: &[&str]) -> Option<Self> {
+        let notify = &[];
+        Self::with_catalog(notify, keyless_networks, None).await
     }
 
-    async fn with_catalog(notify: &[SocketAddr], networks: &[&str], catalog: Option<&str>) -> Option<Self> {
-        Some(Self::on_cluster(TestCluster::new()?, notify, networks, catalog).await)
+    async fn with_catalog(
+        notify: &[SocketAddr],
+        keyless_networks: &[&str],
+        catalog: Option<&str>,
+    ) -> Option<Self> {
+        Some(Self::on_cluster(TestCluster::new()?, notify, keyless_networks, catalog).await)
     }
 
+    /// Starts a server that sends NOTIFY messages to `notify`, and lists its zones in the zone `catalog`.
     async fn on_cluster(
         cluster: TestCluster,
         notify: &[SocketAddr],
-        networks: &[&str],
+        keyless_networks: &[&str],
         catalog: Option<&str>,
     ) -> Self {
         cluster.wait_until_ready().await;
@@ -62,12 +81,15 @@ impl TransferFixture {
         };
         let root_token = token("root", Role::Admin, Node::Root);
         let operator_token = token("operator", Role::Operator, project_node);
+
+        // The server needs a seal key to encrypt the secrets of TSIG keys.
         let mut config = cluster.config(cluster.data.path().to_owned());
         let seal_key_path = cluster.pki.dir.path().join("seal.key");
         std::fs::write(&seal_key_path, [7; 32]).unwrap();
         config.flashdns.seal_key_file = Some(seal_key_path);
         config.flashdns.transfers.notify = notify.to_vec();
-        config.flashdns.transfers.allow_networks = networks.iter().map(|text| (*text).to_owned()).collect();
+        config.flashdns.transfers.allow_networks =
+            keyless_networks.iter().map(|text| (*text).to_owned()).collect();
         config.flashdns.transfers.catalog_zone = catalog.map(str::to_owned);
         config.flashdns.listen_dns = vec![secondaries::free_address()];
         let authorizer = iam.authorizer();
@@ -109,10 +131,8 @@ impl TransferFixture {
     async fn restart(self, while_stopped: impl AsyncFnOnce(&TestCluster)) -> Self {
         self.server.stop().await;
         while_stopped(&self.cluster).await;
-        let server = self
-            .cluster
-            .serve_config(&self.config, Some(self.authorizer.clone()));
-        let server = server.await;
+        let authorizer = Some(self.authorizer.clone());
+        let server = self.cluster.serve_config(&self.config, authorizer).await;
         Self { server, ..self }
     }
 
@@ -131,16 +151,21 @@ impl TransferFixture {
         self.server.dig(args)
     }
 
-    /// Returns the number of transfers with this key and outcome. The key is empty for transfers without one.
+    /// Returns the number of transfers with this key and outcome.
     async fn transfer_count(&self, key: &str, outcome: &str) -> u64 {
         let name = format!("flashdns_transfers_total{{key=\"{key}\",outcome=\"{outcome}\"}}");
         self.server.metric(&self.cluster.pki, &name).await
     }
 
     fn serial(&self, zone: &str) -> String {
-        let answer = self.dig(&[zone, "SOA", "+short"]).text;
-        answer.split(' ').nth(2).unwrap().to_owned()
+        served_serial(&self.server, zone)
     }
+}
+
+/// Returns the serial of `zone`, which is the third field of its SOA record.
+fn served_serial(server: &RunningServer, zone: &str) -> String {
+    let soa = server.dig(&[zone, "SOA", "+short"]).text;
+    soa.split(' ').nth(2).unwrap().to_owned()
 }
 
 /// Checks that a query signed an hour ago gets a BADTIME error with the server's time (RFC 8945, 5.2.3).
@@ -162,7 +187,8 @@ fn check_stale_signature(server: SocketAddr, algorithm: &str, key_name: &str, se
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
-    let Some(fixture) = TransferFixture::new(&[], &[]).await else {
+    let keyless_networks = &[];
+    let Some(fixture) = TransferFixture::new(keyless_networks).await else {
         return;
     };
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n_w TXT \"x\"\n";
@@ -173,6 +199,8 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
     assert_eq!(status, 200, "{text}");
     check_each_algorithm(&fixture).await;
     check_unknown_and_missing_keys(&fixture);
+
+    // The operator's key `plain.` is valid, but lacks the permission to transfer zones.
     let secret = fixture
         .create_key(&fixture.operator_token, json!({"name": "plain."}))
         .await;
@@ -181,12 +209,16 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
     check_invalid_keys(&fixture).await;
     check_secret_is_hidden(&fixture, &secret).await;
     check_key_deletion(&fixture, &plain_key).await;
-    assert!(fixture.transfer_count("", "refused").await >= 4);
-    assert_eq!(fixture.transfer_count("plain.", "refused").await, 1);
-    assert_eq!(fixture.transfer_count("c.", "whole").await, 1);
+
+    // Four transfers had no valid key: three with a wrong secret and one unsigned. `plain.` tried once.
+    // `c.` is one of the keys of `check_each_algorithm`, each of which transferred the zone once.
+    assert!(fixture.transfer_count(NO_KEY, OUTCOME_REFUSED).await >= 4);
+    assert_eq!(fixture.transfer_count("plain.", OUTCOME_REFUSED).await, 1);
+    assert_eq!(fixture.transfer_count("c.", OUTCOME_FULL).await, 1);
     fixture.server.stop().await;
 }
 
+/// Creates the administrator's transfer keys `a.`, `b.example.` and `c.`, one per algorithm, and uses each.
 async fn check_each_algorithm(fixture: &TransferFixture) {
     for (algorithm, name) in [
         ("hmac-sha256", "a."),
@@ -263,6 +295,7 @@ async fn check_transfer_permission(fixture: &TransferFixture, plain_key: &str) {
     );
 }
 
+/// Invalid requests for a new key are rejected. Expects that the key `a.` exists already.
 async fn check_invalid_keys(fixture: &TransferFixture) {
     for (key, expected_message) in [
         (json!({"name": "a."}), "already"),
@@ -285,7 +318,8 @@ async fn check_invalid_keys(fixture: &TransferFixture) {
     }
 }
 
-/// Secrets are stored encrypted, and an operator sees only their own keys.
+/// Secrets are stored encrypted. The operator sees only their own key, `plain.`, whose secret is `secret`.
+/// The administrator sees all keys.
 async fn check_secret_is_hidden(fixture: &TransferFixture, secret: &str) {
     let stored = fixture
         .cluster
@@ -309,7 +343,7 @@ async fn check_secret_is_hidden(fixture: &TransferFixture, secret: &str) {
     assert!(text.contains("b.example.") && text.contains("plain."), "{text}");
 }
 
-/// An operator can delete only their own key, which then stops working.
+/// The operator cannot delete the administrator's key `a.`. Their own key stops working once they delete it.
 async fn check_key_deletion(fixture: &TransferFixture, plain_key: &str) {
     assert_eq!(
         fixture
@@ -334,7 +368,7 @@ async fn check_key_deletion(fixture: &TransferFixture, plain_key: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn allowed_network_gets_full_and_incremental_transfers() {
-    let Some(fixture) = TransferFixture::new(&[], &["127.0.0.0/8"]).await else {
+    let Some(fixture) = TransferFixture::new(LOOPBACK_NETWORKS).await else {
         return;
     };
     fixture.cluster.publish("web", &["10.77.0.5"]).await;
@@ -350,14 +384,15 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
     fixture.server.stop().await;
 }
 
+/// The domain and the reverse zone both hold the published VM `web`.
 fn check_full_transfers(fixture: &TransferFixture) {
-    let zone = records(fixture.server.dns, DOMAIN, &[]);
+    let zone = axfr_records(fixture.server.dns, DOMAIN, &[]);
     assert!(
         zone.iter()
             .any(|line| line.contains("web.default.hearth.internal. 30 in a 10.77.0.5"))
     );
     assert_eq!(zone.iter().filter(|line| line.contains(" soa ")).count(), 1);
-    let reverse = records(fixture.server.dns, REVERSE, &[]);
+    let reverse = axfr_records(fixture.server.dns, REVERSE, &[]);
     assert!(
         reverse
             .iter()
@@ -427,7 +462,7 @@ fn ixfr_records(server: SocketAddr, zone: &str, from_serial: &str) -> Vec<String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ixfr_covers_changes_made_before_the_server_started() {
-    let Some(fixture) = TransferFixture::new(&[], &["127.0.0.0/8"]).await else {
+    let Some(fixture) = TransferFixture::new(LOOPBACK_NETWORKS).await else {
         return;
     };
     let publish = async |cluster: &TestCluster, server: SocketAddr, name: &str, address: &str| {
@@ -437,6 +472,8 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
         published
     };
     wait_for_first_start_entries(&fixture).await;
+
+    // Add the VMs `a` and `b`, then remove `a`. Note the serial after each change.
     let short_lived = publish(&fixture.cluster, fixture.server.dns, "a", "10.77.0.1").await;
     let first_serial = fixture.serial(DOMAIN);
     publish(&fixture.cluster, fixture.server.dns, "b", "10.77.0.2").await;
@@ -454,7 +491,7 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
     // The current SOA, two one-record changes with two SOAs each, and the current SOA again.
     assert_eq!(transferred.len(), 8, "{transferred:?}");
 
-    // A new server, and the first server after it has missed a change, must send the same IXFR.
+    // A server that starts only now must send the same IXFR.
     let other_dir = tempfile::tempdir().unwrap();
     let mut config = fixture.config.clone();
     config.service.data_dir = other_dir.path().to_owned();
@@ -466,14 +503,19 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
     };
     dig_until(new_server.dns, &[DOMAIN, "SOA"], has_serial(&third_serial)).await;
     assert_eq!(ixfr_records(new_server.dns, DOMAIN, &first_serial), transferred);
+
+    // Publish `c` while the first server is stopped. After its restart, both servers must send the same
+    // IXFRs.
     let fixture = fixture
-        .restart(async |cluster| drop(publish(cluster, new_server.dns, "c", "10.77.0.3").await))
+        .restart(async |cluster| {
+            publish(cluster, new_server.dns, "c", "10.77.0.3").await;
+        })
         .await;
-    let serial = new_server.dig(&[DOMAIN, "SOA", "+short"]).text;
-    let last_serial = serial.split(' ').nth(2).unwrap();
-    dig_until(fixture.server.dns, &[DOMAIN, "SOA"], has_serial(last_serial)).await;
+    let last_serial = served_serial(&new_server, DOMAIN);
+    dig_until(fixture.server.dns, &[DOMAIN, "SOA"], has_serial(&last_serial)).await;
     for zone in [DOMAIN, REVERSE] {
-        // Each change adds three records to the two enclosing SOAs.
+        // Three, two and one changes have happened since these serials. An IXFR has two enclosing SOAs, and
+        // three records per change: the old SOA, the new SOA and the changed record.
         for (serial, expected_count) in [(&first_serial, 11), (&second_serial, 8), (&third_serial, 5)] {
             let transferred = ixfr_records(new_server.dns, zone, serial);
             assert_eq!(
@@ -508,38 +550,45 @@ async fn wait_for_first_start_entries(fixture: &TransferFixture) {
 /// Makes one random change, either through the API or by publishing a VM.
 async fn random_edit(fixture: &TransferFixture, rng: &mut TestRng) {
     let name = format!("n{}.p.{DOMAIN}", rng.below(12));
-    let zone = "/v1/zones/p.hearth.internal./records";
-    let body = match rng.below(7) {
-        0 => json!({"name": name, "type": "A", "ttl_s": 60, "data": format!("192.0.2.{}", rng.below(250))}),
+    let records_path = "/v1/zones/p.hearth.internal./records";
+    let new_record = match rng.below(7) {
+        0 => {
+            let address = format!("192.0.2.{}", rng.below(250));
+            json!({"name": name, "type": "A", "ttl_s": 60, "data": address})
+        }
         1 => {
-            json!({"name": name, "type": "TXT", "data": format!("\"{}\"", "x".repeat(rng.below(200) as usize))})
+            let text = "x".repeat(rng.below(200) as usize);
+            json!({"name": name, "type": "TXT", "data": format!("\"{text}\"")})
         }
         2 => {
-            json!({"name": format!("*.{name}"), "type": "MX", "ttl_s": 5, "data": format!("{} Mail.{DOMAIN}", rng.below(9))})
+            let data = format!("{} Mail.{DOMAIN}", rng.below(9));
+            json!({"name": format!("*.{name}"), "type": "MX", "ttl_s": 5, "data": data})
         }
         3 => {
-            json!({"name": name, "type": "SRV", "ttl_s": rng.below(900), "data": format!("0 5 {} {name}", rng.below(999))})
+            let ttl_s = rng.below(900);
+            let port = rng.below(999);
+            json!({"name": name, "type": "SRV", "ttl_s": ttl_s, "data": format!("0 5 {port} {name}")})
         }
         4 => {
             let vm = format!("vm{}", rng.below(5));
-            fixture
-                .cluster
-                .publish(&vm, &[&format!("10.77.1.{}", rng.below(250))])
-                .await;
+            let address = format!("10.77.1.{}", rng.below(250));
+            fixture.cluster.publish(&vm, &[&address]).await;
             return;
         }
         _ => {
             let rtype = ["A", "TXT", "SRV"][rng.below(3) as usize];
             fixture
-                .call_with_retry("DELETE", &format!("{zone}/{name}/{rtype}"), None)
+                .call_with_retry("DELETE", &format!("{records_path}/{name}/{rtype}"), None)
                 .await;
             return;
         }
     };
-    fixture.call_with_retry("POST", zone, Some(body)).await;
+    fixture
+        .call_with_retry("POST", records_path, Some(new_record))
+        .await;
 }
 
-/// Adds a record that no random edit deletes, and returns its line as [`records`] lists it.
+/// Adds a record that no random edit deletes, and returns its line as [`axfr_records`] lists it.
 async fn add_permanent_record(fixture: &TransferFixture, number: usize) -> String {
     let name = format!("kept{number}.p.{DOMAIN}");
     let body = json!({"name": name, "type": "A", "ttl_s": 60, "data": "192.0.2.7"});
@@ -560,8 +609,8 @@ fn wait_until_in_sync(fixture: &TransferFixture, servers: &[PeerServer]) {
         for zone in [DOMAIN, REVERSE] {
             for server in servers {
                 server.wait_for_serial(zone, &serial);
-                let secondary_records = records(server.address, zone, &[]);
-                let primary_records = records(fixture.server.dns, zone, &[]);
+                let secondary_records = axfr_records(server.address, zone, &[]);
+                let primary_records = axfr_records(fixture.server.dns, zone, &[]);
                 assert!(primary_records.len() > 2, "{primary_records:?}");
                 if secondary_records != primary_records {
                     return Err(format!(
@@ -579,8 +628,8 @@ fn wait_until_in_sync(fixture: &TransferFixture, servers: &[PeerServer]) {
 /// Returns the number of incremental and of full transfers to a secondary since the server started.
 async fn transfer_counts(fixture: &TransferFixture, server: &PeerServer) -> (u64, u64) {
     let key = format!("{}.", server.kind.name());
-    let incremental = fixture.transfer_count(&key, "changes").await;
-    let full = fixture.transfer_count(&key, "whole").await;
+    let incremental = fixture.transfer_count(&key, OUTCOME_INCREMENTAL).await;
+    let full = fixture.transfer_count(&key, OUTCOME_FULL).await;
     println!("{key} {incremental} incremental transfers, {full} full");
     (incremental, full)
 }
@@ -595,8 +644,10 @@ async fn secondaries_follow_random_edits_incrementally() {
     let Some(cluster) = TestCluster::with_members(3) else {
         return;
     };
-    let mut fixture = TransferFixture::on_cluster(cluster, &addresses, &["127.0.0.0/8"], None).await;
+    let catalog = None;
+    let mut fixture = TransferFixture::on_cluster(cluster, &addresses, LOOPBACK_NETWORKS, catalog).await;
 
+    // Give the zones some content for the first transfer.
     let mut rng = TestRng::new();
     for _ in 0..20 {
         random_edit(&fixture, &mut rng).await;
@@ -637,6 +688,7 @@ async fn secondaries_follow_random_edits_incrementally() {
     })
     .await;
     wait_until_in_sync(&fixture, &servers);
+    // The restart has reset the counters. Each of the two zones needs at least one transfer.
     for server in &servers {
         let (incremental, full) = transfer_counts(&fixture, server).await;
         assert!(
@@ -650,7 +702,8 @@ async fn secondaries_follow_random_edits_incrementally() {
     fixture.server.stop().await;
 }
 
-/// Edits at random while Chainfire's leader is killed repeatedly.
+/// Edits at random while Chainfire's leader is killed repeatedly. The secondaries must keep up, and no record
+/// that the API has acknowledged may be lost.
 async fn edit_while_killing_leaders(
     fixture: &mut TransferFixture,
     servers: &[PeerServer],
@@ -660,7 +713,8 @@ async fn edit_while_killing_leaders(
     let edits = test_env::size(60_usize, 1000);
     let mut permanent_records = Vec::new();
     for round in 0..edits {
-        if round % EDITS_PER_LEADER_KILL == EDITS_PER_LEADER_KILL / 2 {
+        let is_leader_kill_due = round % EDITS_PER_LEADER_KILL == EDITS_PER_LEADER_KILL / 2;
+        if is_leader_kill_due {
             fixture
                 .cluster
                 .chainfire
@@ -672,13 +726,14 @@ async fn edit_while_killing_leaders(
         if round % 5 == 0 {
             permanent_records.push(add_permanent_record(fixture, round).await);
         }
+        // After every 20 edits, compare the secondaries with the primary.
         if round % 20 == 19 {
             tokio::time::sleep(Duration::from_millis(300)).await;
             wait_until_in_sync(fixture, servers);
         }
     }
     wait_until_in_sync(fixture, servers);
-    let zone = records(fixture.server.dns, DOMAIN, &[]);
+    let zone = axfr_records(fixture.server.dns, DOMAIN, &[]);
     assert!(
         permanent_records.iter().all(|line| zone.contains(line)),
         "an acknowledged record is missing: {zone:#?}"
@@ -687,6 +742,8 @@ async fn edit_while_killing_leaders(
     println!("{edits} edits, {kills} Chainfire leaders killed");
 }
 
+/// Some full transfers are tolerated, because a secondary starts with one for each zone, and may fall back to
+/// one later.
 async fn check_most_transfers_were_incremental(fixture: &TransferFixture, servers: &[PeerServer]) {
     for server in servers {
         let (incremental, full) = transfer_counts(fixture, server).await;
@@ -717,14 +774,16 @@ async fn secondaries_load_the_zones_in_the_catalog() {
     let servers: Vec<(ServerKind, SocketAddr)> =
         kinds.map(|kind| (kind, secondaries::free_address())).collect();
     let addresses: Vec<SocketAddr> = servers.iter().map(|(_, address)| *address).collect();
-    let Some(mut fixture) = TransferFixture::with_catalog(&addresses, &["127.0.0.0/8"], Some(CATALOG)).await
+    let Some(mut fixture) = TransferFixture::with_catalog(&addresses, LOOPBACK_NETWORKS, Some(CATALOG)).await
     else {
         return;
     };
-    let zone = records(fixture.server.dns, CATALOG, &[]);
+    let zone = axfr_records(fixture.server.dns, CATALOG, &[]);
     let members = zone.iter().filter(|line| line.contains(" in ptr "));
     // The members are the domain and its two reverse zones.
     assert_eq!(members.count(), 3, "{zone:?}");
+
+    // Each secondary is configured with only the catalog, and must find the member zones through it.
     let dir = tempfile::tempdir().unwrap();
     let mut secondaries = Vec::new();
     for (kind, address) in servers {
@@ -755,7 +814,7 @@ async fn secondaries_load_the_zones_in_the_catalog() {
     .await;
     for server in &secondaries {
         server.wait_for_serial(new_zone, "1");
-        let secondary_records = records(server.address, new_zone, &[]);
+        let secondary_records = axfr_records(server.address, new_zone, &[]);
         assert!(
             secondary_records
                 .iter()

@@ -1,5 +1,8 @@
 //! Tests of dynamic updates with `nsupdate`: the permissions of the key's principal, prerequisites, error
 //! codes and record comparison.
+//!
+//! The principal is the user who created the TSIG key. Each project has a subdomain of the cluster's domain,
+//! such as `p.hearth.internal` for the project `p`.
 
 use std::{
     io::Write,
@@ -15,11 +18,14 @@ use serde_json::{Value, json};
 
 /// The script line that sends an update to the zone of the project `p`.
 const ZONE_LINE: &str = "zone p.hearth.internal";
+/// The output of `nsupdate` when the server accepts an update.
+const ACCEPTED: &str = "";
 
 fn fqdn(name: &str) -> String {
     format!("{name}.p.hearth.internal.")
 }
 
+/// A server, with the tokens of the cluster's administrator (`root`), and of an operator and a viewer of `p`.
 struct UpdateFixture {
     cluster: TestCluster,
     server: RunningServer,
@@ -49,6 +55,8 @@ impl UpdateFixture {
         let root_token = token("root", Role::Admin, Node::Root);
         let operator_token = token("operator", Role::Operator, project_node);
         let viewer_token = token("viewer", Role::Viewer, project_node);
+
+        // The server needs a seal key to encrypt the secrets of TSIG keys.
         let mut config = cluster.config(cluster.data.path().to_owned());
         let seal_key_path = cluster.pki.dir.path().join("seal.key");
         std::fs::write(&seal_key_path, [7; 32]).unwrap();
@@ -80,13 +88,18 @@ impl UpdateFixture {
         format!("hmac-sha256:{name}:{}", created["secret"].as_str().unwrap())
     }
 
+    /// Runs `nsupdate` with the script `lines`, and returns its output.
     fn update(&self, key: Option<&str>, transport: Transport, lines: &str) -> String {
         nsupdate(self.server.dns, key, transport, lines)
     }
 
     #[track_caller]
     fn assert_accepted(&self, key: &str, script: &str) {
-        assert_eq!(self.update(Some(key), Transport::Udp, script), "", "{script}");
+        assert_eq!(
+            self.update(Some(key), Transport::Udp, script),
+            ACCEPTED,
+            "{script}"
+        );
     }
 
     #[track_caller]
@@ -112,6 +125,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
     let root_key = fixture.create_key(&fixture.root_token, "root.").await;
     let viewer_key = fixture.create_key(&fixture.viewer_token, "viewer.").await;
 
+    // The prerequisite checks need a name in another project: a running VM in the project `default`.
     fixture.cluster.publish("vm", &["10.77.0.9"]).await;
     dig_until(
         fixture.server.dns,
@@ -120,12 +134,13 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
     )
     .await;
 
+    // The operator gives `www` two addresses, one over UDP and one over TCP.
     let add = format!("{ZONE_LINE}\nupdate add {} 60 A 192.0.2.1", fqdn("www"));
     fixture.assert_accepted(&operator_key, &add);
     let add_second = format!("{ZONE_LINE}\nupdate add {} 60 A 192.0.2.2", fqdn("www"));
     assert_eq!(
         fixture.update(Some(&operator_key), Transport::Tcp, &add_second),
-        ""
+        ACCEPTED
     );
     // Without a `zone` line, nsupdate looks up the SOA, and sends the update to the cluster's domain.
     fixture.assert_accepted(
@@ -140,12 +155,17 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
     let unsigned_output = fixture.update(None, Transport::Udp, &add);
     assert!(unsigned_output.contains("REFUSED"), "{unsigned_output}");
     fixture.assert_rejected(&viewer_key, &add, "REFUSED");
+
+    // These checks build on each other's records, so their order matters.
     check_names_outside_the_project(&fixture, &operator_key, &root_key);
     check_prerequisites(&fixture, &operator_key, &root_key);
     check_only_accepted_updates_are_served(&fixture);
     check_deletions(&fixture, &operator_key);
     check_large_updates(&fixture, &operator_key);
     check_deleted_key_is_refused(&fixture, &operator_key, &add).await;
+
+    // Six signed updates got REFUSED: the viewer's, four in `check_names_outside_the_project`, and one in
+    // `check_prerequisites`.
     let refused = fixture
         .server
         .metric(&fixture.cluster.pki, "flashdns_updates_total{rcode=\"REFUSED\"}")
@@ -166,7 +186,7 @@ fn check_names_outside_the_project(fixture: &UpdateFixture, operator_key: &str, 
         "update add 8.0.77.10.in-addr.arpa. 60 PTR x.hearth.internal.",
     );
 
-    // Neither this apex nor a wildcard can have a DNAME.
+    // Even the administrator cannot add a DNAME to the apex of the cluster's domain or to a wildcard.
     for name in ["hearth.internal.", "*.hearth.internal."] {
         fixture.assert_rejected(
             root_key,
@@ -180,6 +200,7 @@ fn check_names_outside_the_project(fixture: &UpdateFixture, operator_key: &str, 
     fixture.assert_rejected(operator_key, &format!("{ZONE_LINE}\n{add_to_domain}"), "NOTZONE");
 }
 
+/// Expects that `www` has the addresses 192.0.2.1 and 192.0.2.2. Adds the name `new`.
 fn check_prerequisites(fixture: &UpdateFixture, operator_key: &str, root_key: &str) {
     let www = fqdn("www");
     let add_third = format!("update add {www} 60 A 192.0.2.3");
@@ -217,6 +238,8 @@ fn check_prerequisites(fixture: &UpdateFixture, operator_key: &str, root_key: &s
     fixture.assert_rejected(root_key, script, "YXDOMAIN");
 }
 
+/// The earlier checks added `www`, `new` and the PTR record. The third address of `www` and the name `y` were
+/// only in rejected updates.
 fn check_only_accepted_updates_are_served(fixture: &UpdateFixture) {
     assert_eq!(
         fixture.answers(&["www.p.hearth.internal", "A"]),
@@ -230,7 +253,8 @@ fn check_only_accepted_updates_are_served(fixture: &UpdateFixture) {
     assert_eq!(fixture.answers(&["y.hearth.internal", "A"]).len(), 0);
 }
 
-/// Deletions, and a replacement in one message.
+/// Deletes one record, a record set, a whole name and a name that never existed. The last script replaces the
+/// addresses of `www` in one message.
 fn check_deletions(fixture: &UpdateFixture, operator_key: &str) {
     let www = fqdn("www");
     for script in [
@@ -268,7 +292,7 @@ fn check_large_updates(fixture: &UpdateFixture, operator_key: &str) {
             Transport::Tcp,
             &format!("{ZONE_LINE}{many_adds}")
         ),
-        ""
+        ACCEPTED
     );
     assert_eq!(fixture.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
     let larger_script = format!(
@@ -277,7 +301,7 @@ fn check_large_updates(fixture: &UpdateFixture, operator_key: &str) {
     );
     assert_eq!(
         fixture.update(Some(operator_key), Transport::Tcp, &larger_script),
-        ""
+        ACCEPTED
     );
 }
 
@@ -294,7 +318,7 @@ async fn check_deleted_key_is_refused(fixture: &UpdateFixture, operator_key: &st
         )
         .await;
     assert_eq!(deletion.status, 204);
-    assert!(!fixture.update(Some(operator_key), Transport::Udp, add).is_empty());
+    assert_ne!(fixture.update(Some(operator_key), Transport::Udp, add), ACCEPTED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -303,18 +327,20 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
         return;
     };
     let key = fixture.create_key(&fixture.root_token, "root.").await;
+    // Add one record, which must still be served at the end.
     assert_eq!(
         fixture.update(
             Some(&key),
             Transport::Udp,
             "update add a.hearth.internal. 60 A 192.0.2.1"
         ),
-        ""
+        ACCEPTED
     );
 
     // Every unsigned update is rejected, whatever its shape.
-    let zone = wire::question("hearth.internal", Rtype::SOA);
+    let zone_section = wire::question("hearth.internal", Rtype::SOA);
     let header = |counts: [u16; 4]| {
+        // Two bytes of ID and two of flags precede the counts.
         let mut message = vec![1, 2, wire::OPCODE_UPDATE << 3, 0];
         message.extend(counts.iter().flat_map(|count| count.to_be_bytes()));
         message
@@ -334,7 +360,7 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
         [65_535, 0, 0, 0],
         [1, 0, 0, 65_535],
     ] {
-        let message = [header(counts), zone.clone()].concat();
+        let message = [header(counts), zone_section.clone()].concat();
         for end in wire::HEADER_BYTES..=message.len() {
             socket.send(&message[..end]).unwrap();
             let length = socket.recv(&mut reply).unwrap();
@@ -350,12 +376,13 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
         }
     }
 
-    // 64 kB over TCP.
+    // Over TCP, send an unsigned update of almost the maximum size, which announces 5000 prerequisites.
     let mut stream = TcpStream::connect(fixture.server.dns).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    let mut large = [header([1, 5000, 0, 0]), zone.clone()].concat();
+    let mut large = [header([1, 5000, 0, 0]), zone_section.clone()].concat();
     while large.len() < 65_000 {
-        // The prerequisite that the zone's name is in use.
+        // The prerequisite that the zone's name is in use: a pointer to that name, type ANY, class ANY, TTL 0
+        // and no data.
         large.extend(b"\xc0\x0c\0\xff\0\xff\0\0\0\0\0\0");
     }
     stream
@@ -370,8 +397,9 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
     fixture.server.stop().await;
 }
 
-/// On the wire, 8001 and 8033, and 70 and 102, differ only in the bit that separates upper-case from
-/// lower-case letters.
+/// A server that ignored case in all bytes of the record data would confuse some numbers. The test uses two
+/// such pairs: the ports 8001 and 8033, and the preferences 70 and 102. On the wire, the numbers of each pair
+/// differ only in the bit that separates upper-case from lower-case letters.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     let Some(fixture) = UpdateFixture::new().await else {
@@ -379,6 +407,7 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     };
     let key = fixture.create_key(&fixture.operator_token, "operator.").await;
     let name = "app.p.hearth.internal.";
+    // In the scripts below, `@` stands for `name`.
     let update = |lines: &str| {
         let script = format!("zone p.hearth.internal\n{}", lines.replace('@', name));
         fixture.update(Some(&key), Transport::Tcp, &script)
@@ -398,41 +427,42 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
         .iter()
         .map(|data| format!("add @ 60 SRV {data}"))
         .collect();
-    assert_eq!(update(&adds.join("\n")), "");
+    assert_eq!(update(&adds.join("\n")), ACCEPTED);
     assert_eq!(records("SRV"), services);
-    assert_eq!(update("delete @ SRV 0 0 8001 H.Example."), "");
-    services.remove(1);
+    assert_eq!(update("delete @ SRV 0 0 8001 H.Example."), ACCEPTED);
+    services.retain(|data| data != "0 0 8001 h.example.");
     assert_eq!(records("SRV"), services);
 
-    // The preference must match exactly, and the host in any case.
-    assert_eq!(update("add @ 60 MX 70 Mail.Example."), "");
+    // The preference must match exactly. The letter case of the host does not matter.
+    assert_eq!(update("add @ 60 MX 70 Mail.Example."), ACCEPTED);
     assert_eq!(
         update("prereq yxrrset @ MX 102 Mail.Example."),
         "update failed: NXRRSET"
     );
     assert_eq!(
         update("prereq yxrrset @ MX 70 mail.example.\nprereq yxrrset @ MX 70 MAIL.example."),
-        ""
+        ACCEPTED
     );
     assert_eq!(
         update("delete @ MX 102 Mail.Example.\nadd @ 60 MX 70 MAIL.EXAMPLE."),
-        ""
+        ACCEPTED
     );
     assert_eq!(records("MX"), ["70 mail.example."]);
 
-    // Case distinguishes text, but not names.
+    // TXT records that differ in case are two records. KX records whose hosts differ in case are one.
     assert_eq!(
         update("add @ 60 TXT a\nadd @ 60 TXT A\nadd @ 60 KX 1 A.example.\nadd @ 60 KX 1 a.example."),
-        ""
+        ACCEPTED
     );
     assert_eq!(records("TXT").len(), 2);
     assert_eq!(records("KX").len(), 1);
     check_rest_api_ignores_case(&fixture, name).await;
-    assert_eq!(records("MX"), [""; 0]);
+    assert_eq!(records("MX"), Vec::<String>::new());
     fixture.server.stop().await;
 }
 
-/// The REST API finds a record regardless of the letter case that an update used.
+/// The REST API finds a record regardless of the letter case that an update used. Expects that `name` has the
+/// record `MX 70 mail.example.` in mixed or upper case, and deletes it.
 async fn check_rest_api_ignores_case(fixture: &UpdateFixture, name: &str) {
     let path = "/v1/zones/p.hearth.internal/records";
     let call = async |method: &str, path: &str, body: Option<Value>| {

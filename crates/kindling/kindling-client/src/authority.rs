@@ -30,7 +30,8 @@ pub async fn fetch_ca_certificate(url: &str, hash: &[u8; 32]) -> Result<String, 
         .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
     let pem = KindlingClient::with_tls(url, tls, None)?.authority().await?;
-    if pinned_der(&pem).is_none_or(|der| Sha256::digest(der).as_slice() != hash) {
+    let is_pinned = pinned_der(&pem).is_some_and(|der| Sha256::digest(der).as_slice() == hash);
+    if !is_pinned {
         return Err(wrong_cluster_error());
     }
     Ok(pem)
@@ -40,8 +41,12 @@ pub async fn fetch_ca_certificate(url: &str, hash: &[u8; 32]) -> Result<String, 
 /// included because all will be trusted. Returns `None` if the PEM is malformed.
 #[must_use]
 pub fn pinned_der(pem: &str) -> Option<Vec<u8>> {
-    let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Some(der.ok()?.to_vec()));
-    Some(certificates.collect::<Option<Vec<_>>>()?.concat())
+    let mut all_der = Vec::new();
+    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+        let der = certificate.ok()?;
+        all_der.extend_from_slice(&der);
+    }
+    Some(all_der)
 }
 
 fn wrong_cluster_error() -> RestError {

@@ -128,6 +128,8 @@ mod tests {
             Manifest::verify_and_parse(&text, &signature, &key.public()),
             Ok(manifest)
         );
+
+        // Flipping a bit in any byte of the text invalidates the signature.
         let mut changed = text.clone();
         for index in 0..changed.len() {
             changed[index] ^= 1;
@@ -137,6 +139,8 @@ mod tests {
             );
             changed[index] ^= 1;
         }
+
+        // So do a signature by another key, verification with another key, and an empty signature.
         let other = ManifestKey::from_seed(&[8; 32]).unwrap();
         for (signature, key) in [
             (other.sign(&text), key.public()),
@@ -148,6 +152,8 @@ mod tests {
                 Err(ManifestError::Signature)
             );
         }
+
+        // A malformed public key and a seed of the wrong length are rejected.
         assert_eq!(
             Manifest::verify_and_parse(&text, &signature, "?"),
             Err(ManifestError::Key)

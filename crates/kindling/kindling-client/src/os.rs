@@ -1,6 +1,9 @@
-//! Operating system updates of bare-metal nodes. An image's files are uploaded as [releases](crate::release)
-//! and staged in the spare system slot. The node then boots that slot once, and keeps it only if it becomes
-//! healthy.
+//! Operating system updates of bare-metal nodes.
+//!
+//! A node has two system slots, each of which can hold an OS image. It runs from one, and the other is the
+//! spare. An update uploads the image's files through the API for [releases](crate::release), which stores a
+//! file under its hash, and unpacks them into the spare slot. The node then boots that slot once, and keeps
+//! it only if it becomes healthy.
 
 use std::collections::BTreeMap;
 
@@ -86,24 +89,31 @@ pub struct ImageFile {
 
 impl SignedImage {
     /// Verifies the manifest and returns the kernel, the initrd and the system archive. Returns `None` if one
-    /// of them is missing, as in the manifest of a NixOS installer.
+    /// of them is missing, as in the manifest of a NixOS installer, or has a malformed hash.
     ///
     /// # Errors
     /// Fails if the manifest was not signed with `key`.
     pub fn files(&self) -> Result<Option<[ImageFile; 3]>, ManifestError> {
         let manifest =
             Manifest::verify_and_parse(self.manifest.as_bytes(), &self.signature, self.key.trim())?;
-        let files = ARTIFACTS.into_iter().filter_map(|name| {
-            let artifact = manifest.artifacts.iter().find(|file| file.name == name)?;
-            let digest: [u8; 32] = hex::decode(&artifact.sha256).ok()?.try_into().ok()?;
-            Some(ImageFile {
-                name,
-                release: Release::from_sha256(digest),
-                sha256: hex::encode(digest),
-            })
-        });
-        Ok(files.collect::<Vec<_>>().try_into().ok())
+        let [kernel, initrd, system] = ARTIFACTS.map(|name| image_file(&manifest, name));
+        match (kernel, initrd, system) {
+            (Some(kernel), Some(initrd), Some(system)) => Ok(Some([kernel, initrd, system])),
+            _ => Ok(None),
+        }
     }
+}
+
+/// Looks up the file `name` in `manifest`. Returns `None` if it is not listed, or its hash is malformed.
+fn image_file(manifest: &Manifest, name: &'static str) -> Option<ImageFile> {
+    let artifact = manifest.artifacts.iter().find(|file| file.name == name)?;
+    let digest_bytes = hex::decode(&artifact.sha256).ok()?;
+    let digest: [u8; 32] = digest_bytes.try_into().ok()?;
+    Some(ImageFile {
+        name,
+        release: Release::from_sha256(digest),
+        sha256: hex::encode(digest),
+    })
 }
 
 /// A step of an OS update.
@@ -130,7 +140,9 @@ pub struct TrialBoot {
 impl KindlingClient {
     /// Returns `/v1/os`, or `/v1/machines/NODE/os` after [`Self::for_node`].
     fn os_path(&self) -> String {
-        format!("{}os", self.releases.strip_suffix("releases").unwrap_or_default())
+        // The OS resource is a sibling of the releases resource.
+        let parent_path = self.releases_path.strip_suffix("releases").unwrap_or_default();
+        format!("{parent_path}os")
     }
 
     /// Returns the OS status of the server's machine, or of the node selected with [`Self::for_node`].

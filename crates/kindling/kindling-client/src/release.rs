@@ -1,9 +1,11 @@
 //! Releases: the builds of `hearthd` from which a machine's processes run.
 //!
 //! Kindling stores the binaries and forwards requests to the machine's supervisor, which starts the
-//! processes. The two exchange JSON over [`SOCKET`]. The request is an `Option<UpgradeRequest>`, where
-//! `None` only reads the status, and the response is a `Result<UpgradeStatus, String>`. The supervisor does
-//! not respond while it is trying a new release.
+//! processes. In an upgrade, the supervisor restarts them with the new release, and rolls back unless all
+//! become ready. The supervisor does not respond until that trial has ended.
+//!
+//! Kindling and the supervisor exchange JSON over [`SOCKET`]. The request is an `Option<UpgradeRequest>`,
+//! where `None` only reads the status. The response is a `Result<UpgradeStatus, String>`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -26,11 +28,13 @@ pub const RELEASES_DIR: &str = "releases";
 pub const SOCKET: &str = "supervisor.sock";
 /// Number of hexadecimal digits in a release name.
 const NAME_DIGITS: usize = 16;
+/// The name of the binary that was installed on the machine, as opposed to one that was uploaded.
 const INSTALLED: &str = "installed";
 /// Timeout for uploading a binary.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A build of `hearthd`: the first 16 hexadecimal digits of its SHA-256, or `installed` for the installed binary.
+// Holds the digits, or `None` for the installed binary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schema(value_type = String, pattern = "^(installed|[0-9a-fA-F]{16})$")]
@@ -59,13 +63,14 @@ impl FromStr for Release {
     type Err = ReleaseError;
 
     fn from_str(text: &str) -> Result<Self, ReleaseError> {
-        match text {
-            INSTALLED => Ok(Self(None)),
-            _ if text.len() == NAME_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-                Ok(Self(Some(text.to_ascii_lowercase())))
-            }
-            _ => Err(ReleaseError),
+        if text == INSTALLED {
+            return Ok(Self(None));
         }
+        let is_hash_prefix = text.len() == NAME_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_hash_prefix {
+            return Err(ReleaseError);
+        }
+        Ok(Self(Some(text.to_ascii_lowercase())))
     }
 }
 
@@ -168,7 +173,7 @@ impl KindlingClient {
     /// never sees the caller's token.
     #[must_use]
     pub fn for_node(mut self, node: &Name) -> Self {
-        self.releases = format!("/v1/machines/{node}/releases");
+        self.releases_path = format!("/v1/machines/{node}/releases");
         self
     }
 
@@ -177,9 +182,8 @@ impl KindlingClient {
     /// # Errors
     /// The status is unavailable while the machine is trying a new release.
     pub async fn releases(&self) -> Result<UpgradeStatus, RestError> {
-        self.rest
-            .json(self.rest.request(Method::GET, &self.releases))
-            .await
+        let request = self.rest.request(Method::GET, &self.releases_path);
+        self.rest.json(request).await
     }
 
     /// Uploads the binary of a release.
@@ -192,9 +196,8 @@ impl KindlingClient {
 
     /// Like [`Self::send_release`], but streams the binary.
     pub async fn stream_release(&self, release: &Release, binary: reqwest::Body) -> Result<(), RestError> {
-        let request = self
-            .rest
-            .request(Method::PUT, &format!("{}/{release}", self.releases));
+        let path = format!("{}/{release}", self.releases_path);
+        let request = self.rest.request(Method::PUT, &path);
         let request = request.header(reqwest::header::CONTENT_TYPE, "application/octet-stream");
         self.rest
             .body(request.timeout(UPLOAD_TIMEOUT).body(binary))
@@ -207,9 +210,7 @@ impl KindlingClient {
     /// # Errors
     /// The server refuses a release that has not been uploaded to the machine.
     pub async fn start_upgrade(&self, upgrade: &UpgradeRequest) -> Result<(), RestError> {
-        self.rest
-            .body(self.rest.request(Method::POST, &self.releases).json(upgrade))
-            .await
-            .map(drop)
+        let request = self.rest.request(Method::POST, &self.releases_path);
+        self.rest.body(request.json(upgrade)).await.map(drop)
     }
 }

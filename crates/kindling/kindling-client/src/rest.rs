@@ -1,4 +1,7 @@
 //! The typed client of Kindling's REST API.
+//!
+//! `json` tolerates values from newer releases in a response. The calls whose responses a machine acts on use
+//! `strict_json`, which rejects them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,8 +26,9 @@ const KINDLING: Server = Server {
 #[derive(Clone, Debug)]
 pub struct KindlingClient {
     pub(crate) rest: RestClient,
-    /// Path of the releases that this client manages.
-    pub(crate) releases: String,
+    /// The API path of the releases that this client manages: those of the server's own machine, or of the
+    /// node that [`Self::for_node`] has selected.
+    pub(crate) releases_path: String,
 }
 
 impl KindlingClient {
@@ -53,7 +57,7 @@ impl KindlingClient {
         let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self {
             rest,
-            releases: "/v1/releases".to_owned(),
+            releases_path: "/v1/releases".to_owned(),
         })
     }
 
@@ -72,7 +76,7 @@ impl KindlingClient {
             .await
     }
 
-    /// Creates a join token for one machine with all roles.
+    /// Creates a join token for one machine with all roles. [`Self::create_join_token`] also takes roles.
     pub async fn create_token(&self, request: &NewToken) -> Result<CreatedJoinToken, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/tokens").json(request))
@@ -107,7 +111,8 @@ impl KindlingClient {
             .await
     }
 
-    /// Returns the seal key of the service that this client's certificate identifies.
+    /// Returns the seal key, with which a service encrypts its stored secrets. The client's certificate
+    /// identifies the service.
     pub async fn seal_key(&self) -> Result<SealKey, RestError> {
         self.rest
             .strict_json(self.rest.request(Method::GET, "/v1/seal-key"))

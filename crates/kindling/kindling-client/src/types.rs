@@ -1,4 +1,8 @@
 //! Wire types for join tokens, joining and the list of machines.
+//!
+//! Some types are earlier forms of another type, and remain so that existing programs compile: [`NewToken`]
+//! of [`TokenRequest`], [`Machine`] of [`MachineDetails`], and [`MachineList`] of [`MachinePage`].
+//! `#[schema(as = ..)]` keeps the name that a type has in the published API.
 
 use std::net::IpAddr;
 
@@ -6,7 +10,8 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The processes of the first release and their identities; `NODE` stands for the node's name. This list is frozen.
+/// The processes of the first release and their identities; `NODE` stands for the node's name. This list must
+/// not change, because it describes what servers of that release expect.
 const FIRST_RELEASE_PROCESSES: [(&str, &str); 11] = [
     ("chainfire", "service/chainfire"),
     ("aegis", "service/aegis"),
@@ -21,7 +26,8 @@ const FIRST_RELEASE_PROCESSES: [(&str, &str); 11] = [
     ("agent", "node/NODE"),
 ];
 
-/// The processes and identities of a node that joins a cluster of the first release. Later releases return them as a [`JoinPlan`].
+/// The processes and identities of a node that joins a cluster of the first release. Servers of later
+/// releases send them in a [`JoinPlan`].
 pub fn identities(node: &Name) -> impl Iterator<Item = (&'static str, String)> {
     FIRST_RELEASE_PROCESSES
         .iter()

@@ -21,10 +21,20 @@ const BOOT_MANAGER: &str = "/usr/share/hearth/systemd-bootx64.efi";
 /// Space for boot code in the first sector, before the partition table.
 const MAX_BOOT_CODE_BYTES: usize = 440;
 const BOOT_PARTITION_NUMBER: u32 = 1;
+/// The standard input of the programs that this module runs.
+const NO_INPUT: &str = "";
 
 /// Formats and populates a disk's boot partition. For UEFI, it installs systemd-boot at the fallback path
 /// that every firmware tries. For BIOS, it installs extlinux and writes boot code to the disk's first sector.
-pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, arguments: &str) -> Result<String> {
+///
+/// `files_dir` holds the kernel and the initrd of the OS image with the name `image`. Returns the programs'
+/// output for the installation's log.
+pub(crate) fn install(
+    local_disk: &LocalDisk,
+    files_dir: &Path,
+    image: &str,
+    kernel_args: &str,
+) -> Result<String> {
     let boot = Path::new(MOUNT_POINT);
     let partition = path_arg(&partition_device(&local_disk.device, BOOT_PARTITION_NUMBER));
 
@@ -33,23 +43,28 @@ pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, argumen
     let mut log = run(
         "mkfs.fat",
         &["-F", "32", "-s", "1", "-n", "HEARTH", &partition],
-        "",
+        NO_INPUT,
     )?;
     fs::create_dir_all(boot)?;
-    run("mount", &["-t", "vfat", &partition, MOUNT_POINT], "")?;
+    run("mount", &["-t", "vfat", &partition, MOUNT_POINT], NO_INPUT)?;
+
+    // Install the UEFI boot manager.
     fs::create_dir_all(boot.join("EFI/BOOT"))?;
     fs::create_dir_all(boot.join("loader/entries"))?;
     fs::copy(BOOT_MANAGER, boot.join("EFI/BOOT/BOOTX64.EFI"))
         .with_context(|| format!("cannot copy `{BOOT_MANAGER}`"))?;
     fs::write(boot.join("loader/loader.conf"), "timeout 0\n")?;
-    let [kernel, initrd] = [KERNEL, INITRD].map(|name| path_arg(&files.join(name)));
+
+    // The script `hearth-os` copies the kernel and the initrd, and writes the entries of both loaders.
+    let [kernel, initrd] = [KERNEL, INITRD].map(|name| path_arg(&files_dir.join(name)));
     run(
         "hearth-os",
-        &["make-bootable", MOUNT_POINT, image, &kernel, &initrd, arguments],
-        "",
+        &["make-bootable", MOUNT_POINT, image, &kernel, &initrd, kernel_args],
+        NO_INPUT,
     )?;
+
     if local_disk.is_bios_bootable {
-        let extlinux_log = run("extlinux", &["--install", MOUNT_POINT], "")?;
+        let extlinux_log = run("extlinux", &["--install", MOUNT_POINT], NO_INPUT)?;
         log = format!("{log}\n{extlinux_log}");
         let code = fs::read(BOOT_CODE).with_context(|| format!("cannot read `{BOOT_CODE}`"))?;
         ensure!(code.len() <= MAX_BOOT_CODE_BYTES, "the boot code is too long");
@@ -57,16 +72,17 @@ pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, argumen
         disk.write_all(&code)?;
         durable::sync_file(&disk)?;
     }
-    run("umount", &[MOUNT_POINT], "")?;
+    run("umount", &[MOUNT_POINT], NO_INPUT)?;
     Ok(log)
 }
 
-/// Adds UEFI boot entries. Most firmware boots a disk without one, and some cannot store one, so a failure is a warning.
+/// Adds UEFI boot entries for `disks`, and returns the output for the installation's log. Most firmware boots
+/// a disk without an entry, and some cannot store entries, so a failure only logs a warning.
 pub(crate) fn add_entries(disks: &[LocalDisk]) -> String {
     let devices: Vec<String> = disks
         .iter()
         .map(|local_disk| path_arg(&local_disk.device))
         .collect();
     let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
-    run("add-boot-entry", &devices, "").unwrap_or_else(|error| format!("warning: {error:#}"))
+    run("add-boot-entry", &devices, NO_INPUT).unwrap_or_else(|error| format!("warning: {error:#}"))
 }

@@ -31,7 +31,8 @@ pub fn can_verify() -> bool {
 }
 
 /// Sends each query (name and type) to `server` and validates the response with dnspython, using `ds` as the
-/// trust anchor. Returns the verdict of `verify.py` for each query.
+/// trust anchor. Returns the verdict of `verify.py` for each query: what the response proves, or `BAD` and
+/// the reason why it is invalid.
 pub fn verdicts(
     server: SocketAddr,
     zone: &str,
@@ -79,10 +80,12 @@ pub fn verdicts(
 /// because its allocator is incompatible with libfaketime.
 pub fn delv(server: SocketAddr, dir: &Path, zone: &str, ds: &str, question: &[&str]) -> String {
     let anchor = dir.join("anchor");
-    let [tag, algorithm, kind, digest] = ds.split(' ').collect::<Vec<_>>()[..] else {
+    let ds_fields: Vec<&str> = ds.split(' ').collect();
+    let [tag, algorithm, digest_type, digest] = ds_fields[..] else {
         panic!("{ds}")
     };
-    let text = format!("trust-anchors {{ \"{zone}\" static-ds {tag} {algorithm} {kind} \"{digest}\"; }};\n");
+    let text =
+        format!("trust-anchors {{ \"{zone}\" static-ds {tag} {algorithm} {digest_type} \"{digest}\"; }};\n");
     std::fs::write(&anchor, text).unwrap();
     let output = Command::new("delv")
         .arg(format!("@{}", server.ip()))
@@ -92,21 +95,21 @@ pub fn delv(server: SocketAddr, dir: &Path, zone: &str, ds: &str, question: &[&s
         .args(question)
         .output()
         .unwrap();
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    text(&output.stdout) + &text(&output.stderr)
+    let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    to_text(&output.stdout) + &to_text(&output.stderr)
 }
 
-/// Verifies the zone file text `file` with `ldns-verify-zone` as of `now_s`. Succeeds with a skip notice if
-/// the tool is not installed.
-pub fn verify_zone(file: &str, dir: &Path, keys: &[String], now_s: u64) -> Result<(), String> {
+/// Verifies `zone_text` with `ldns-verify-zone` as of `now_s`. `trust_anchors` are DS or DNSKEY records.
+/// Succeeds with a skip notice if the tool is not installed.
+pub fn verify_zone(zone_text: &str, dir: &Path, trust_anchors: &[String], now_s: u64) -> Result<(), String> {
     if !installed("ldns-verify-zone") {
         skip("ldns-verify-zone is not installed (apt install ldnsutils)");
         return Ok(());
     }
     let zone = dir.join("zone");
     let anchor = dir.join("keys");
-    std::fs::write(&zone, file).unwrap();
-    std::fs::write(&anchor, keys.join("\n") + "\n").unwrap();
+    std::fs::write(&zone, zone_text).unwrap();
+    std::fs::write(&anchor, trust_anchors.join("\n") + "\n").unwrap();
     let output = Command::new("ldns-verify-zone")
         .args(["-t", &timestamp(now_s), "-k"])
         .arg(&anchor)

@@ -27,6 +27,7 @@ pub(super) struct Updater {
 }
 
 impl Updater {
+    /// Creates a TSIG key for the administrator of the project `p`, which signs all updates.
     pub(super) async fn new(fixture: &ZoneFixture, zone: &str) -> Self {
         let credentials = fixture.create_key("p-admin", json!({"name": "updater"})).await;
         let secret = STANDARD.decode(secret_of(&credentials)).unwrap();
@@ -96,8 +97,8 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     .await;
     let initial_serial = fixture.serial("busy.example");
 
-    // Across two servers, 80 updates add an address to `pool`, and 20 race to create `lock`. Exactly one of
-    // those may win, which makes 81 changes.
+    // Send 100 updates, a third of them to the second server. 80 add an address to `pool`. The other 20 each
+    // create `lock` if it does not exist yet, so exactly one of them wins and 19 get YXDOMAIN.
     for id in 0..100 {
         let server = if id % 3 == 0 {
             second.dns
@@ -118,7 +119,8 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
         .await;
     }
 
-    // Each transaction raises the serial by one.
+    // Each transaction raises the serial by one. Fewer transactions than changes prove that updates shared
+    // them.
     let transactions = fixture.serial("busy.example") - initial_serial;
     println!("{CHANGES} changes in {transactions} transactions");
     assert!((transactions as usize) < CHANGES);
@@ -138,25 +140,18 @@ async fn check_history_and_audit(fixture: &ZoneFixture) {
         )
         .await;
     assert_eq!(history.to_string().matches("updated by message").count(), CHANGES);
-    let outbox = fixture
-        .env
-        .store
-        .list("/flashdns/requests/v1/audit/")
-        .await
-        .unwrap();
-    let entries = Vec::from_iter(
-        outbox
-            .kvs
-            .iter()
-            .map(|kv| serde_json::from_slice::<Value>(&kv.value).unwrap()),
-    );
-    let events = entries
-        .iter()
-        .flat_map(|entry| entry["events"].as_array().unwrap());
-    assert_eq!(
-        events
-            .filter(|event| event["operation"] == "dynamic_update" && event["status"] == 200)
-            .count(),
-        CHANGES
-    );
+
+    // Audit events wait in an outbox in the store. One entry of the outbox can hold several events.
+    let store = &fixture.env.store;
+    let outbox = store.list("/flashdns/requests/v1/audit/").await.unwrap();
+    let mut audited_updates = 0;
+    for kv in &outbox.kvs {
+        let entry: Value = serde_json::from_slice(&kv.value).unwrap();
+        for event in entry["events"].as_array().unwrap() {
+            if event["operation"] == "dynamic_update" && event["status"] == 200 {
+                audited_updates += 1;
+            }
+        }
+    }
+    assert_eq!(audited_updates, CHANGES);
 }

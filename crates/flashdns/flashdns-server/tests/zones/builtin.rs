@@ -1,7 +1,11 @@
 //! The built-in zones (the cluster's domain and the projects' subdomains) behave like ordinary zones: they
 //! hold names at any depth, have apex records and can be transferred.
 //!
-//! `Answers` holds the last byte of the address that each kind of client gets, or `None` if it gets none.
+//! The fixture has the projects `p` and `q`, and the user `root` administers the cluster. The last argument
+//! of `call` and `set_records` is the expected HTTP status.
+//!
+//! `Answers` holds the last byte of the address that each kind of client gets, or `None` if it gets none. The
+//! clients are a guest of each project, a `node` that asks recursively, and a `direct` non-recursive query.
 
 use serde_json::{Value, json};
 
@@ -39,6 +43,9 @@ async fn check_names_at_any_depth(fixture: &ZoneFixture) {
         resolve_as_each_client(fixture, "x.apps.hearth.internal"),
         Answers::all(2)
     );
+
+    // A name below `p` belongs to that project's zone, although `root` added it through the domain. The
+    // guests of `q` cannot resolve it, and an operator of `p` can delete it.
     assert_eq!(
         resolve_as_each_client(fixture, "db.p.hearth.internal"),
         Answers {
@@ -59,9 +66,10 @@ async fn check_names_at_any_depth(fixture: &ZoneFixture) {
 }
 
 /// A project that is created later does not take over existing records of the cluster's domain below its
-/// name.
+/// name. Expects that the domain holds `api.staging.hearth.internal`.
 async fn check_later_project_takes_no_records(fixture: &ZoneFixture) {
     fixture.iam.project("staging").unwrap();
+    // The new project's zone cannot replace the domain's record.
     fixture
         .set_records(
             "root",
@@ -70,6 +78,7 @@ async fn check_later_project_takes_no_records(fixture: &ZoneFixture) {
             400,
         )
         .await;
+    // An unused name is accepted. It belongs to `staging`, so the guests of other projects cannot resolve it.
     fixture
         .set_records(
             "root",
@@ -99,6 +108,7 @@ async fn check_stored_records_replace_defaults(fixture: &ZoneFixture) {
     fixture.set_records("root", DOMAIN, &apex_records, 200).await;
     assert_eq!(fixture.send_query("hearth.internal NS"), "ns1.example.net.");
     assert_eq!(fixture.send_query("ns.hearth.internal A"), "192.0.2.53");
+    // This zone's serial follows the store's revision, so it may be slightly above the requested one.
     let new_serial = fixture.serial(DOMAIN);
     assert!(
         (2_026_122_501..2_026_122_600).contains(&new_serial),
@@ -107,7 +117,7 @@ async fn check_stored_records_replace_defaults(fixture: &ZoneFixture) {
     let repeated = fixture.set_records("root", DOMAIN, &apex_records, 200).await;
     assert_eq!(repeated, json!({}), "a change without effect has no history ID");
 
-    // Deleting the stored address restores the default, and an IXFR carries only that change.
+    // Deleting the stored address restores the default.
     fixture
         .call(
             "root",
@@ -120,6 +130,9 @@ async fn check_stored_records_replace_defaults(fixture: &ZoneFixture) {
     let key = fixture
         .create_key("root", json!({"name": "secondary", "transfer": true}))
         .await;
+
+    // The IXFR has the deleted address, but not the unchanged 192.0.2.1. The comma, with which `send_query`
+    // separates records, keeps that address from matching a longer one.
     let changes = fixture.send_query(&format!("hearth.internal IXFR={new_serial} -y {key}"));
     assert!(
         changes.contains("192.0.2.53") && !changes.contains("192.0.2.1,"),
@@ -132,6 +145,8 @@ async fn a_project_zone_has_an_apex_and_can_be_transferred() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
+
+    // The apex of a project's zone accepts an MX record, but no NS record.
     fixture
         .set_records(
             "p-operator",
@@ -149,18 +164,20 @@ async fn a_project_zone_has_an_apex_and_can_be_transferred() {
         )
         .await;
     assert_eq!(fixture.send_query("p.hearth.internal MX"), "10 mail.example.org.");
+
+    // Only the project's administrator can create a transfer key.
     let key_request = json!({"name": "tool", "project": "p", "transfer": true});
     fixture
         .call("p-operator", "POST /v1/keys", key_request.clone(), 403)
         .await;
     let key = fixture.create_key("p-admin", key_request).await;
 
-    // Add more names than fit into one plain transaction. The update is addressed to the zone that the SOA
-    // names.
+    // Add 150 names, which is more than one plain transaction of the store can hold. The update names the
+    // zone `hearth.internal`, because that is the SOA that a client finds for these names.
     let lines: String = (0..150)
         .map(|n| format!("\nupdate add h{n}.p.hearth.internal 60 A 192.0.2.1"))
         .collect();
-    assert_eq!(fixture.update(&key, &format!("zone hearth.internal{lines}")), "");
+    fixture.assert_update_accepted(&key, &format!("zone hearth.internal{lines}"));
 
     // The project's key can change nothing else in the domain.
     for name in ["www", "x.q", "x.staging"] {

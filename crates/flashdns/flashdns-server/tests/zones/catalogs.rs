@@ -1,4 +1,13 @@
-//! The catalog zones that FlashDNS produces.
+//! The catalog zones (RFC 9432) that FlashDNS produces.
+//!
+//! The option `producer` makes a zone a catalog, and sets its scope. The scope `project` lists the project's
+//! public zones, except those whose option `member_of` names another catalog. The scope `assigned` lists only
+//! the zones whose `member_of` names this catalog. Whoever may transfer a catalog may also transfer its
+//! members.
+//!
+//! The fixture has the projects `p` and `q`, and the user `root` administers the cluster. A number at the end
+//! of a request is the expected HTTP status. In these tests, catalogs end in `.invalid` and members in
+//! `.test`.
 
 use std::time::Duration;
 
@@ -13,9 +22,10 @@ use crate::{
     secondaries::{self, PeerServer, ServerKind, records},
 };
 
-/// Waits until `catalog` lists exactly the zones in `expected`. The timeout is shorter than the interval of
-/// the periodic full pass, which proves that the change itself updated the catalog. `expected` omits the
-/// suffix `.test.`.
+/// Waits until `catalog` lists exactly the zones in `expected`, which omits the suffix `.test.`.
+///
+/// The server also rebuilds all catalogs periodically. The timeout is shorter than that interval, which
+/// proves that the change itself updated the catalog.
 fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
     wait::until(&format!("{catalog} lists {expected:?}"), WAIT_TIMEOUT / 2, || {
         let catalog_records = records(fixture.server.dns, catalog, &[]);
@@ -25,7 +35,8 @@ fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
             .filter_map(|(_, member)| member.strip_suffix(".test."))
             .collect();
         members.sort_unstable();
-        wait::require(members == expected && !catalog_records.is_empty(), || {
+        let is_catalog_transferred = !catalog_records.is_empty();
+        wait::require(members == expected && is_catalog_transferred, || {
             format!("{catalog_records:#?}")
         })
     });
@@ -51,7 +62,11 @@ async fn corrupt_head(fixture: &ZoneFixture, zone: &str) -> Txn {
         .find(|kv| primary::Head::parse(&kv.value).unwrap().name.to_string() == zone)
         .unwrap();
     let key = head.key_text().into_owned();
-    store.txn(Txn::new().then([Op::put(&key, "{")])).await.unwrap();
+    let invalid_json = "{";
+    store
+        .txn(Txn::new().then([Op::put(&key, invalid_json)]))
+        .await
+        .unwrap();
     Txn::new().then([Op::put(key, &head.value)])
 }
 
@@ -60,6 +75,7 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
+    // A second server maintains the same catalogs concurrently.
     let second = fixture.start_second_server().await;
     check_catalog_scopes(&fixture).await;
     check_member_assignment(&fixture).await;
@@ -95,6 +111,8 @@ async fn check_catalog_scopes(fixture: &ZoneFixture) {
     assert!(!is_transferable(fixture, "private.test"));
 }
 
+/// Continues with the zones of `check_catalog_scopes`: `all.invalid` lists `a.test` and `b.test`, and
+/// `some.invalid` is empty.
 async fn check_member_assignment(fixture: &ZoneFixture) {
     // Foreign and private zones cannot join, a zone cannot become a catalog, and members cannot be forged.
     let assign = || json!({"member_of": "some.invalid"});
@@ -114,6 +132,8 @@ async fn check_member_assignment(fixture: &ZoneFixture) {
     patch_zone(fixture, "p-admin", "b.test", assign(), 200).await;
     wait_for_members(fixture, "all.invalid", &["a"]);
     wait_for_members(fixture, "some.invalid", &["b"]);
+
+    // With the scope `project`, `some.invalid` also lists the unassigned `a.test`.
     patch_zone(
         fixture,
         "p-admin",
@@ -123,6 +143,9 @@ async fn check_member_assignment(fixture: &ZoneFixture) {
     )
     .await;
     wait_for_members(fixture, "some.invalid", &["a", "b"]);
+
+    // `b.test` stays assigned to the deleted catalog, and `a.test` becomes private. No catalog lists them
+    // then, so they can no longer be transferred.
     fixture
         .call("p-admin", "DELETE /v1/zones/some.invalid", Value::Null, 204)
         .await;
@@ -173,7 +196,8 @@ async fn check_catalog_from_powerdns_api(fixture: &ZoneFixture) {
     wait_for_members(fixture, "pdns.invalid", &["c"]);
 }
 
-/// An unreadable zone must stay in the catalog, because secondaries would otherwise delete it.
+/// An unreadable zone must stay in the catalog, because secondaries would otherwise delete it. Expects that
+/// `pdns.invalid` lists `c.test`. Adding `d.test` makes the server rewrite that catalog.
 async fn check_unreadable_zone_stays_listed(fixture: &ZoneFixture) {
     let repair = corrupt_head(fixture, "c.test.").await;
     let member = json!({"name": "d.test", "options": {"member_of": "pdns.invalid"}});
@@ -192,6 +216,8 @@ async fn the_cluster_catalog_includes_approved_zones() {
         .create_zone("root", json!({"name": "a.test", "project": "p"}))
         .await;
     fixture.create_zone("q-admin", json!({"name": "q.test"})).await;
+
+    // Restart the server with a catalog of the whole cluster. A plain socket receives the NOTIFY messages.
     fixture.server.stop().await;
     let secondary = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     secondary.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -208,11 +234,14 @@ async fn the_cluster_catalog_includes_approved_zones() {
     wait_for_members(&fixture, "catalog.invalid", &["a"]);
 
     // Wait for the NOTIFY for `a.test`. Every NOTIFY must come from the configured source address.
+    let a_test_on_the_wire = b"\x01a\x04test\0";
     let mut message = [0; 512];
-    while !message[wire::HEADER_BYTES..].starts_with(b"\x01a\x04test\0") {
+    while !message[wire::HEADER_BYTES..].starts_with(a_test_on_the_wire) {
         let (_, sender) = secondary.recv_from(&mut message).unwrap();
         assert_eq!(sender.ip().to_string(), "127.0.0.7");
     }
+
+    // The catalog follows an approval and a deletion.
     fixture
         .call("root", "PATCH /v1/zones/q.test", json!({"approved": true}), 200)
         .await;
@@ -233,7 +262,7 @@ async fn the_cluster_catalog_includes_approved_zones() {
 }
 
 /// Copies the zone `original` to each of `names` by writing directly to Chainfire, 50 zones per transaction.
-/// A zone is stored as a head with its settings, and runs with its records.
+/// A zone is stored under a random ID, as a head with its settings and as runs, which are batches of records.
 async fn copy_zone(fixture: &ZoneFixture, original: &str, names: &[String]) {
     let store = &fixture.env.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;
@@ -246,14 +275,15 @@ async fn copy_zone(fixture: &ZoneFixture, original: &str, names: &[String]) {
     let original_id = key.rsplit('/').next().unwrap();
     let runs = store.list(primary::runs_prefix(original_id)).await.unwrap().kvs;
     for batch in names.chunks(50) {
+        // The server writes the registry key with each new zone, to detect concurrent claims of a name.
         let mut puts = vec![Op::put(primary::REGISTRY_KEY, "")];
         for name in batch {
             let id = primary::new_id().unwrap();
             head.name = name.parse().unwrap();
-            puts.extend(
-                runs.iter()
-                    .map(|kv| Op::put(kv.key_text().replacen(original_id, &id, 1), kv.value.clone())),
-            );
+            for run in &runs {
+                let copy_key = run.key_text().replacen(original_id, &id, 1);
+                puts.push(Op::put(copy_key, run.value.clone()));
+            }
             puts.push(Op::put(
                 primary::head_key(&id),
                 serde_json::to_vec(&head).unwrap(),
@@ -283,7 +313,9 @@ async fn knot_replicates_a_project_with_many_zones() {
         return;
     };
     let client = fixture.env.pki.browser();
-    let address = secondaries::free_address();
+    let knot_address = secondaries::free_address();
+    // Sends a POST to `/v1/zones` plus `path`. Unlike `fixture.call`, it reuses one HTTP client, so that TLS
+    // handshakes do not count towards the measured CPU time.
     let post = async |path: &str, body: Value| {
         let request = client.post(format!("https://{}/v1/zones{path}", fixture.server.api));
         let response = request
@@ -295,31 +327,38 @@ async fn knot_replicates_a_project_with_many_zones() {
         assert_eq!(response.status().as_u16(), 201, "{:?}", response.text().await);
     };
     let key = fixture.create_key("root", json!({"name": "knot"})).await;
-    post("", json!({"name": "catalog.invalid", "project": "p", "options": {"producer": "project", "transfer_keys": ["knot"]}})).await;
+    let catalog_options = json!({"producer": "project", "transfer_keys": ["knot"]});
+    post(
+        "",
+        json!({"name": "catalog.invalid", "project": "p", "options": catalog_options}),
+    )
+    .await;
+    // The first size is for a normal run, and the second for `./test --full`.
     let count = test_env::size(100, 10_000);
     let changes = test_env::size(5, 100_u32);
     let zones: Vec<String> = (0..count).map(|n| format!("z{n}.test")).collect();
     post("", json!({"name": zones[0], "project": "p"})).await;
 
     // Grow the project to a tenth of the zones, then to all, and print the cost of a change at each size.
-    for (first, size) in [(1, count / 10), (count / 10, count)] {
-        copy_zone(&fixture, &zones[0], &zones[first..size - 1]).await;
-        post("", json!({"name": zones[size - 1], "project": "p"})).await;
-        let (node, _) = catalog_zone::member(
-            &"catalog.invalid".parse().unwrap(),
-            &zones[size - 1].parse().unwrap(),
-        )
-        .unwrap();
-        dig_until(fixture.server.dns, &[&node.to_string(), "PTR"], |reply| {
+    for (previous_size, size) in [(1, count / 10), (count / 10, count)] {
+        // Copying is faster than the API, so only the last zone is created through the API.
+        let last_zone = &zones[size - 1];
+        copy_zone(&fixture, &zones[0], &zones[previous_size..size - 1]).await;
+        post("", json!({"name": last_zone, "project": "p"})).await;
+
+        // Wait until the catalog has the PTR record that lists the last zone.
+        let (ptr_name, _) =
+            catalog_zone::member(&"catalog.invalid".parse().unwrap(), &last_zone.parse().unwrap()).unwrap();
+        dig_until(fixture.server.dns, &[&ptr_name.to_string(), "PTR"], |reply| {
             reply.answer.len() == 1
         })
         .await;
+
         let before = cpu_time();
-        let zone = &zones[size - 1];
         for n in 0..changes {
             post(
-                &format!("/{zone}/records"),
-                json!({"name": format!("h{n}.{zone}"), "type": "A", "data": "192.0.2.1"}),
+                &format!("/{last_zone}/records"),
+                json!({"name": format!("h{n}.{last_zone}"), "type": "A", "data": "192.0.2.1"}),
             )
             .await;
         }
@@ -338,20 +377,20 @@ async fn knot_replicates_a_project_with_many_zones() {
         catalog: Some("catalog.invalid."),
     };
     let dir = tempfile::tempdir().unwrap();
-    let knot = PeerServer::start(ServerKind::Knot, address, dir.path(), &primary);
+    let knot = PeerServer::start(ServerKind::Knot, knot_address, dir.path(), &primary);
     knot.wait_for_serial("z0.test", "1");
     fixture
         .call(
             "root",
             "PATCH /v1/zones/catalog.invalid",
-            json!({"notify": [address]}),
+            json!({"notify": [knot_address]}),
             200,
         )
         .await;
-    wait_for_zones("on Knot", address, &zones);
+    wait_for_zones("on Knot", knot_address, &zones);
     fixture
         .set_records("root", "z0.test", &["new.z0.test A 192.0.2.2"], 200)
         .await;
-    dig_until(address, &["new.z0.test"], |reply| reply.answer.len() == 1).await;
+    dig_until(knot_address, &["new.z0.test"], |reply| reply.answer.len() == 1).await;
     fixture.server.stop().await;
 }

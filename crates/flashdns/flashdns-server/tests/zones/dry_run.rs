@@ -1,4 +1,7 @@
 //! Dry runs, and conditional changes that apply only if a record set has the expected data.
+//!
+//! A dry run takes a list of API requests. It returns the response that each would get after the earlier ones
+//! in the list, and changes nothing.
 
 use serde_json::{Value, json};
 
@@ -17,12 +20,15 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
     };
     let zone = json!({"name": "p.example", "project": "p"});
     let changes = "POST /v1/zones/p.example/changes";
+    // Each step is a request, its body and the expected status.
     let steps = [
         ("POST /v1/zones", zone.clone(), 201),
+        // A change applies only if the expected data is the current data. Otherwise it gets 412.
         (changes, change("A", "192.0.2.1", Some(&[])), 200),
         (changes, change("A", "192.0.2.2", Some(&[])), 412),
         (changes, change("A", "192.0.2.2", Some(&["192.0.2.9"])), 412),
         (changes, change("A", "192.0.2.2", Some(&["192.0.2.1"])), 200),
+        // The address is malformed.
         (changes, change("A", "192.0.2", None), 400),
         // The CNAME conflicts with the A record until the zone is created again.
         (changes, change("CNAME", "example.net.", None), 412),
@@ -31,6 +37,7 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         ("POST /v1/zones", zone, 201),
         (changes, change("CNAME", "example.net.", None), 200),
     ];
+    // Sends `steps` as one dry run, and checks the status of each simulated response.
     let assert_dry_run = async |user: &str, steps: &[(&str, Value, u16)]| {
         let requests = steps.iter().map(|(request, body, _)| {
             let (method, path) = request.split_once(' ').unwrap();
@@ -53,7 +60,8 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         assert_dry_run("p-admin", &steps[index..]).await;
         fixture.call("p-admin", request, body.clone(), *status).await;
     }
-    // A dry run checks permissions, and refuses operations that it cannot simulate.
+    // A dry run checks permissions: the administrator of another project cannot see the zone. It also refuses
+    // operations that it cannot simulate, such as signing a zone.
     assert_dry_run("q-admin", &[("DELETE /v1/zones/p.example", Value::Null, 404)]).await;
     assert_dry_run("root", &[("POST /v1/zones/p.example/dnssec", Value::Null, 501)]).await;
 }

@@ -1,4 +1,11 @@
 //! A primary zone's records, serial, transfers and size.
+//!
+//! The users `p-admin` and `p-operator` have roles in the project `p`, `q-admin` in another project, and
+//! `root` administers the cluster. The last argument of `call` and `set_records` is the expected HTTP status.
+//! `send_query` returns the data of the answer records, which is empty if there are none.
+//!
+//! Zones are stored in Chainfire, the cluster's key-value store. A zone consists of a head with its settings,
+//! and of runs, which are batches of its records.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -11,6 +18,9 @@ use crate::{
 };
 
 const ZONE: &str = "example.org";
+const HEADS_PREFIX: &str = "/flashdns/v1/primaries/";
+/// A run is stored in parts, whose keys continue with `ZONE_ID/RUN_ID/PART`.
+const RUNS_PREFIX: &str = "/flashdns/v1/runs/";
 
 /// Returns the records of an AXFR, without its TSIG records. A refused transfer has none.
 fn transferred_records(fixture: &ZoneFixture, zone: &str, dig_args: &[&str]) -> Vec<String> {
@@ -25,12 +35,14 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         return;
     };
     let new_zone = json!({"name": ZONE, "nameservers": ["ns1.example.org", "ns2.example.net"]});
+    // Only the project's administrator can create a zone.
     fixture
         .call("p-operator", "POST /v1/zones", new_zone.clone(), 403)
         .await;
     let zone = fixture.create_zone("p-admin", new_zone.clone()).await;
     assert_eq!(zone["project"], json!("p"));
     assert_eq!(zone["serial"], json!(1));
+    // The client library must be able to parse the response.
     let client_zone: flashdns_client::types::Zone = serde_json::from_value(zone).unwrap();
     assert_eq!(client_zone.name, "example.org.");
 
@@ -42,6 +54,7 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         "ns.lab.example.org A 192.0.2.53",
         "web.example.org ALIAS web.p.hearth.internal.",
     ];
+    // Each check continues with the zone and the serial that the previous check left.
     check_records_are_served(&fixture, &initial_records).await;
     check_failed_and_empty_changes(&fixture, &initial_records).await;
     check_serial_never_decreases(&fixture).await;
@@ -79,6 +92,7 @@ async fn check_records_are_served(fixture: &ZoneFixture, initial_records: &[&str
 
 /// A change is atomic, and a change without effect does not increment the serial.
 async fn check_failed_and_empty_changes(fixture: &ZoneFixture, initial_records: &[&str]) {
+    // A CNAME at the apex is invalid, so the valid record for `ok` must not be stored either.
     fixture
         .set_records(
             "p-operator",
@@ -87,17 +101,18 @@ async fn check_failed_and_empty_changes(fixture: &ZoneFixture, initial_records: 
             400,
         )
         .await;
-    assert_eq!(
-        fixture
-            .set_records("p-operator", ZONE, initial_records, 200)
-            .await,
-        json!({})
-    );
+    // The zone has these records already, so the response has no ID of a change.
+    let unchanged = fixture
+        .set_records("p-operator", ZONE, initial_records, 200)
+        .await;
+    assert_eq!(unchanged, json!({}));
     assert_eq!(fixture.send_query("ok.example.org A"), "");
+    // The serial was 1 at creation, and only the initial records have raised it.
     assert_eq!(fixture.serial(ZONE), 2);
 }
 
-/// A newer serial is adopted. An older serial and an undo only increment it.
+/// An SOA record with a higher serial sets the zone's serial. An SOA record with a lower serial, or undoing a
+/// change, increments the current serial instead. Leaves the serial at 2026122503.
 async fn check_serial_never_decreases(fixture: &ZoneFixture) {
     fixture
         .set_records(
@@ -122,6 +137,7 @@ async fn check_serial_never_decreases(fixture: &ZoneFixture) {
     );
     fixture.call("p-operator", &undo, Value::Null, 200).await;
     assert_eq!(fixture.send_query("example.org SOA"), "a. b. 2026122503 1 2 3 4");
+    // Setting a lower serial explicitly is an error.
     fixture
         .call(
             "p-admin",
@@ -135,12 +151,12 @@ async fn check_serial_never_decreases(fixture: &ZoneFixture) {
 /// Paging returns every record, in order.
 async fn check_paging(fixture: &ZoneFixture, initial_records: &[&str]) {
     let mut names = Vec::new();
-    let mut token = String::new();
+    let mut page_parameter = String::new();
     loop {
         let page = fixture
             .call(
                 "p-operator",
-                &format!("GET /v1/zones/{ZONE}/records?limit=4{token}"),
+                &format!("GET /v1/zones/{ZONE}/records?limit=4{page_parameter}"),
                 Value::Null,
                 200,
             )
@@ -155,7 +171,7 @@ async fn check_paging(fixture: &ZoneFixture, initial_records: &[&str]) {
         let Some(next) = page["next_page"].as_str() else {
             break;
         };
-        token = format!("&page_token={next}");
+        page_parameter = format!("&page_token={next}");
     }
     let soa_and_ns_records = 3;
     assert_eq!(
@@ -175,20 +191,12 @@ async fn check_deletion_and_recreation(fixture: &ZoneFixture, new_zone: Value) {
         .call("p-admin", "DELETE /v1/zones/example.org", Value::Null, 204)
         .await;
     assert_eq!(fixture.send_query("example.org SOA"), "");
-    assert!(
-        fixture
-            .env
-            .store
-            .list("/flashdns/v1/runs/")
-            .await
-            .unwrap()
-            .kvs
-            .is_empty()
-    );
-    assert_eq!(
-        fixture.create_zone("p-admin", new_zone).await["serial"],
-        2_026_122_504
-    );
+    let stored_runs = fixture.env.store.list(RUNS_PREFIX).await.unwrap().kvs;
+    assert!(stored_runs.is_empty());
+
+    // The deleted zone's last serial was 2026122503.
+    let recreated = fixture.create_zone("p-admin", new_zone).await;
+    assert_eq!(recreated["serial"], 2_026_122_504);
     assert_eq!(fixture.send_query("example.org MX"), "");
 }
 
@@ -224,6 +232,7 @@ async fn a_name_follows_a_floating_ip() {
 
     // The record must follow the floating IP, not a VM of the same name.
     fixture.publish_vm("web", Some("10.77.0.5")).await;
+    // Publish the floating IP `web` of the project `p`, as the VM service does. It gets the name `web.ip`.
     let store = &fixture.env.store;
     let key = format!("{}p/web.ip", plasmavmc_dns::names::PREFIX);
     let value = plasmavmc_dns::addresses::published_value("192.0.2.7".parse().unwrap());
@@ -235,7 +244,7 @@ async fn a_name_follows_a_floating_ip() {
     assert_eq!(fixture.send_query("example.org A"), "192.0.2.7");
     assert_eq!(fixture.send_query("web.ip.p.hearth.internal A"), "192.0.2.7");
     // A zone in which a name follows a floating IP is stored in format version 2.
-    let heads = store.list("/flashdns/v1/primaries/").await.unwrap().kvs;
+    let heads = store.list(HEADS_PREFIX).await.unwrap().kvs;
     assert!(heads[0].value.starts_with(br#"{"version":2,"#));
 
     // Both names lose the address when the floating IP is withdrawn.
@@ -266,10 +275,10 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
     assert_eq!(fixture.serial(ZONE), 2);
 
     // The VM stops, and starts again with another address.
-    for (address, expected) in [(None, 0), (Some("10.77.0.6"), 1)] {
+    for (address, answer_count) in [(None, 0), (Some("10.77.0.6"), 1)] {
         fixture.publish_vm("web", address).await;
         dig_until(fixture.server.dns, &[ZONE, "+norecurse"], |response| {
-            response.answer.len() == expected
+            response.answer.len() == answer_count
         })
         .await;
         // After an export and import of the zone, the record still follows the VM.
@@ -284,24 +293,19 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
             )
             .await
             .body;
-        assert_eq!(
-            fixture
-                .server
-                .import(&fixture.env.pki, ZONE, fixture.token("root"), file)
-                .await
-                .status,
-            200
-        );
+        let imported = fixture
+            .server
+            .import(&fixture.env.pki, ZONE, fixture.token("root"), file)
+            .await;
+        assert_eq!(imported.status, 200);
     }
     assert_eq!(fixture.send_query("example.org A"), "10.77.0.6");
+    // The stop and the start each raised the serial. The imports changed nothing.
     assert_eq!(fixture.serial(ZONE), 4);
 
-    // Deleting the addresses by a dynamic update ends the following.
+    // Once a dynamic update deletes the addresses, the record is gone and no longer follows the VM.
     let key = fixture.create_key("p-operator", json!({"name": "k"})).await;
-    assert_eq!(
-        fixture.update(&key, "zone example.org\nupdate delete example.org A"),
-        ""
-    );
+    fixture.assert_update_accepted(&key, "zone example.org\nupdate delete example.org A");
     fixture
         .call(
             "p-operator",
@@ -324,6 +328,8 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
     let key = fixture.create_key("p-admin", json!({"name": "knot"})).await;
     let address = secondaries::free_address();
     let foreign_key = fixture.create_key("q-admin", json!({"name": "foreign"})).await;
+
+    // `ZONE` lists Knot's key for transfers, and `closed.example` lists none.
     fixture
         .create_zone(
             "p-admin",
@@ -333,6 +339,7 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
     fixture
         .create_zone("p-admin", json!({"name": "closed.example"}))
         .await;
+    // A zone cannot list the key of another project's user.
     fixture
         .call(
             "p-admin",
@@ -355,7 +362,8 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
     let knot = PeerServer::start(ServerKind::Knot, address, fixture.env.data.path(), &primary);
     check_knot_follows_incrementally(&fixture, &knot, &key).await;
 
-    // A server that starts later has the same serial and can send the same changes.
+    // A server that starts later can send the same changes. At serial 3, `www` had 192.0.2.3. The IXFR from
+    // there must replace that address with 192.0.2.4, and must not include the earlier 192.0.2.2.
     let second = fixture.start_second_server().await;
     let ixfr_args = [ZONE, "IXFR=3", "-y", &key, "+short"];
     let changes = dig_until(second.dns, &ixfr_args, |response| {
@@ -367,6 +375,8 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
         "{}",
         changes.text
     );
+
+    // An allowed network needs no key. The zone has two records: its SOA and its NS.
     fixture
         .call(
             "p-admin",
@@ -401,24 +411,25 @@ fn check_unlisted_transfers_are_refused(fixture: &ZoneFixture, key: &str, foreig
     ] {
         assert_eq!(
             transferred_records(fixture, zone, dig_args),
-            [""; 0],
+            Vec::<String>::new(),
             "{zone} {dig_args:?}"
         );
     }
 }
 
+/// Changes `www` three times. Each change gives the zone the serial N, and `www` the address 192.0.2.N.
 async fn check_knot_follows_incrementally(fixture: &ZoneFixture, knot: &PeerServer, key: &str) {
     knot.wait_for_serial(ZONE, "1");
-    for number in 2..5 {
+    for serial in 2..5 {
         fixture
             .set_records(
                 "p-operator",
                 ZONE,
-                &[&format!("www.example.org A 192.0.2.{number}")],
+                &[&format!("www.example.org A 192.0.2.{serial}")],
                 200,
             )
             .await;
-        knot.wait_for_serial(ZONE, &number.to_string());
+        knot.wait_for_serial(ZONE, &serial.to_string());
     }
     assert_eq!(
         records(knot.address, ZONE, &[]),
@@ -463,28 +474,31 @@ async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
     };
     let count = test_env::size(500, 10_000);
     fixture.create_zone("p-admin", json!({"name": ZONE})).await;
+
+    // Write all records twice, with different text.
     for (fill_char, serial) in [('a', 2), ('b', 3)] {
         set_large_txt_records(&fixture, count, fill_char).await;
         assert_eq!(fixture.serial(ZONE), serial);
     }
-    // Records are stored in batches called runs, under `runs/ZONE_ID/RUN_ID/PART`.
-    let parts = fixture.env.store.list("/flashdns/v1/runs/").await.unwrap().kvs;
+    let parts = fixture.env.store.list(RUNS_PREFIX).await.unwrap().kvs;
     let bytes: usize = parts.iter().map(|part| part.value.len()).sum();
     assert!(
         (2_000_000..2_700_000).contains(&bytes),
         "only the second version should be stored: {bytes}"
     );
 
-    // Simulate a writer that was killed before its commit. The data that it left behind must never be served.
+    // Simulate a writer that was killed before its commit: it leaves a run that no head lists. That run must
+    // never be served.
     let part_key = parts[0].key_text();
-    let zone_prefix = part_key.rsplitn(3, '/').last().unwrap();
+    let (run_prefix, _part) = part_key.rsplit_once('/').unwrap();
+    let (zone_prefix, _run_id) = run_prefix.rsplit_once('/').unwrap();
     let orphan = format!("{zone_prefix}/ffffffffffff/000000");
     fixture.env.store.put(orphan, b"junk").await.unwrap();
     fixture
         .set_records("p-operator", ZONE, &["www.example.org A 192.0.2.1"], 200)
         .await;
 
-    // Restart from the saved state alone.
+    // Restart without Chainfire, so that the server has only the state on its own disk.
     fixture.server.stop().await;
     fixture.env.chainfire.kill_all();
     fixture.server = fixture
@@ -516,10 +530,10 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     };
     let fixture = ZoneFixture::with_env(env).await;
     fixture.create_zone("p-admin", json!({"name": ZONE})).await;
-    let lines = (0..1_000_000_u32).map(|n| format!("h{n} A {}\n", Ipv4Addr::from(0x0a00_0000 + n)));
-    let file: String = std::iter::once("$TTL 60\n@ SOA a. b. 7 1 2 3 4\n@ NS a.\n".to_owned())
-        .chain(lines)
-        .collect();
+
+    // Import a million hosts with serial 7. Host `hN` has the address 10.0.0.0 plus N.
+    let mut file = "$TTL 60\n@ SOA a. b. 7 1 2 3 4\n@ NS a.\n".to_owned();
+    file.extend((0..1_000_000_u32).map(|n| format!("h{n} A {}\n", Ipv4Addr::from(0x0a00_0000 + n))));
     let Response { status, body: text } = fixture
         .server
         .import(&fixture.env.pki, ZONE, fixture.token("p-operator"), file)
@@ -531,6 +545,8 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
         |response| response.text.contains("10.15.66.63"),
     )
     .await;
+
+    // Ten thousand new names are one change, so the serial rises by one. The apex counts as a name too.
     set_large_txt_records(&fixture, 10_000, 'a').await;
     let zone = fixture
         .call("p-operator", "GET /v1/zones/example.org", Value::Null, 200)
@@ -548,7 +564,8 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     fixture.server.stop().await;
 }
 
-/// A change of thousands of names in a built-in zone needs nested transactions.
+/// Built-in zones, such as a project's subdomain of the cluster's domain, store each name under its own key.
+/// A change of thousands of names therefore needs nested Chainfire transactions.
 async fn check_large_change_in_builtin_zone(fixture: &ZoneFixture) {
     let records: Vec<String> = (0..3000)
         .map(|n| format!("h{n}.p.hearth.internal A 192.0.2.1"))

@@ -8,6 +8,9 @@
 //!
 //! Three Unbound resolvers validate the zone: one queries only FlashDNS, one only Knot, and one queries both
 //! and caches the responses.
+//!
+//! The user `root` administers the cluster, and `p-admin` and `p-operator` have roles in the project `p`,
+//! which gets the zone. The last argument of `call` and `set_records` is the expected HTTP status.
 
 use std::{
     net::SocketAddr,
@@ -37,9 +40,23 @@ use crate::{
 };
 
 const ZONE: &str = "moving.example";
-const ZONE_FILE: &str = "$TTL 300\n@ SOA ns hostmaster 2026122501 3600 1 604800 300\n@ NS ns\nns A 127.0.0.1\nwww 60 A 192.0.2.1\n\
-    www TXT hello\nalias CNAME www\n*.wild A 192.0.2.2\n*.via CNAME x.wild\na.b.deep A 192.0.2.3\nplain NS ns.plain\n\
-    ns.plain A 127.0.0.1\nsafe NS ns\nsafe DS 1 13 2 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\n";
+/// Has wildcards, empty non-terminals (`b.deep`), an unsigned delegation (`plain`) and a signed one (`safe`).
+const ZONE_FILE: &str = "$TTL 300\n\
+    @ SOA ns hostmaster 2026122501 3600 1 604800 300\n\
+    @ NS ns\n\
+    ns A 127.0.0.1\n\
+    www 60 A 192.0.2.1\n\
+    www TXT hello\n\
+    alias CNAME www\n\
+    *.wild A 192.0.2.2\n\
+    *.via CNAME x.wild\n\
+    a.b.deep A 192.0.2.3\n\
+    plain NS ns.plain\n\
+    ns.plain A 127.0.0.1\n\
+    safe NS ns\n\
+    safe DS 1 13 2 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\n";
+
+const RESOLVER_COUNT: usize = 3;
 
 /// Probe queries as (name, type, expected response code, expected number of answers). A `#` in the name is
 /// replaced by the round number, so that the name is not cached yet.
@@ -58,7 +75,7 @@ const QUERIES: [(&str, Rtype, u8, u16); 12] = [
     ("safe", Rtype::DS, NOERROR, 1),
 ];
 
-/// Sends each of [`QUERIES`] to the resolver with this `index`, and checks the responses.
+/// Sends each of [`QUERIES`] to `resolver`, and checks the responses. `index` names the resolver in messages.
 fn probe(resolver: &Unbound, index: usize, round: &str, has_opt_out: bool) {
     for (label, rtype, rcode, answers) in QUERIES {
         let name = format!("{}.{ZONE}", label.replace('#', round));
@@ -66,6 +83,8 @@ fn probe(resolver: &Unbound, index: usize, round: &str, has_opt_out: bool) {
         let context = || format!("resolver {index}, {label} {rtype:?}:\n{}", resolver.log());
         assert_eq!(actual.rcode, rcode, "{}", context());
         assert_eq!(actual.answers, answers, "{}", context());
+        // These responses contain a proof of absence: that a wildcard applies because the exact name is
+        // missing (the names with `#`), that the name does not exist, or that `plain` has no DS record.
         let proves_absence = label.contains('#') || rcode == NXDOMAIN || label == "plain";
         let may_be_insecure = has_opt_out && proves_absence;
         assert!(actual.is_validated || may_be_insecure, "{}", context());
@@ -84,15 +103,15 @@ impl Prober {
     fn start(resolvers: Vec<Unbound>, has_opt_out: bool) -> Self {
         let rounds = Arc::new(AtomicUsize::new(0));
         let should_stop = Arc::new(AtomicBool::new(false));
-        let count = rounds.clone();
-        let stop = should_stop.clone();
+        let thread_rounds = rounds.clone();
+        let thread_should_stop = should_stop.clone();
         let thread = std::thread::spawn(move || {
-            while !stop.load(Relaxed) {
-                let round = count.load(Relaxed).to_string();
+            while !thread_should_stop.load(Relaxed) {
+                let round = thread_rounds.load(Relaxed).to_string();
                 for (index, resolver) in resolvers.iter().enumerate() {
                     probe(resolver, index, &round, has_opt_out);
                 }
-                count.fetch_add(1, Relaxed);
+                thread_rounds.fetch_add(1, Relaxed);
                 std::thread::sleep(Duration::from_millis(200));
             }
         });
@@ -114,7 +133,10 @@ impl Prober {
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        println!("{phase}: {} queries so far", target_rounds * 3 * QUERIES.len());
+        println!(
+            "{phase}: {} queries so far",
+            target_rounds * RESOLVER_COUNT * QUERIES.len()
+        );
     }
 }
 
@@ -141,15 +163,16 @@ fn run_command(dir: &Path, command: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Returns the zone's keys in the form that the CLI sends, and the DS record of the KSK.
+/// Reads BIND's key files in `dir`. Returns the keys in the form that the API takes, and the KSK's DS record.
 fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
     let mut keys = Vec::new();
     let mut ds = String::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "key") {
-            let [dnskey, private_key] = ["key", "private"]
-                .map(|extension| std::fs::read_to_string(path.with_extension(extension)).ok());
+            let dnskey = std::fs::read_to_string(&path).ok();
+            let private_key = std::fs::read_to_string(path.with_extension("private")).ok();
+            // The flags 257 mark a key-signing key.
             let is_ksk = dnskey.as_ref().unwrap().contains("DNSKEY 257");
             if is_ksk {
                 ds = run_command(
@@ -170,7 +193,7 @@ async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
     for command in commands {
         run_command(dir, command);
     }
-    let zone = match commands {
+    let zone_options = match commands {
         [] => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
         _ => format!("file \"{ZONE}.signed\";"),
     };
@@ -178,12 +201,13 @@ async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
     let config = format!(
         "controls {{ }};\noptions {{ directory {dir:?}; listen-on port {} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; \
          pid-file none; session-keyfile none; recursion no; dnssec-validation no; notify no; \
-         allow-transfer {{ 127.0.0.1; }}; }};\nzone \"{ZONE}\" {{ type primary; {zone} }};\n",
+         allow-transfer {{ 127.0.0.1; }}; }};\nzone \"{ZONE}\" {{ type primary; {zone_options} }};\n",
         address.port()
     );
     let bind = PeerServer::start_with_config(ServerKind::Bind, address, dir, config);
 
-    // BIND signs in canonical order, so the last name is signed last.
+    // Wait until BIND has signed the whole zone. It signs in canonical order, in which `www` is the last
+    // name. The answer then has a signature besides the TXT record.
     dig_until(address, &["www.moving.example", "TXT", "+dnssec"], |response| {
         response.answer.len() > 1
     })
@@ -191,6 +215,7 @@ async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
     bind
 }
 
+/// Starts Knot as a secondary of both `primaries`: the old one, BIND, and the new one, FlashDNS.
 fn start_knot(dir: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> PeerServer {
     let [old, new] = primaries.map(|primary| primary.port());
     let port = address.port();
@@ -226,7 +251,8 @@ fn check_transfer(fixture: &ZoneFixture, knot: &PeerServer) {
     run_command(dir, &format!("dnssec-verify -z -o {ZONE} transferred"));
 }
 
-/// Migrates a zone that `commands` sign, and then switches it to each denial-of-existence mode in `denials`.
+/// Migrates a zone that `commands` sign (see [`start_bind`]), and then switches it to each
+/// denial-of-existence mode in `denials`.
 async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     if !["unbound", "dnssec-keygen"].into_iter().all(installed) {
         return skip("unbound or dnssec-keygen is not installed (apt install unbound bind9-utils)");
@@ -256,6 +282,8 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
         .await;
     dig_until(flashdns, &[ZONE, "SOA"], |response| response.answer.len() == 1).await;
     knot.wait_for_serial(ZONE, "2026122501");
+
+    // Start probing. Two resolvers cache for only a second, so that they keep asking their server.
     let mut resolvers = Vec::new();
     for (servers, max_ttl_s) in [
         (&[flashdns][..], 1),
@@ -264,11 +292,13 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     ] {
         resolvers.push(Unbound::start(data, ZONE, &ds, servers, max_ttl_s).await);
     }
+    // The option `-A` of `dnssec-signzone` selects NSEC3 opt-out.
     let has_opt_out = commands.iter().any(|command| command.contains(" -A "));
     let prober = Prober::start(resolvers, has_opt_out);
     prober.wait_for_rounds("secondary").await;
 
-    // A promotion needs the private keys and a cluster administrator.
+    // A promotion turns the secondary zone into a primary zone. It fails without the private keys, and for
+    // anyone but a cluster administrator.
     let promote = "POST /v1/zones/moving.example/promote";
     let options = json!({"allow_transfer": ["127.0.0.1"], "notify": [knot.address.to_string()]});
     fixture.call("root", promote, json!({"project": "p"}), 412).await;
@@ -299,6 +329,7 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     fixture.server.stop().await;
 }
 
+/// FlashDNS reports the same DS record as BIND's key has, and uses NSEC3 exactly if BIND did.
 async fn check_ds_and_denial_mode(fixture: &ZoneFixture, ds: &str, commands: &[&str]) {
     let status = fixture
         .call("p-admin", "GET /v1/zones/moving.example/dnssec", Value::Null, 200)
@@ -307,6 +338,7 @@ async fn check_ds_and_denial_mode(fixture: &ZoneFixture, ds: &str, commands: &[&
         status["ds"][0].as_str().unwrap().eq_ignore_ascii_case(ds),
         "{status} {ds}"
     );
+    // The option `-3` of `dnssec-signzone` selects NSEC3.
     let uses_nsec3 = commands.iter().any(|command| command.contains(" -3 "));
     assert_eq!(status["denial"]["mode"] == "nsec3", uses_nsec3);
 }
@@ -342,6 +374,7 @@ async fn switch_denial_modes(fixture: &ZoneFixture, knot: &PeerServer, prober: &
 /// Keys can also be imported into an existing primary zone, without promoting a secondary. The import is
 /// idempotent.
 async fn check_key_import(fixture: &ZoneFixture, knot: &PeerServer, keys: &[Value], ds: &str) {
+    // Remove the zone's keys, import them again twice, and validate with the original DS record.
     fixture
         .call(
             "p-admin",
@@ -378,6 +411,8 @@ async fn check_key_import(fixture: &ZoneFixture, knot: &PeerServer, keys: &[Valu
         "{}",
         resolver.log()
     );
+
+    // An imported key can be rolled over like a generated key.
     fixture
         .call(
             "p-admin",
@@ -399,21 +434,21 @@ async fn migrates_zones_with_other_algorithms_and_nsec3() {
     if test_env::requires_full("moving zones of three more algorithms") {
         return;
     }
-    let signing_commands = |keys: [&str; 2], flags: &str| {
-        let [ksk, zsk] = keys.map(|key| format!("dnssec-keygen -q -a {key} {ZONE}"));
-        [ksk, zsk, format!("dnssec-signzone -S{flags} {ZONE}")]
+    let signing_commands = |algorithm: &str, signzone_flags: &str| {
+        [
+            format!("dnssec-keygen -q -a {algorithm} -f KSK {ZONE}"),
+            format!("dnssec-keygen -q -a {algorithm} {ZONE}"),
+            format!("dnssec-signzone -S{signzone_flags} {ZONE}"),
+        ]
     };
-    // `-3 SALT` selects NSEC3, `-H` its iterations, and `-A` opt-out.
+    // `-3 SALT` selects NSEC3, where the salt `-` means none. `-H` sets its iterations, and `-A` opt-out.
     for (commands, denials) in [
         (
-            signing_commands(["RSASHA256 -f KSK", "RSASHA256"], " -3 aabb -H 5"),
+            signing_commands("RSASHA256", " -3 aabb -H 5"),
             &[json!({"mode": "nsec"})][..],
         ),
-        (signing_commands(["ED25519 -f KSK", "ED25519"], " -3 - -A"), &[]),
-        (
-            signing_commands(["ECDSAP384SHA384 -f KSK", "ECDSAP384SHA384"], ""),
-            &[],
-        ),
+        (signing_commands("ED25519", " -3 - -A"), &[]),
+        (signing_commands("ECDSAP384SHA384", ""), &[]),
     ] {
         migrate_zone(&commands.each_ref().map(String::as_str), denials).await;
     }

@@ -29,12 +29,14 @@ use serde_json::{Value, json};
 
 use crate::common::{Response, RunningServer, TestCluster, nsupdate};
 
-/// A server with a seal key, the projects `p` and `q`, and the users `root`, `p-admin`, `p-operator` and `q-admin`.
+/// A server with the projects `p` and `q`. Its users are `root`, who administers the cluster, and `p-admin`,
+/// `p-operator` and `q-admin`, who each have a role in one project.
 struct ZoneFixture {
     env: TestCluster,
     server: RunningServer,
     config: Config,
     iam: TestWorld,
+    /// Pairs of a user's name and that user's bearer token.
     tokens: Vec<(&'static str, String)>,
 }
 
@@ -94,6 +96,8 @@ impl ZoneFixture {
             iam.bind(user, role, node);
             (name, iam.dns_keys_token(user).unwrap())
         });
+
+        // The server needs a seal key to encrypt secrets, such as those of TSIG keys.
         let mut config = env.config(env.data.path().to_owned());
         let seal = env.pki.dir.path().join("seal.key");
         std::fs::write(&seal, [7; 32]).unwrap();
@@ -119,13 +123,15 @@ impl ZoneFixture {
         self.env.serve_config(&config, Some(self.iam.authorizer())).await
     }
 
+    /// Returns the token of `user`, wrapped in `Some` as [`RunningServer::call`] takes it. Panics if the user
+    /// is unknown.
     fn token(&self, user: &str) -> Option<&str> {
         let (_, token) = self.tokens.iter().find(|(name, _)| *name == user).unwrap();
         Some(token)
     }
 
     /// Sends `request`, such as `GET /v1/zones`, as `user` and asserts the status. `Value::Null` sends no
-    /// body.
+    /// body. Returns the response's JSON body, or `Value::Null` if there is none.
     async fn call(&self, user: &str, request: &str, body: Value, status: u16) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
         let body = if body.is_null() { None } else { Some(body) };
@@ -147,7 +153,8 @@ impl ZoneFixture {
     /// Replaces record sets, each given as `NAME TYPE DATA`.
     async fn set_records(&self, user: &str, zone: &str, records: &[&str], status: u16) -> Value {
         let change = |record: &&str| {
-            let [name, rtype, data] = record.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+            let fields: Vec<&str> = record.splitn(3, ' ').collect();
+            let [name, rtype, data] = fields[..] else {
                 panic!("{record}")
             };
             json!({"action": "set", "name": name, "type": rtype, "data": [data]})
@@ -171,6 +178,12 @@ impl ZoneFixture {
         nsupdate(self.server.dns, Some(key), Transport::Tcp, lines)
     }
 
+    /// Runs `nsupdate` over TCP with `key`, and asserts that the server accepts the update.
+    #[track_caller]
+    fn assert_update_accepted(&self, key: &str, lines: &str) {
+        assert_eq!(self.update(key, lines), "");
+    }
+
     /// Sends a non-recursive query, such as `www.example.org A`, and returns the data of the answer records,
     /// separated by commas.
     fn send_query(&self, query: &str) -> String {
@@ -179,25 +192,26 @@ impl ZoneFixture {
     }
 
     fn serial(&self, zone: &str) -> u32 {
-        self.send_query(&format!("{zone} SOA"))
-            .split(' ')
-            .nth(2)
-            .unwrap()
-            .parse()
-            .unwrap()
+        let soa = self.send_query(&format!("{zone} SOA"));
+        let serial = soa.split(' ').nth(2).unwrap();
+        serial.parse().unwrap()
     }
 
     /// Publishes the DNS name of a running VM in project `p`. Without an address, removes the name as if the
     /// VM had stopped.
     async fn publish_vm(&self, name: &str, address: Option<&str>) {
         let key = format!("{}p/{name}", plasmavmc_dns::names::PREFIX);
-        let vm = json!({
-            "project": "p", "name": name, "vm": "0190d0c0-0000-7000-8000-000000000001", "addresses": [address], "ttl_s": 30,
-        });
-        if address.is_some() {
-            self.env.store.put(key, vm.to_string()).await.unwrap();
-        } else {
+        let Some(address) = address else {
             self.env.store.delete(key).await.unwrap();
-        }
+            return;
+        };
+        let vm = json!({
+            "project": "p",
+            "name": name,
+            "vm": "0190d0c0-0000-7000-8000-000000000001",
+            "addresses": [address],
+            "ttl_s": 30,
+        });
+        self.env.store.put(key, vm.to_string()).await.unwrap();
     }
 }

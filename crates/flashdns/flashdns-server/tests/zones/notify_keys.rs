@@ -10,7 +10,8 @@ use super::ZoneFixture;
 use crate::common::wire;
 
 const ZONE: &str = "a.example";
-/// The zone's name with its first length byte and the root label, then the type and class.
+/// The size of the question: the zone's name, two bytes for its first length byte and the root label, and
+/// four for the type and class.
 const QUESTION_BYTES: usize = ZONE.len() + 2 + 4;
 /// Offset of the SOA record's RDLENGTH in a NOTIFY: after the header, the question, and the record's name,
 /// type, class and TTL.
@@ -24,11 +25,13 @@ async fn is_next_notify_signed(fixture: &ZoneFixture, secondary: &UdpSocket, rec
     let notify = async {
         loop {
             secondary.recv(&mut buffer).await.unwrap();
-            // The SOA record ends with five numbers, the serial first. Only a signature follows it.
+            // Skip the NOTIFY messages of earlier serials. The SOA record ends with five 32-bit numbers, of
+            // which the serial is the first. Its data is short, so the low byte of RDLENGTH is enough.
             let rdlength = usize::from(buffer[SOA_RDLENGTH_OFFSET + 1]);
             let soa_end = SOA_RDLENGTH_OFFSET + size_of::<u16>() + rdlength;
             let serial_offset = soa_end - 5 * size_of::<u32>();
             if buffer[serial_offset..].starts_with(&serial) {
+                // The only additional record that a NOTIFY can have is the TSIG record.
                 return wire::additional_count(&buffer) > 0;
             }
         }
@@ -52,6 +55,7 @@ async fn another_owners_key_of_the_same_name_signs_no_notify() {
         .await;
     assert!(is_next_notify_signed(&fixture, &secondary, "www.a.example A 192.0.2.1").await);
 
+    // Another user creates a key with the name of the deleted key.
     fixture
         .call("root", "DELETE /v1/keys/signer", Value::Null, 204)
         .await;

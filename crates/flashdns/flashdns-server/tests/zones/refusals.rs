@@ -1,4 +1,9 @@
 //! Requests that fail exactly one check. Each is paired with a similar request that succeeds.
+//!
+//! The fixture has the projects `p` and `q`, each with a subdomain of the cluster's domain `hearth.internal`.
+//! The user `root` administers the cluster. A number at the end of a request or table row is the expected
+//! HTTP status. A TSIG key can be limited to a project, or to certain zones, names or record types. It also
+//! serves as the credential for the PowerDNS-compatible API.
 
 use std::time::Duration;
 
@@ -48,6 +53,7 @@ fn can_transfer(fixture: &ZoneFixture, key: &str, zone: &str) -> bool {
         .contains("SOA")
 }
 
+/// Creates the secondary zone `name`, starts a primary for it, and waits for the first transfer.
 async fn add_secondary(fixture: &ZoneFixture, name: &str) {
     let primary = serve_zones(PRIMARY_SERIAL, PRIMARY_REFRESH_S, &[(name, "www A 192.0.2.1")]);
     fixture
@@ -63,6 +69,7 @@ async fn add_secondary(fixture: &ZoneFixture, name: &str) {
 /// primary zone of project `p`.
 async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
     add_secondary(fixture, "copy.deep.example").await;
+    // A primary zone cannot be at, below or above the secondary zone.
     for (name, status) in [
         ("copy.deep.example", 409),
         ("below.copy.deep.example", 403),
@@ -73,6 +80,8 @@ async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
             .call("p-admin", "POST /v1/zones", json!({"name": name}), status)
             .await;
     }
+
+    // A secondary zone cannot take the name of an existing zone, or lie within the cluster's domain.
     let primary = serve_zones(
         PRIMARY_SERIAL,
         PRIMARY_REFRESH_S,
@@ -89,7 +98,8 @@ async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
     }
 }
 
-/// Checks which options a promotion accepts. Requires `copy.deep.example` to be a secondary zone with serial
+/// Checks the options for promoting a secondary zone to a primary zone: the serial must increase, and the
+/// zone cannot become a catalog (`producer`). Requires `copy.deep.example` to be a secondary zone with serial
 /// `PRIMARY_SERIAL`.
 async fn check_promotion_options(fixture: &ZoneFixture) {
     for (options, status) in [
@@ -111,9 +121,10 @@ async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) 
     let cases = [
         (json!(["127.0.0.2"]), REFUSED),
         (json!(["127.0.0.1"]), ACCEPTED),
+        // A leading `!` excludes an address.
         (json!(["127.0.0.0/8", "!127.0.0.1"]), REFUSED),
     ];
-    for (index, (sources, response)) in cases.into_iter().enumerate() {
+    for (index, (sources, expected_output)) in cases.into_iter().enumerate() {
         fixture
             .call("p-admin", &request, json!({"allow_update": sources}), 200)
             .await;
@@ -129,10 +140,11 @@ async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) 
                     transport,
                     &format!("zone {zone}\n{line}"),
                 );
-                assert_eq!(output, response, "{key:.20} {sources}: {line}");
+                assert_eq!(output, expected_output, "{key:.20} {sources}: {line}");
             }
         }
     }
+    // An entry that is not a network is rejected.
     fixture
         .call("p-admin", &request, json!({"allow_update": ["the office"]}), 400)
         .await;
@@ -158,6 +170,8 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
         "mail.a.example TXT post",
     ];
     fixture.set_records("root", "a.example", &records, 200).await;
+
+    // Each limited key covers `www.a.example TXT`, and is named after the kind of its limit.
     let unlimited_key = fixture.create_key("root", json!({"name": "unlimited"})).await;
     let project_key = fixture
         .create_key("root", json!({"name": "project", "project": "p"}))
@@ -178,20 +192,13 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
 
     // One key's secret does not authenticate another key.
     let other_secret = secret_of(&project_key);
-    assert_eq!(
-        powerdns_get(
-            &fixture,
-            &format!("hmac-sha256:unlimited:{other_secret}"),
-            "zones"
-        )
-        .await
-        .status,
-        401
-    );
+    let forged_key = format!("hmac-sha256:unlimited:{other_secret}");
+    assert_eq!(powerdns_get(&fixture, &forged_key, "zones").await.status, 401);
     fixture.server.stop().await;
 }
 
-/// A limited key sees only the zones within its limits.
+/// A limited key sees only `a.example`. It sees neither the other project's `b.example` nor the secondary
+/// zone `copy.example`.
 async fn check_visible_zones(
     fixture: &ZoneFixture,
     unlimited_key: &str,
@@ -239,11 +246,19 @@ async fn check_visible_zones(
     );
 }
 
+/// `names_key` reads and changes only the name `www`, and `types_key` only TXT records.
 async fn check_record_limits(fixture: &ZoneFixture, zones_key: &str, names_key: &str, types_key: &str) {
-    for (key, visible, hidden) in [(names_key, "192.0.2.1", "post"), (types_key, "post", "192.0.2.1")] {
+    let www_address = "192.0.2.1";
+    let mail_text = "post";
+    for (key, visible, hidden) in [
+        (names_key, www_address, mail_text),
+        (types_key, mail_text, www_address),
+    ] {
         let zone = powerdns_get(fixture, key, "zones/a.example.").await.body;
         assert!(zone.contains(visible) && !zone.contains(hidden), "{zone}");
     }
+
+    // An A record of `mail` is outside both limits, but within the zone.
     let patch = json!({"rrsets": [{"name": "mail.a.example.", "type": "A", "ttl": 60, "changetype": "REPLACE",
         "records": [{"content": "192.0.2.2"}]}]});
     for (key, expected) in [(names_key, 403), (types_key, 403), (zones_key, 204)] {
@@ -286,7 +301,8 @@ async fn check_requests_for_unlimited_keys(fixture: &ZoneFixture, unlimited_key:
 }
 
 /// These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
-/// `expected` is the status for the project's key, which passes that check.
+/// `expected` is the status for the project's key, which passes that check. A 404 or 422 then only means that
+/// the request itself cannot succeed, for example because the zone is unsigned or is not a secondary.
 async fn check_zone_management(
     fixture: &ZoneFixture,
     project_key: &str,
@@ -334,12 +350,12 @@ async fn check_zone_management(
             "{request}"
         );
     }
-    assert_eq!(
-        fixture
-            .call("root", "GET /v1/zones/new.example", Value::Null, 200)
-            .await["project"],
-        "p"
-    );
+
+    // The zone that the project's key created belongs to that project.
+    let new_zone = fixture
+        .call("root", "GET /v1/zones/new.example", Value::Null, 200)
+        .await;
+    assert_eq!(new_zone["project"], "p");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -348,6 +364,9 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         return;
     };
     add_viewer_of_p(&mut fixture);
+
+    // The first four keys have an owner who may do anything, so only their limits restrict them. The last two
+    // have no limits, so only their owners' roles restrict them.
     let project_key = fixture
         .create_key("root", json!({"name": "project", "project": "p"}))
         .await;
@@ -363,31 +382,33 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     let tenant_key = fixture.create_key("p-admin", json!({"name": "tenant"})).await;
     let viewer_key = fixture.create_key("viewer", json!({"name": "viewer"})).await;
 
-    // The cluster's zone spans all projects, and a prerequisite reveals whether a name exists.
+    // An update to the cluster's domain can name any project's records, but these keys reach only those of
+    // `p`. This also holds for prerequisites, because they reveal whether a name exists.
     let update = |key: &str, line: &str| fixture.update(key, &format!("zone hearth.internal\n{line}"));
     for key in [&project_key, &zones_key, &names_key, &tenant_key] {
-        for (name, response) in [("x.q", REFUSED), ("top", REFUSED), ("x.p", ACCEPTED)] {
+        for (name, expected_output) in [("x.q", REFUSED), ("top", REFUSED), ("x.p", ACCEPTED)] {
             for line in [
                 format!("prereq nxrrset {name}.hearth.internal A"),
                 format!("update add {name}.hearth.internal 60 TXT a"),
             ] {
-                assert_eq!(update(key, &line), response, "{key:.20}: {line}");
+                assert_eq!(update(key, &line), expected_output, "{key:.20}: {line}");
             }
         }
     }
 
     // An update needs permission even if it would change nothing.
-    for (key, line, response) in [
+    for (key, line, expected_output) in [
         (&viewer_key, "update add x.p.hearth.internal 60 TXT a", REFUSED),
         (&viewer_key, "update delete x.p.hearth.internal A", REFUSED),
         (&viewer_key, "prereq yxdomain x.p.hearth.internal", ACCEPTED),
         (&types_key, "update delete x.p.hearth.internal A", REFUSED),
         (&types_key, "update delete x.p.hearth.internal TXT", ACCEPTED),
     ] {
-        assert_eq!(update(key, line), response, "{line}");
+        assert_eq!(update(key, line), expected_output, "{line}");
     }
 
-    // A zone's `update_keys` list grants access only to keys that were created with `listed_only`.
+    // A `listed_only` key can update only the zones that name it in `update_keys`. Naming an ordinary key
+    // there, such as `zones`, does not extend that key's limits.
     let listed_key = fixture
         .create_key("root", json!({"name": "listed", "listed_only": true}))
         .await;
@@ -398,14 +419,14 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     fixture
         .create_zone("p-admin", json!({"name": "a.example", "options": options}))
         .await;
-    for (key, response) in [
+    for (key, expected_output) in [
         (&unlisted_key, REFUSED),
         (&zones_key, REFUSED),
         (&listed_key, ACCEPTED),
     ] {
         assert_eq!(
             fixture.update(key, "zone a.example\nupdate add www.a.example 60 TXT a"),
-            response
+            expected_output
         );
     }
 
@@ -436,7 +457,8 @@ fn add_viewer_of_p(fixture: &mut ZoneFixture) {
         .push(("viewer", fixture.iam.dns_keys_token(viewer).unwrap()));
 }
 
-/// A key can be created again only with the same owner, secret and settings.
+/// A key can be created again only with the same owner, secret and settings. Expects that `root` owns the
+/// keys `listed`, which is `listed_only`, and `types`, which is not.
 async fn check_key_recreation(fixture: &ZoneFixture, listed_key: &str, unlisted_key: &str, types_key: &str) {
     let request_with_secret = |secret: &str| json!({"name": "listed", "listed_only": true, "secret": secret});
     let identical = request_with_secret(secret_of(listed_key));
@@ -457,6 +479,8 @@ async fn check_key_recreation(fixture: &ZoneFixture, listed_key: &str, unlisted_
     }
 }
 
+/// A key whose options contradict each other is rejected. A `listed_only` key gets its rights only from the
+/// zones that list it, and a transfer cannot be limited to names or types.
 async fn check_contradictory_limits(fixture: &ZoneFixture) {
     for contradictory in [
         json!({"name": "k", "listed_only": true, "transfer": true}),
@@ -499,6 +523,8 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
         .call("p-admin", "PATCH /v1/zones/a.example", unrelated, 200)
         .await;
     assert!(!can_transfer(&fixture, &recreated_key, "a.example"));
+
+    // The checks below build on each other's zones, so their order matters.
     check_transfers_of_a_secondary_zone(&mut fixture).await;
     check_notify_keys(&fixture, &recreated_key, &sibling_key).await;
     check_overlap_with_secondaries(&fixture).await;
@@ -506,7 +532,8 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
     fixture.server.stop().await;
 }
 
-/// A secondary zone needs a transfer key without limits, whose owner still has a role at the root.
+/// Creates the secondary zone `copy.example`. Transferring it needs a transfer key without limits, whose
+/// owner still has a role in the whole cluster.
 async fn check_transfers_of_a_secondary_zone(fixture: &mut ZoneFixture) {
     add_secondary(fixture, "copy.example").await;
     let owner = fixture.iam.user("owner").unwrap();
@@ -519,16 +546,14 @@ async fn check_transfers_of_a_secondary_zone(fixture: &mut ZoneFixture) {
     let unlimited_key = fixture
         .create_key("owner", json!({"name": "all", "transfer": true}))
         .await;
-    for (index, mut key) in [
+    let insufficient_requests = [
         json!({}),
         json!({"transfer": true, "project": "p"}),
         json!({"transfer": true, "zones": ["a.example"]}),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        key["name"] = json!(format!("limited-{index}"));
-        let key = fixture.create_key("root", key).await;
+    ];
+    for (index, mut request) in insufficient_requests.into_iter().enumerate() {
+        request["name"] = json!(format!("limited-{index}"));
+        let key = fixture.create_key("root", request).await;
         assert!(!can_transfer(fixture, &key, "copy.example"), "{index}");
     }
     assert!(can_transfer(fixture, &unlimited_key, "copy.example"));
@@ -536,8 +561,9 @@ async fn check_transfers_of_a_secondary_zone(fixture: &mut ZoneFixture) {
     assert!(!can_transfer(fixture, &unlimited_key, "copy.example"));
 }
 
-/// A NOTIFY from an address other than the primary's needs the zone's own key.
-async fn check_notify_keys(fixture: &ZoneFixture, recreated_key: &str, sibling_key: &str) {
+/// A NOTIFY from an address other than the primary's needs the zone's own key. The check makes `sibling_key`
+/// the key of the secondary zone `copy.example`. `other_key` is a valid key that the zone does not use.
+async fn check_notify_keys(fixture: &ZoneFixture, other_key: &str, sibling_key: &str) {
     fixture
         .call(
             "root",
@@ -546,7 +572,7 @@ async fn check_notify_keys(fixture: &ZoneFixture, recreated_key: &str, sibling_k
             200,
         )
         .await;
-    for (key, status) in [(recreated_key, "REFUSED"), (sibling_key, "NOERROR")] {
+    for (key, status) in [(other_key, "REFUSED"), (sibling_key, "NOERROR")] {
         let notify = [
             "-b",
             "127.0.0.2",
@@ -570,6 +596,9 @@ async fn internal_routes_accept_only_the_expected_service_certificate() {
     let config = AuthorizerConfig::new(iam_client::testing::ISSUER, &domain);
     let authorizer = Authorizer::from_snapshot(config, Snapshot::empty(), Duration::ZERO);
     let server = env.serve_with(env.data.path().to_owned(), Some(authorizer)).await;
+
+    // A caller is the identity in a client certificate. Only the monitor service may read `health`, and only
+    // the IAM service, Aegis, may call `projects`.
     for (caller, method, route, status) in [
         ("service/monitor", "GET", "health", 200),
         ("service/metrics", "GET", "health", 403),
@@ -585,6 +614,7 @@ async fn internal_routes_accept_only_the_expected_service_certificate() {
             method.parse().unwrap(),
             format!("https://{}/internal/{route}", server.api),
         );
+        // The body is a valid request for `projects`: it asks for the resources of deleted projects.
         let response = request
             .json(&json!({"revision": 0, "call": "stranded"}))
             .send()

@@ -1,5 +1,8 @@
 //! Tests a signed zone with Knot and BIND secondaries during continuous updates and an algorithm rollover,
 //! and TCP queries during transfers.
+//!
+//! The validating resolvers are Unbound processes. `test_env::size(a, b)` is `a` in a normal run and `b` in a
+//! full run.
 
 use std::{
     io::Write,
@@ -35,7 +38,8 @@ const CACHE_EXPIRY: Duration = Duration::from_millis(2100);
 fn validate_until_settled(fixture: &ZoneFixture, secondaries: &[PeerServer], resolvers: &[Unbound]) -> usize {
     let serial = fixture.serial(ZONE).to_string();
     let mut rounds = 0;
-    let mut round = || {
+    // One round validates fixed queries of each kind, and then a name that no earlier round has cached.
+    let mut run_round = || {
         for unbound in resolvers {
             validate(unbound);
 
@@ -47,19 +51,20 @@ fn validate_until_settled(fixture: &ZoneFixture, secondaries: &[PeerServer], res
         rounds += 1;
         std::thread::sleep(Duration::from_millis(test_env::size(200, 50)));
     };
+    // Keep validating while another thread waits for the secondaries.
     std::thread::scope(|scope| {
-        let wait = scope.spawn(|| {
+        let catch_up = scope.spawn(|| {
             for secondary in secondaries {
                 secondary.wait_for_serial(ZONE, &serial);
             }
         });
-        while !wait.is_finished() {
-            round();
+        while !catch_up.is_finished() {
+            run_round();
         }
     });
     let end = Instant::now() + CACHE_EXPIRY;
     while Instant::now() < end {
-        round();
+        run_round();
     }
     rounds
 }
@@ -121,7 +126,8 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
         .await;
     let secondaries = start_secondaries(&fixture).await;
 
-    // Add names in the background until `stop` is dropped.
+    // Add names in the background. Nothing is ever sent on the channel: each timeout starts the next update,
+    // and dropping `stop` ends the loop.
     let updater = Updater::new(&fixture, ZONE).await;
     let server = fixture.server.dns;
     let (stop, stop_receiver) = mpsc::channel::<()>();
@@ -137,14 +143,15 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
         }
         codes
     });
+    // Sets the server's clock to `days` from the real time, and waits until the rollover is in `stage`.
     let advance_to_stage = async |days: i64, stage: Value| {
         fixture.server.clock.set_offset(days * DAY_S);
         fixture.wait_for_rollover_stage(stage).await;
     };
 
-    // Go through the stages of the rollover, and validate in each.
-    let mut validators = start_resolvers(&fixture, &old_ds, &secondaries).await;
-    let mut rounds = validate_until_settled(&fixture, &secondaries, &validators);
+    // Go through the stages of the rollover, and validate in each. First, validate with the old algorithm.
+    let mut resolvers = start_resolvers(&fixture, &old_ds, &secondaries).await;
+    let mut rounds = validate_until_settled(&fixture, &secondaries, &resolvers);
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "ed25519"}), 200)
         .await;
@@ -152,21 +159,30 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     fixture
         .call_dnssec("POST", "/rolls", json!({"role": "zsk"}), 412)
         .await;
+
+    // Both algorithms sign. After eight days the old signatures have expired, and the new keys are published.
     for (days, stage) in [(-15, "new_signatures"), (-14, "new_signatures"), (-6, "new_keys")] {
         advance_to_stage(days, json!(stage)).await;
-        rounds += validate_until_settled(&fixture, &secondaries, &validators);
+        rounds += validate_until_settled(&fixture, &secondaries, &resolvers);
     }
+
+    // The parent publishes the new DS. For a while, resolvers may trust either DS.
     fixture.server.clock.set_offset(-5 * DAY_S);
     let new_ds = fixture.confirm_ds().await;
-    validators.extend(start_resolvers(&fixture, &new_ds, &secondaries).await);
-    rounds += validate_until_settled(&fixture, &secondaries, &validators);
+    let old_resolver_count = resolvers.len();
+    resolvers.extend(start_resolvers(&fixture, &new_ds, &secondaries).await);
+    rounds += validate_until_settled(&fixture, &secondaries, &resolvers);
 
-    // The old DS expires, so drop the three resolvers that trust it.
-    validators.drain(..3);
-    for (days, stage) in [(-2, json!("old_signatures")), (0, Value::Null)] {
+    // The old DS expires, so drop the resolvers that trust it. The server then removes the old keys, and
+    // later the old signatures, which ends the rollover.
+    resolvers.drain(..old_resolver_count);
+    let no_rollover = Value::Null;
+    for (days, stage) in [(-2, json!("old_signatures")), (0, no_rollover)] {
         advance_to_stage(days, stage).await;
-        rounds += validate_until_settled(&fixture, &secondaries, &validators);
+        rounds += validate_until_settled(&fixture, &secondaries, &resolvers);
     }
+
+    // Every update succeeded, and the secondaries received incremental transfers (the outcome `changes`).
     drop(stop);
     let codes = updates.join().unwrap();
     assert!(codes.iter().all(|code| *code == NOERROR), "{codes:?}");
@@ -189,12 +205,11 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
 /// Only signatures with algorithm 15, Ed25519, remain, and the secondaries hold the same records.
 fn check_zone_after_rollover(fixture: &ZoneFixture, secondaries: &[PeerServer]) {
     let primary_records = records(fixture.server.dns, ZONE, &["+time=60"]);
-    assert!(
-        primary_records
-            .iter()
-            .filter(|line| line.contains(" in rrsig "))
-            .all(|line| line.split(' ').nth(5) == Some("15"))
-    );
+    for signature in primary_records.iter().filter(|line| line.contains(" in rrsig ")) {
+        // The fields are the name, TTL, class, `rrsig`, the covered type and the algorithm.
+        let algorithm = signature.split(' ').nth(5);
+        assert_eq!(algorithm, Some("15"));
+    }
     for secondary in secondaries {
         secondary.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
         let log = secondary.log();
@@ -202,6 +217,7 @@ fn check_zone_after_rollover(fixture: &ZoneFixture, secondaries: &[PeerServer]) 
             records(secondary.address, ZONE, &["+time=60"]) == primary_records,
             "{log}"
         );
+        // A secondary logs one of these messages when an IXFR does not fit its copy of the zone.
         assert!(
             !log.contains("not exact") && !log.contains("failed to apply"),
             "{log}"
@@ -220,7 +236,7 @@ fn send_apex_query(mut stream: &TcpStream, rtype: Rtype) {
     stream.write_all(&framed).unwrap();
 }
 
-/// Reads the next message and returns its number of answer records.
+/// Reads the next message and returns its number of answer records, or `None` once the stream has ended.
 fn read_answer_count(mut stream: &TcpStream) -> Option<usize> {
     let message = wire::read_framed(&mut stream).ok()?;
     Some(wire::answer_count(&message).into())
@@ -233,7 +249,8 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    fixture.create_signed_zone(HOSTS, 0).await;
+    let clock_offset_s = 0;
+    fixture.create_signed_zone(HOSTS, clock_offset_s).await;
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "rsasha256"}), 200)
         .await;
@@ -245,11 +262,18 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     }
     let readers = transfers.each_ref().map(|stream| {
         let stream = stream.try_clone().unwrap();
+        // The first message proves that the transfer has begun.
         assert!(read_answer_count(&stream).unwrap() > 1);
-        std::thread::spawn(move || std::iter::from_fn(|| read_answer_count(&stream)).sum::<usize>())
+        std::thread::spawn(move || {
+            let mut record_count = 0;
+            while let Some(answer_count) = read_answer_count(&stream) {
+                record_count += answer_count;
+            }
+            record_count
+        })
     });
 
-    // The queries must finish well before the transfers do.
+    // Send queries meanwhile, and cut the transfers off as soon as the last query is answered.
     let client = TcpStream::connect(fixture.server.dns).unwrap();
     let start = Instant::now();
     for _ in 0..50 {
@@ -260,7 +284,8 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     for stream in &transfers {
         stream.shutdown(Shutdown::Both).unwrap();
     }
-    // A complete transfer has six records per host: A and NSEC, each signed with both algorithms.
+    // A complete transfer has six records per host: A and NSEC, each signed with both algorithms. A reader
+    // with fewer than five per host proves that the queries finished well before its transfer.
     for reader in readers {
         assert!(
             reader.join().unwrap() < 5 * HOSTS,

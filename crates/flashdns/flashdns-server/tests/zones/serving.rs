@@ -1,4 +1,7 @@
 //! The order of address records, large datagrams, hidden records, and access to secondary zones.
+//!
+//! The user `root` administers the cluster, and `p-admin` the project `p`. The last argument of `call` is the
+//! expected HTTP status.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,18 +24,18 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         return;
     };
     fixture.create_zone("p-admin", json!({"name": "z.test"})).await;
+    // The secret is fixed, so that `check_large_update_over_udp` can sign with the key.
     let key = fixture
         .create_key("p-admin", json!({"name": "k", "secret": "A".repeat(32)}))
         .await;
+
+    // `w` gets three addresses, and `c` is a CNAME for `w`.
     let adds: String = (1..=3)
         .map(|n| format!("add w.z.test 60 A 192.0.2.{n}\n"))
         .collect();
-    assert_eq!(
-        fixture.update(
-            &key,
-            &format!("zone z.test\n{adds}add c.z.test 60 CNAME w.z.test")
-        ),
-        ""
+    fixture.assert_update_accepted(
+        &key,
+        &format!("zone z.test\n{adds}add c.z.test 60 CNAME w.z.test"),
     );
     check_addresses_rotate(&fixture);
     check_large_update_over_udp(&fixture);
@@ -45,26 +48,27 @@ fn check_addresses_rotate(fixture: &ZoneFixture) {
         let mut query = wire::query(0, name, Rtype::A);
         // Clear the RD flag.
         query[2] = 0;
-        // The response ends with three A records of 16 bytes. Take the last byte of each address.
-        let order = |_| {
+        let mut seen_orders = BTreeSet::new();
+        for _ in 0..200 {
+            // The response ends with three A records of 16 bytes. Take the last byte of each address.
             let response = exchange(fixture.server.dns, &query);
-            [33, 17, 1].map(|offset_from_end| response[response.len() - offset_from_end])
-        };
-        assert_eq!(
-            (0..200).map(order).collect::<BTreeSet<_>>(),
-            BTreeSet::from([[1, 2, 3], [2, 3, 1], [3, 1, 2]])
-        );
+            let order = [33, 17, 1].map(|offset_from_end| response[response.len() - offset_from_end]);
+            seen_orders.insert(order);
+        }
+        assert_eq!(seen_orders, BTreeSet::from([[1, 2, 3], [2, 3, 1], [3, 1, 2]]));
     }
 }
 
+/// Sends one datagram with an update that adds a TXT record of 100 strings, each of 120 times `x`.
 fn check_large_update_over_udp(fixture: &ZoneFixture) {
-    // An update that adds one TXT record of 100 strings. `x` is 120, so it also serves as each length byte.
     let mut update = vec![0, 1, wire::OPCODE_UPDATE << 3, 0];
     // After the ID and the opcode: one zone, no prerequisite, one update, and no additional record.
     update.extend([0, 1, 0, 0, 0, 1, 0, 0]);
     update.extend(wire::question("z.test", Rtype::SOA));
     // A pointer to the zone's name, type TXT, class IN and TTL 60.
     update.extend(b"\xc0\x0c\0\x10\0\x01\0\0\0\x3c");
+    // The data has 100 times a length byte and 120 bytes of text. The ASCII code of `x` is 120, so the length
+    // bytes are `x` as well.
     update.extend(12_100_u16.to_be_bytes());
     update.extend([b'x'; 12_100]);
     // The key's secret, 32 times `A` in base64, is 24 zero bytes.
@@ -88,9 +92,10 @@ async fn records_that_a_closer_zone_hides_are_reported() {
         .create_zone("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
         .await;
 
-    // The built-in zone `77.10.in-addr.arpa` hides a record below it. A delegation causes no warning.
-    // `lines` lists the lines of the file that the import warns about.
-    for (record, lines) in [
+    // The server has its own zone `77.10.in-addr.arpa` for the configured `reverse_networks`. That zone hides
+    // a record below it, so the import warns about the record's line, the fourth. A delegation causes no
+    // warning.
+    for (record, warned_lines) in [
         ("5.0.77 PTR b.test.", json!([4])),
         ("77 NS ns.test.", Value::Null),
     ] {
@@ -102,15 +107,17 @@ async fn records_that_a_closer_zone_hides_are_reported() {
         assert_eq!(status, 200, "{text}");
         assert_eq!(
             serde_json::from_str::<Value>(&text).unwrap()["warnings"][0]["lines"],
-            lines,
+            warned_lines,
             "{text}"
         );
+        // The zone's status has the same warning.
+        let expects_warning = !warned_lines.is_null();
         let zone = fixture
             .call("root", "GET /v1/zones/10.in-addr.arpa", Value::Null, 200)
             .await;
         assert_eq!(
             zone["warnings"].to_string().contains("reverse_networks"),
-            !lines.is_null(),
+            expects_warning,
             "{zone}"
         );
     }
@@ -164,9 +171,12 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
     check_read_access(&fixture).await;
     let key = fixture.create_key("root", json!({"name": "k"})).await;
 
+    // By default, nobody may transfer a secondary zone.
     let access = |zone| transfer_access(&fixture, zone, &key);
     assert_eq!(access("s.test"), NO_ACCESS);
     let options = json!({"allow_transfer": ["127.0.0.2"], "transfer_keys": ["k"]});
+    // A secondary zone cannot be made private, but it takes transfer options. They do not apply to the zone
+    // below it.
     fixture
         .call(
             "root",
@@ -185,6 +195,8 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
     };
     assert_eq!(access("s.test"), granted);
     assert_eq!(access("lab.s.test"), NO_ACCESS);
+
+    // Promote the secondary zone to a primary zone of the project `p`.
     fixture
         .call(
             "root",

@@ -1,5 +1,9 @@
 //! Tests of signed zones: transfers to secondaries (including ALIAS records), serving the NSEC or NSEC3
 //! chain, and key export.
+//!
+//! The user `root` administers the cluster, and `p-admin` the project `p`. The last argument of `call`,
+//! `call_dnssec` and `set_records` is the expected HTTP status. The tests let days pass by setting the offset
+//! of the server's clock from the real time.
 
 use std::{collections::BTreeSet, net::SocketAddr, process::Command};
 
@@ -23,13 +27,15 @@ use crate::{
 
 pub(super) const DAY_S: i64 = 86_400;
 pub(super) const ZONE: &str = "signed.example.";
+/// The clock offset that leaves the server at the real time.
+const REAL_TIME: i64 = 0;
 
 impl ZoneFixture {
-    /// Imports and signs [`ZONE`] with `hosts` host records, and confirms its DS. Leaves the server's clock
-    /// `ahead_s` seconds ahead of real time. Returns the DS record.
-    pub(super) async fn create_signed_zone(&self, hosts: usize, ahead_s: i64) -> String {
+    /// Imports and signs [`ZONE`] with `hosts` host records, named `h1` and so on, and confirms its DS.
+    /// Leaves the server's clock at the offset `clock_offset_s`. Returns the DS record.
+    pub(super) async fn create_signed_zone(&self, hosts: usize, clock_offset_s: i64) -> String {
         // Sign two days earlier, so that the KSK is ready for its DS.
-        self.server.clock.set_offset(ahead_s - 2 * DAY_S);
+        self.server.clock.set_offset(clock_offset_s - 2 * DAY_S);
         self.create_zone("p-admin", json!({"name": ZONE, "project": "p"}))
             .await;
         self.call(
@@ -40,8 +46,15 @@ impl ZoneFixture {
         )
         .await;
         let file = format!(
-            "$TTL 300\n@ SOA ns1 admin 100 7200 900 2419200 300\n@ NS ns1\nns1 A 127.0.0.1\nwww A 192.0.2.80\n@ ALIAS www\n\
-             *.wild A 192.0.2.81\ncut NS ns1\n$GENERATE 1-{hosts} h$ A 10.0.0.1\n"
+            "$TTL 300\n\
+             @ SOA ns1 admin 100 7200 900 2419200 300\n\
+             @ NS ns1\n\
+             ns1 A 127.0.0.1\n\
+             www A 192.0.2.80\n\
+             @ ALIAS www\n\
+             *.wild A 192.0.2.81\n\
+             cut NS ns1\n\
+             $GENERATE 1-{hosts} h$ A 10.0.0.1\n"
         );
         let Response { status, body: text } = self
             .server
@@ -49,10 +62,11 @@ impl ZoneFixture {
             .await;
         assert_eq!(status, 200, "{text}");
         self.call_dnssec("POST", "", Value::Null, 201).await;
-        self.server.clock.set_offset(ahead_s);
+        self.server.clock.set_offset(clock_offset_s);
         self.confirm_ds().await
     }
 
+    /// Sends a request to the zone's `dnssec` resource, or to `path` below it.
     pub(super) async fn call_dnssec(&self, method: &str, path: &str, body: Value, status: u16) -> Value {
         self.call(
             "p-admin",
@@ -92,10 +106,8 @@ impl ZoneFixture {
             Some(ready["tag"].clone())
         };
         let tag = self.wait_for_dnssec_status(ready_key_tag).await;
-        self.call_dnssec("PUT", "/ds", json!({"tag": tag}), 200).await["ds"][0]
-            .as_str()
-            .unwrap()
-            .to_owned()
+        let status = self.call_dnssec("PUT", "/ds", json!({"tag": tag}), 200).await;
+        status["ds"][0].as_str().unwrap().to_owned()
     }
 }
 
@@ -124,6 +136,7 @@ impl StrictSecondary {
             .iter()
             .find(|line| line.contains(" in soa "))
             .unwrap();
+        // The serial follows the name, TTL, class, type, primary server and mailbox.
         soa.split(' ').nth(6).unwrap().to_owned()
     }
 
@@ -140,12 +153,14 @@ impl StrictSecondary {
             ],
         )
         .text;
-        let lines = text
+        // Bring the records into the form that `records` returns: lower case, with single spaces.
+        let lines: Vec<String> = text
             .lines()
-            .filter(|line| !line.is_empty() && !line.starts_with(';') && !line.contains("TSIG"));
-        let lines = Vec::from_iter(
-            lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" ").to_lowercase()),
-        );
+            .filter(|line| !line.is_empty() && !line.starts_with(';') && !line.contains("TSIG"))
+            .map(|line| Vec::from_iter(line.split_whitespace()).join(" ").to_lowercase())
+            .collect();
+        // The response is a single SOA if nothing has changed. Otherwise an incremental one starts with two
+        // SOAs.
         assert!(
             lines.len() == 1 || lines[1].contains(" in soa "),
             "not incremental: {text:.2000}"
@@ -166,15 +181,11 @@ impl StrictSecondary {
         }
 
         // The output of `dig` ends with `bytes N)`.
-        text.rsplit("bytes ")
-            .next()
-            .unwrap()
-            .trim_end_matches([')', '\n'])
-            .parse()
-            .unwrap()
+        let (_, size) = text.rsplit_once("bytes ").unwrap();
+        size.trim_end_matches([')', '\n']).parse().unwrap()
     }
 
-    /// Applies IXFRs until this copy contains `record` and equals the server's AXFR.
+    /// Applies IXFRs until this copy equals the server's AXFR, and has a line that starts with `record`.
     fn sync_until(&mut self, server: SocketAddr, record: &str) {
         wait::until(&format!("the copy has {record}"), WAIT_TIMEOUT, || {
             self.apply_ixfr(server);
@@ -192,8 +203,10 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    let ds = fixture.create_signed_zone(test_env::size(500, 100_000), 0).await;
+    let hosts = test_env::size(500, 100_000);
+    let ds = fixture.create_signed_zone(hosts, REAL_TIME).await;
     let mut secondary = StrictSecondary::new(&fixture, ZONE).await;
+    // The transfer has the apex's ALIAS as an A record with the address of `www`.
     assert!(secondary.records.contains("signed.example. 300 in a 192.0.2.80"));
     fixture
         .set_records("p-admin", ZONE, &["new.signed.example A 192.0.2.1"], 200)
@@ -213,6 +226,7 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     assert!(bytes < 2000);
     second.stop().await;
 
+    // When `www` changes, the IXFR changes the apex's address too.
     fixture
         .set_records("p-admin", ZONE, &["www.signed.example A 192.0.2.2"], 200)
         .await;
@@ -226,11 +240,13 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
         response.answer.iter().any(|soa| !soa.contains(&serial))
     })
     .await;
-    secondary.sync_until(fixture.server.dns, ZONE);
+    let any_apex_record = ZONE;
+    secondary.sync_until(fixture.server.dns, any_apex_record);
     let renewed = secondary.records.difference(&yesterday).count();
     assert!((10..yesterday.len() / 10).contains(&renewed));
 
-    // A secondary that loses its primary at the end of this day must have valid signatures for 28 more days.
+    // The zone's SOA lets a secondary serve it for 28 days without its primary. The server is one day ahead,
+    // so the signatures must be valid for the rest of that day and 28 more: until 30 days from now.
     let file = fixture
         .server
         .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
@@ -261,12 +277,16 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
     fixture
         .call("root", "POST /v1/zones/hearth.internal/dnssec", Value::Null, 201)
         .await;
-    for (zone, other) in [
+
+    // Test both directions between a project's zone and the built-in zone of the cluster's domain. In each
+    // round, the apex of `zone` is an ALIAS for the name `lb` in `target_zone`.
+    for (zone, target_zone) in [
         ("shop.example.", "hearth.internal."),
         ("hearth.internal.", "shop.example."),
     ] {
-        // The built-in zones forget their IXFR history when their transfer inputs (the signing time and
-        // the addresses of ALIAS targets) are first stored, so wait for that.
+        // The server stores the signing time and the addresses of ALIAS targets as "transfer inputs". When it
+        // first stores them, the built-in zone forgets its IXFR history. That must happen before the
+        // secondary takes its copy.
         if zone == "hearth.internal." {
             wait::until_async("the transfer inputs are stored", WAIT_TIMEOUT, async || {
                 fixture
@@ -285,10 +305,10 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         fixture
             .set_records(
                 "root",
-                other,
+                target_zone,
                 &[
-                    &format!("lb.{other} A 192.0.2.1"),
-                    &format!("lb.{other} AAAA 2001:db8::1"),
+                    &format!("lb.{target_zone} A 192.0.2.1"),
+                    &format!("lb.{target_zone} AAAA 2001:db8::1"),
                 ],
                 200,
             )
@@ -298,7 +318,7 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
                 "root",
                 zone,
                 &[
-                    &format!("{zone} ALIAS lb.{other}"),
+                    &format!("{zone} ALIAS lb.{target_zone}"),
                     &format!("{zone} A 192.0.2.9"),
                 ],
                 200,
@@ -315,10 +335,17 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         );
         secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::1"));
         assert!(!secondary.records.contains(&format!("{zone} 300 in a 192.0.2.1")));
+
+        // When the target's address changes, the secondary gets the new address.
         fixture
-            .set_records("root", other, &[&format!("lb.{other} AAAA 2001:db8::2")], 200)
+            .set_records(
+                "root",
+                target_zone,
+                &[&format!("lb.{target_zone} AAAA 2001:db8::2")],
+                200,
+            )
             .await;
-        // Setting the clock triggers the periodic pass.
+        // The server checks ALIAS targets periodically. Setting the clock triggers such a check at once.
         fixture.server.clock.set_offset(DAY_S);
         secondary.sync_until(fixture.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
     }
@@ -330,23 +357,25 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    fixture.create_signed_zone(1, 0).await;
+    fixture.create_signed_zone(1, REAL_TIME).await;
 
-    // Simulate a write by an earlier release, which increments the serial and leaves the metadata unchanged.
-    let stored = fixture
+    // Simulate a write by an earlier release. Such a release increments the serial in the zone's stored head,
+    // but does not record what is needed to reproduce that version's signatures.
+    let mut heads = fixture
         .env
         .store
         .list("/flashdns/v1/primaries/")
         .await
         .unwrap()
-        .kvs
-        .remove(0);
+        .kvs;
+    let stored = heads.remove(0);
     let mut head: Value = serde_json::from_slice(&stored.value).unwrap();
     let serial = head["serial"].as_u64().unwrap() + 1;
     head["serial"] = serial.into();
     fixture.env.store.put(stored.key, head.to_string()).await.unwrap();
 
-    // From that version the transfer is full (two SOAs); from the next one it is incremental (four).
+    // A transfer from that version is full, with two SOAs. A transfer from the next version is incremental,
+    // with four SOAs. Each round first adds a record, so that there is a change to transfer.
     for (from_serial, soa_count) in [(serial, 2), (serial + 1, 4)] {
         fixture
             .set_records(
@@ -370,18 +399,19 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    fixture.create_signed_zone(1, 0).await;
+    fixture.create_signed_zone(1, REAL_TIME).await;
     let set_algorithm = async |algorithm: &str, status| {
         fixture
             .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), status)
             .await
     };
-    // Requesting the current algorithm changes nothing, and neither does repeating a request.
+    // The zone starts with ECDSA. Requesting that algorithm changes nothing, and neither does repeating the
+    // request that starts a rollover.
     let before = set_algorithm("ecdsap256sha256", 200).await;
     let started = set_algorithm("ed25519", 200).await;
     assert_eq!(started, set_algorithm("ed25519", 200).await);
 
-    // A third algorithm is refused. The old one cancels the rollover.
+    // A third algorithm is refused. Requesting the old algorithm cancels the rollover.
     set_algorithm("rsasha256", 412).await;
     assert_eq!(set_algorithm("ecdsap256sha256", 200).await, before);
 
@@ -393,6 +423,7 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
     fixture.server.stop().await;
 }
 
+/// Returns whether Unbound and BIND's DNSSEC tools are installed. Reports a skip if they are not.
 pub(super) fn has_tools() -> bool {
     let are_installed = ["unbound", "dnssec-signzone"].into_iter().all(installed);
     if !are_installed {
@@ -437,7 +468,9 @@ async fn the_chain_is_served_only_on_request_and_validates() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    let ds = fixture.create_signed_zone(20, 0).await;
+    let ds = fixture.create_signed_zone(20, REAL_TIME).await;
+
+    // With the option `chain`, negative answers come from the zone's full NSEC or NSEC3 chain.
     let wildcard = ["x.wild.signed.example", "+norecurse", "+dnssec"];
     for mode in ["nsec3", "nsec"] {
         let status = fixture
@@ -449,7 +482,10 @@ async fn the_chain_is_served_only_on_request_and_validates() {
             !response.authority.is_empty()
         })
         .await;
-        validate(&Unbound::start(fixture.env.data.path(), ZONE, &ds, &[fixture.server.dns], 1).await);
+        let max_ttl_s = 1;
+        let servers = [fixture.server.dns];
+        let resolver = Unbound::start(fixture.env.data.path(), ZONE, &ds, &servers, max_ttl_s).await;
+        validate(&resolver);
     }
 
     // The chain reveals neighbouring names, but only while it is turned on.
@@ -465,6 +501,8 @@ async fn the_chain_is_served_only_on_request_and_validates() {
         .call_dnssec("PUT", "/denial", json!({"mode": "nsec"}), 200)
         .await;
     assert!(!reveals_names());
+
+    // The cluster's domain cannot serve its chain, because that would reveal every project's names.
     fixture
         .call(
             "root",
@@ -486,6 +524,7 @@ async fn bind_signs_with_exported_keys() {
     };
     for algorithm in ["rsasha256", "ecdsap384sha384", "ed25519"] {
         let dir = tempfile::tempdir().unwrap();
+        // Roll over from the default algorithm until the keys of both algorithms are published.
         fixture.create_signed_zone(1, -10 * DAY_S).await;
         fixture
             .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), 200)
@@ -494,20 +533,19 @@ async fn bind_signs_with_exported_keys() {
         fixture.wait_for_rollover_stage(json!("new_keys")).await;
 
         // Write the keys of both algorithms to files with BIND's names.
-        for key in fixture.call_dnssec("POST", "/export", Value::Null, 200).await["keys"]
-            .as_array()
-            .unwrap()
-        {
-            let [algorithm, tag] = ["algorithm", "tag"].map(|field| key[field].as_u64().unwrap());
+        let export = fixture.call_dnssec("POST", "/export", Value::Null, 200).await;
+        for key in export["keys"].as_array().unwrap() {
+            let [algorithm_number, tag] = ["algorithm", "tag"].map(|field| key[field].as_u64().unwrap());
             for (extension, field) in [("key", "dnskey"), ("private", "private_key")] {
                 let file = dir
                     .path()
-                    .join(format!("K{ZONE}+{algorithm:03}+{tag:05}.{extension}"));
+                    .join(format!("K{ZONE}+{algorithm_number:03}+{tag:05}.{extension}"));
                 std::fs::write(file, key[field].as_str().unwrap()).unwrap();
             }
         }
 
-        // BIND must sign a zone with these keys, and accept the zone that FlashDNS has signed.
+        // BIND must sign the unsigned zone `plain` with these keys, and accept the zone `ours`, which
+        // FlashDNS has signed. Both tools must report one active KSK for each of the two algorithms.
         let transferred_zone = fixture
             .server
             .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])

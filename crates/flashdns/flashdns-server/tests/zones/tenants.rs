@@ -1,4 +1,15 @@
 //! No zone shadows another tenant's names, or changes what other tenants' guests resolve.
+//!
+//! The tenants are the projects `p` and `q`, and their guests are VMs. A zone's options decide who gets
+//! answers:
+//!
+//! - `private`: only the guests of its project
+//! - `public`, the default: also clients that query the server non-recursively
+//! - `approved`, for a public zone: also the nodes, which use the server as their resolver
+//! - `shared`: everyone, including the guests of other projects
+//!
+//! The user `root` administers the cluster. A number at the end of a request or table row is the expected
+//! HTTP status.
 
 use flashdns_core::Rtype;
 use serde_json::{Value, json};
@@ -6,7 +17,7 @@ use serde_json::{Value, json};
 use super::ZoneFixture;
 use crate::guests::{RelayNode, guest};
 
-/// The last byte of the address that each kind of client gets for a name.
+/// The last byte of the address that each kind of client gets for a name, or `None` if it gets no address.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Answers {
     pub(super) p_guest: Option<u8>,
@@ -29,15 +40,20 @@ impl Answers {
 }
 
 pub(super) fn resolve_as_each_client(fixture: &ZoneFixture, name: &str) -> Answers {
+    // A guest's query reaches the server through its node, which relays it with the guest's project.
     let node = RelayNode::new(&fixture.server);
     let as_guest = |project| {
-        let reply = node.query(&guest(project, 0, [10, 77, 0, 9]), name, Rtype::A);
+        let no_private_network = 0;
+        let origin = guest(project, no_private_network, [10, 77, 0, 9]);
+        let reply = node.query(&origin, name, Rtype::A);
+        // All test addresses are in 192.0.2.0/24, so search the raw reply for that prefix.
         let address = reply.windows(4).find(|bytes| bytes.starts_with(&[192, 0, 2]));
         address.map(|address| address[3])
     };
     let with_dig = |flag| {
         let text = fixture.server.dig(&[name, flag, "+short"]).text;
-        text.trim().rsplit('.').next().unwrap().parse().ok()
+        let last_byte = text.trim().rsplit('.').next().unwrap();
+        last_byte.parse().ok()
     };
     Answers {
         p_guest: as_guest("p"),
@@ -53,6 +69,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         return;
     };
 
+    // The zone of `p` starts public and unapproved. Each check below continues with the zones of the last.
     fixture
         .create_zone("p-admin", json!({"name": "corp.example"}))
         .await;
@@ -75,7 +92,8 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     fixture.server.stop().await;
 }
 
-/// An unapproved zone must not capture ALIAS and CNAME records of other zones that point at its names.
+/// The ALIAS and CNAME records of other zones must not reveal an unapproved zone to further clients. Only the
+/// guests of `p` follow them into `corp.example`.
 async fn check_unapproved_zone_captures_no_aliases(fixture: &ZoneFixture) {
     let alias_records = [
         "alias.hearth.internal ALIAS www.corp.example.",
@@ -104,7 +122,8 @@ async fn check_unapproved_zone_captures_no_aliases(fixture: &ZoneFixture) {
     );
 }
 
-/// Only a cluster administrator can extend the zone to the nodes and to other projects.
+/// Only a cluster administrator can extend the zone to the nodes and to other projects. A shared zone still
+/// does not appear in another project's API.
 async fn check_approval_and_sharing(fixture: &ZoneFixture) {
     for (change, expected) in [
         (
@@ -147,6 +166,9 @@ async fn check_private_zones_take_precedence(fixture: &ZoneFixture) {
             direct: Some(1)
         }
     );
+
+    // `p` can add one private zone beside its public one. `NAME@PROJECT` selects a private zone, which the
+    // users of other projects cannot find.
     assert_eq!(
         fixture.create_zone("p-admin", private.clone()).await["id"],
         "corp.example.@p"
@@ -177,6 +199,8 @@ async fn check_private_zones_take_precedence(fixture: &ZoneFixture) {
             direct: Some(1)
         }
     );
+
+    // The private zone of `q` cannot become public, because the public name is taken.
     fixture
         .call(
             "q-admin",
@@ -211,6 +235,7 @@ async fn check_private_zones_outlive_the_public_one(fixture: &ZoneFixture) {
 async fn check_options_of_new_and_existing_zones(fixture: &ZoneFixture) {
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let local = socket.local_addr().unwrap();
+    // `local` and `mapped` are two forms of an address of the node itself, which only `root` may notify.
     let mapped = format!("[::ffff:127.0.0.1]:{}", local.port());
     fixture.create_key("p-admin", json!({"name": "own"})).await;
     fixture.create_key("q-admin", json!({"name": "foreign"})).await;
@@ -316,9 +341,11 @@ async fn check_which_zone_names_are_allowed(fixture: &ZoneFixture) {
     }
 }
 
-/// The closest enclosing zone answers, except for the DS record, which the parent serves.
+/// The closest enclosing zone answers, except for the DS record, which the parent serves. Expects the zones
+/// `free.a.example.org` and `10.in-addr.arpa` that `check_which_zone_names_are_allowed` created.
 async fn check_nested_zones(fixture: &ZoneFixture) {
-    let ds = format!("1 13 2 {}", "AB".repeat(16) + " " + &"AB".repeat(16));
+    let half_digest = "AB".repeat(16);
+    let ds = format!("1 13 2 {half_digest} {half_digest}");
     let delegation = [
         "free.a.example.org NS ns.hearth.internal.",
         &format!("free.a.example.org DS {ds}"),
@@ -332,6 +359,7 @@ async fn check_nested_zones(fixture: &ZoneFixture) {
             .starts_with("1 13 2 ABAB")
     );
     assert_eq!(fixture.serial("free.a.example.org"), 1);
+    // The built-in reverse zone still answers, although `10.in-addr.arpa` now encloses it.
     assert!(
         fixture
             .send_query("77.10.in-addr.arpa SOA")

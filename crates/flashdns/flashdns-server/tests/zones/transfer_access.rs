@@ -16,7 +16,10 @@ const ZONES: [&str; 8] = [
     "p.hearth.internal",
     "q.hearth.internal",
 ];
+const NO_ZONES: [&str; 0] = [];
+/// The server's configuration lets this address transfer zones without a key.
 const TRUSTED_ADDRESS: &str = "127.0.0.2";
+/// Only `listed.example` lets this address transfer it.
 const LISTED_ADDRESS: &str = "127.0.0.3";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +30,8 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
     })
     .await;
 
-    // The keys' owner may read every zone, so a refusal can only come from a key's own limits.
+    // The keys' owner may read every zone, so a refusal can only come from a key's own limits. The first two
+    // keys lack the `transfer` permission, but `listed.example` names the second one.
     let plain_key = fixture
         .create_key("root", json!({"name": "plain", "project": "p"}))
         .await;
@@ -74,13 +78,14 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
         .into_iter()
         .filter(|zone| !zone.starts_with("private"))
         .collect();
-    assert_eq!(transferable_zones("-b", "127.0.0.1"), [""; 0]);
+    assert_eq!(transferable_zones("-b", "127.0.0.1"), NO_ZONES);
     assert_eq!(transferable_zones("-b", TRUSTED_ADDRESS), not_private);
     assert_eq!(transferable_zones("-b", LISTED_ADDRESS), ["listed.example"]);
-    assert_eq!(transferable_zones("-y", &plain_key), [""; 0]);
+    assert_eq!(transferable_zones("-y", &plain_key), NO_ZONES);
     assert_eq!(transferable_zones("-y", &listed_key), ["listed.example"]);
     assert_eq!(transferable_zones("-y", &unlimited_key), not_private);
     assert_eq!(transferable_zones("-y", &zone_key), ["public.example"]);
+    // Only a key that is limited to the project can transfer the project's private zone.
     assert_eq!(
         transferable_zones("-y", &project_key),
         [

@@ -1,4 +1,7 @@
 //! Client methods for bare-metal machines: the installer's calls, followed by the administrator's.
+//!
+//! The installer runs on a machine that has booted from the network. It uses `strict_json`, which rejects
+//! values from newer releases that `json` would tolerate, because it acts on the responses.
 
 use std::time::Duration;
 
@@ -35,7 +38,8 @@ impl Download {
 }
 
 impl KindlingClient {
-    /// Registers this machine without support for layouts, and returns the installer's next action.
+    /// Registers this machine, and returns the installer's next action. This request is for installers that
+    /// cannot apply a disk and network layout; others use [`KindlingClient::register`].
     pub async fn register_basic(&self, registration: &BasicRegistration) -> Result<Instruction, RestError> {
         self.rest
             .strict_json(
@@ -72,15 +76,17 @@ impl KindlingClient {
     /// # Errors
     /// `RestError::Unexpected` if the file does not exist, or the server does not support range requests.
     pub async fn download(&self, url: &str, offset: u64) -> Result<Download, RestError> {
+        let is_resuming = offset > 0;
         let mut request = self.rest.file(url).timeout(DOWNLOAD_TIMEOUT);
-        if offset > 0 {
+        if is_resuming {
             request = request.header("range", format!("bytes={offset}-"));
         }
         let response = request.send().await;
         let response = response.map_err(|source| self.rest.unreachable(source))?;
         let status = response.status().as_u16();
-        let expected = if offset > 0 { 206 } else { 200 };
-        if status != expected {
+        // A server that ignores the range answers 200 with the whole file, instead of 206 Partial Content.
+        let expected_status = if is_resuming { 206 } else { 200 };
+        if status != expected_status {
             return Err(self.rest.unexpected(status));
         }
         Ok(Download {
@@ -107,7 +113,8 @@ impl KindlingClient {
         self.rest.json(self.rest.request(Method::GET, &path)).await
     }
 
-    /// Approves the installation of a machine as a node with all roles.
+    /// Approves the installation of a machine as a node with all roles. This is the request of the first
+    /// release; [`Self::approve_machine`] also takes roles.
     pub async fn approve_metal(&self, machine: &Mac, approval: &Approval) -> Result<MetalMachine, RestError> {
         let path = format!("/v1/metal/{machine}/approval");
         self.rest

@@ -96,6 +96,9 @@ pub enum BondMode {
     BalanceXor,
 }
 
+// `Display` and `FromStr` of the two enums go through serde, so that their names are defined only once. The
+// names are also those that the kernel uses.
+
 impl fmt::Display for RaidLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
@@ -148,6 +151,7 @@ fn parse_address(text: &str) -> Option<(Ipv4Addr, u32)> {
     let host = address.to_bits() & !mask;
     let is_network_or_broadcast = host == 0 || host == !mask;
     let is_host = length == 31 || !is_network_or_broadcast;
+    // This excludes 0.0.0.0/8, loopback, multicast and the reserved range above it.
     let is_unicast = matches!(address.octets()[0], 1..=126 | 128..=223);
     (is_host && is_unicast).then_some((address, mask))
 }
@@ -162,10 +166,14 @@ fn is_host_name(text: &str) -> bool {
 
 /// Accepts `tty0`, or a serial port as `ttyS<PORT>[,<SPEED>[n8]]`.
 fn is_console(text: &str) -> bool {
+    if text == "tty0" {
+        return true;
+    }
+    // The speed is optional, so a valid speed stands in for a missing one.
     let (device, speed) = text.split_once(',').unwrap_or((text, "115200"));
     let is_serial = (0..32).any(|port| device == format!("ttyS{port}"));
     let speed = speed.strip_suffix("n8").unwrap_or(speed);
-    text == "tty0" || (is_serial && ["9600", "19200", "38400", "57600", "115200"].contains(&speed))
+    is_serial && ["9600", "19200", "38400", "57600", "115200"].contains(&speed)
 }
 
 impl Layout {
@@ -192,11 +200,11 @@ impl Layout {
         }
     }
 
-    /// Every disk that an installation on `boot` overwrites: the boot disks, then the data disks.
+    /// Every disk that the installation overwrites: `boot_disk`, its mirror, and then the data disks.
     #[must_use]
-    pub fn disks(&self, boot: &str) -> Vec<String> {
+    pub fn disks(&self, boot_disk: &str) -> Vec<String> {
         let others = self.mirror.iter().chain(&self.data_disks).cloned();
-        std::iter::once(boot.to_owned()).chain(others).collect()
+        std::iter::once(boot_disk.to_owned()).chain(others).collect()
     }
 
     /// Checks the settings that do not depend on the hardware, and reports the first invalid one.
@@ -265,39 +273,42 @@ impl Layout {
         )
     }
 
-    /// Validates the layout for a machine whose boot disk has the serial number `boot` and whose boot
-    /// interface is `machine`. The result identifies disks by serial number and interfaces by MAC address.
+    /// Validates the layout for a machine whose boot disk has the serial number `boot_disk` and whose boot
+    /// interface is `boot_mac`. The result identifies disks by serial number and interfaces by MAC address.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or a device is missing, too small or listed twice.
     pub fn resolve(
         &self,
-        boot: &str,
-        machine: &Mac,
+        boot_disk: &str,
+        boot_mac: &Mac,
         facts: &HardwareInventory,
         devices: &Devices,
     ) -> Result<Self, LayoutError> {
         self.validate()?;
-        let disk = |id: &String| Ok(usable_disk(id, facts, devices)?.serial.clone());
-        let port = |id: &String| Ok(interface(id, devices)?.with_colons());
-        let resolved = Self {
-            mirror: self.mirror.as_ref().map(disk).transpose()?,
-            data_disks: self
-                .data_disks
-                .iter()
-                .map(disk)
-                .collect::<Result<_, LayoutError>>()?,
-            bond: self.bond.iter().map(port).collect::<Result<_, LayoutError>>()?,
-            ..self.clone()
-        };
-        let mut used = BTreeSet::new();
-        for serial in resolved.disks(boot) {
-            let is_first_use = used.insert(serial.clone());
+
+        // Replace each identifier with the device's stable name.
+        let stable_disk_name = |id: &str| usable_disk(id, facts, devices).map(|disk| disk.serial.clone());
+        let mut resolved = self.clone();
+        if let Some(id) = &mut resolved.mirror {
+            *id = stable_disk_name(id.as_str())?;
+        }
+        for id in &mut resolved.data_disks {
+            *id = stable_disk_name(id.as_str())?;
+        }
+        for id in &mut resolved.bond {
+            *id = interface(id, devices)?.with_colons();
+        }
+
+        // Different identifiers can name the same device, so duplicates show only now.
+        let mut used_disks = BTreeSet::new();
+        for serial in resolved.disks(boot_disk) {
+            let is_first_use = used_disks.insert(serial.clone());
             require(is_first_use, format!("disk `{serial}` is named twice"))?;
         }
-        let mut used = BTreeSet::from([machine.with_colons()]);
+        let mut used_ports = BTreeSet::from([boot_mac.with_colons()]);
         for port in &resolved.bond {
-            let is_first_use = used.insert(port.clone());
+            let is_first_use = used_ports.insert(port.clone());
             require(
                 is_first_use,
                 format!("interface {port} is in the bond twice; the boot interface is always part of it"),
@@ -316,19 +327,18 @@ pub fn usable_disk<'a>(
     facts: &'a HardwareInventory,
     devices: &Devices,
 ) -> Result<&'a Disk, LayoutError> {
-    let usable = || {
-        let disks = facts.disks.iter();
-        disks.filter(|disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES)
-    };
+    let is_usable = |disk: &&Disk| !disk.serial.is_empty() && disk.size_bytes >= MIN_DISK_BYTES;
+    let usable: Vec<&Disk> = facts.disks.iter().filter(is_usable).collect();
     let serial = devices.serial_of(id, facts);
-    usable().find(|disk| disk.serial == serial).ok_or_else(|| {
-        let available: Vec<&str> = usable().map(|disk| disk.serial.as_str()).collect();
-        LayoutError(format!(
-            "there is no disk `{id}` of {} GiB or more; available disks: {}",
-            MIN_DISK_BYTES >> 30,
-            available.join(", ")
-        ))
-    })
+    if let Some(disk) = usable.iter().copied().find(|disk| disk.serial == serial) {
+        return Ok(disk);
+    }
+    let available: Vec<&str> = usable.iter().map(|disk| disk.serial.as_str()).collect();
+    Err(LayoutError(format!(
+        "there is no disk `{id}` of {} GiB or more; available disks: {}",
+        MIN_DISK_BYTES >> 30,
+        available.join(", ")
+    )))
 }
 
 /// Returns the MAC address of the interface with this name or MAC address.
@@ -336,20 +346,21 @@ pub fn usable_disk<'a>(
 /// # Errors
 /// Fails if there is no such interface. The message lists the available ones.
 pub fn interface<'a>(id: &str, devices: &'a Devices) -> Result<&'a Mac, LayoutError> {
-    let mac = id.parse::<Mac>().ok();
-    let mut interfaces = devices.interfaces.iter();
-    let matching = interfaces.find(|nic| nic.name == id || Some(&nic.mac) == mac.as_ref());
-    matching.map(|nic| &nic.mac).ok_or_else(|| {
-        let available: Vec<String> = devices
-            .interfaces
-            .iter()
-            .map(|nic| format!("{} ({})", nic.name, nic.mac))
-            .collect();
-        LayoutError(format!(
-            "there is no interface `{id}`; available interfaces: {}",
-            available.join(", ")
-        ))
-    })
+    let id_as_mac = id.parse::<Mac>().ok();
+    for nic in &devices.interfaces {
+        if nic.name == id || id_as_mac.as_ref() == Some(&nic.mac) {
+            return Ok(&nic.mac);
+        }
+    }
+    let available: Vec<String> = devices
+        .interfaces
+        .iter()
+        .map(|nic| format!("{} ({})", nic.name, nic.mac))
+        .collect();
+    Err(LayoutError(format!(
+        "there is no interface `{id}`; available interfaces: {}",
+        available.join(", ")
+    )))
 }
 
 #[cfg(test)]

@@ -4,6 +4,10 @@
 //!    [`Instruction`]: wait, boot from the local disk, erase a disk, or follow an [`InstallPlan`].
 //! 2. During an installation, the machine sends a [`Report`] for each step.
 //! 3. Near the end, it presents its [`InstallerCredentials`] and receives a join token.
+//!
+//! Several types here are earlier forms of another type, and remain so that existing programs compile.
+//! [`Approval`] grew into [`ApprovalRequest`] and then [`InstallRequest`], and the `List` and `Log` types
+//! into their `Page` forms. `#[schema(as = ..)]` keeps the name that a type has in the published API.
 
 mod calls;
 mod install;
@@ -402,12 +406,15 @@ pub struct MetalLogPage {
     pub next_page_token: Option<String>,
 }
 
-/// Formats the first eight digits of `digest`, the hexadecimal SHA-256 of an installer's secret.
-/// Administrators compare this fingerprint between the machine's console and `hearth metal show`.
+/// Formats the first eight digits of `digest`, the hexadecimal SHA-256 of an installer's secret, as
+/// `0123-4567`. Administrators compare this fingerprint between the machine's console and
+/// `hearth metal show`.
 #[must_use]
 pub fn fingerprint(digest: &str) -> String {
-    let (first, rest) = digest.split_at_checked(4).unwrap_or((digest, ""));
-    format!("{first}-{}", rest.get(..4).unwrap_or(rest))
+    // A digest that is too short gives a shorter fingerprint instead of a panic.
+    let (first_group, rest) = digest.split_at_checked(4).unwrap_or((digest, ""));
+    let second_group = rest.get(..4).unwrap_or(rest);
+    format!("{first_group}-{second_group}")
 }
 
 #[cfg(test)]
