@@ -4,8 +4,9 @@
 //!   slots: [low half of hash | row offset] ...   power of two, linear probing, at most 3/4 full
 //!   arena: row row (dead row) row ...            see `node`; compacted once a third of it is dead
 //! ```
-//! A row is one name with its records. A name's tag is the low half of its hash, and selects its home slot, where
-//! probing starts.
+//! A row is one name with its records and the number of its child names, and a `Node` is a view of a row.
+//! A name's tag is the low half of its hash, and selects its home slot, where probing starts. Rows are only
+//! appended: a row that is replaced or removed stays in the arena, dead, until the next compaction.
 //!
 //! The overhead is about 15 bytes per name. Cloning a shard takes two memory copies, about 50 KB in a tree of
 //! a million names, which makes it cheap to edit a published snapshot.
@@ -65,32 +66,35 @@ fn to_usize(number: u32) -> usize {
 
 impl Shard {
     pub(crate) fn find(&self, tag: u32, name: &[u8]) -> Option<Node<'_>> {
-        self.node(*self.slots.get(self.position(tag, name)?)?)
+        let slot_index = self.position(tag, name)?;
+        let slot = *self.slots.get(slot_index)?;
+        self.node(slot)
     }
 
     /// Returns the slots from a tag's home slot to the end of the table.
     fn slots_from(&self, tag: u32) -> &[Slot] {
-        &self.slots[to_usize(tag) & self.slots.len().saturating_sub(1)..]
+        // The mask saturates because a new shard has no slots.
+        let mask = self.slots.len().saturating_sub(1);
+        let home = to_usize(tag) & mask;
+        &self.slots[home..]
     }
 
-    /// Prefetches a tag's home slot into the CPU cache.
+    /// Prefetches a tag's home slot into the CPU cache. The result means nothing; the caller uses it only so
+    /// that the compiler keeps the load.
     pub(crate) fn touch_slot(&self, tag: u32) -> u32 {
         self.slots_from(tag).first().map_or(0, |slot| slot.row_ref)
     }
 
-    /// Prefetches the first two cache lines of a tag's row. The result means nothing; the caller uses it only so
-    /// that the compiler keeps the loads.
+    /// Prefetches the first 64 bytes of a tag's row, which span up to two cache lines. As with
+    /// [`Self::touch_slot`], the result means nothing.
     pub(crate) fn touch_row(&self, tag: u32) -> u8 {
         let mut occupied = self.slots_from(tag).iter().take_while(|slot| slot.is_occupied());
-        occupied.find(|slot| slot.tag == tag).map_or(0, |slot| {
-            let byte = |offset| {
-                self.arena
-                    .get(to_usize(slot.row_ref - 1) + offset)
-                    .copied()
-                    .unwrap_or(0)
-            };
-            byte(0_usize) ^ byte(63)
-        })
+        let Some(slot) = occupied.find(|slot| slot.tag == tag) else {
+            return 0;
+        };
+        let row_offset = to_usize(slot.row_ref - 1);
+        let load = |offset: usize| self.arena.get(offset).copied().unwrap_or(0);
+        load(row_offset) ^ load(row_offset + 63)
     }
 
     fn node(&self, slot: Slot) -> Option<Node<'_>> {
@@ -108,10 +112,12 @@ impl Shard {
         self.slots.get(slot_index).map(|slot| self.node(*slot))
     }
 
+    /// Returns the index of the slot that holds `name`, or `None` if the shard lacks the name.
     fn position(&self, tag: u32, name: &[u8]) -> Option<usize> {
         let mask = self.slots.len().checked_sub(1)?;
         let mut slot_index = to_usize(tag) & mask;
-        // The loop ends at an empty slot; at least a quarter of the slots are empty.
+        // The loop ends at the latest at an empty slot, for which `node` returns `None`. At least a quarter
+        // of the slots are empty.
         loop {
             let slot = *self.slots.get(slot_index)?;
             let node = self.node(slot)?;
@@ -144,7 +150,8 @@ impl Shard {
         self.arena.reserve_exact(bytes);
     }
 
-    /// Reserves space for a row of `size` bytes and returns the slot value that will refer to it.
+    /// Reserves space for a row of `size` bytes and returns the `row_ref` that will refer to it. Returns
+    /// `None` if the arena has outgrown 32-bit offsets.
     fn reserve_row(&mut self, size: usize) -> Option<u32> {
         if self.arena.capacity() - self.arena.len() < size {
             // Grow by a quarter, because doubling would leave a third of the memory unused on average.
@@ -161,7 +168,8 @@ impl Shard {
             *self.slots.get_mut(slot_index)? = slot;
             return Some(false);
         }
-        if (self.names + 1) * 4 > self.slots.len() * 3 {
+        let would_be_too_full = (self.names + 1) * 4 > self.slots.len() * 3;
+        if would_be_too_full {
             self.grow();
         }
         self.insert_slot(slot);
@@ -170,10 +178,9 @@ impl Shard {
     }
 
     pub(crate) fn set_children(&mut self, tag: u32, name: &[u8], children: u32) {
-        let slot = self
-            .position(tag, name)
-            .and_then(|slot_index| self.slots.get(slot_index));
-        if let Some(offset) = slot.and_then(|slot| slot.row_offset())
+        if let Some(slot_index) = self.position(tag, name)
+            && let Some(slot) = self.slots.get(slot_index)
+            && let Some(offset) = slot.row_offset()
             && let Some(row) = self.arena.get_mut(offset..)
         {
             node::set_children(row, children);
@@ -256,8 +263,9 @@ impl Shard {
         }
         let mut arena = Vec::with_capacity(self.arena.len() - self.dead_bytes + MIN_COMPACTION_BYTES);
         for slot in self.slots.iter_mut().filter(|slot| slot.is_occupied()) {
-            let row = self.arena.get(to_usize(slot.row_ref - 1)..).unwrap_or(&[]);
-            let row = row.get(..Node::from_row(row).len()).unwrap_or(&[]);
+            let from_row_start = self.arena.get(to_usize(slot.row_ref - 1)..).unwrap_or(&[]);
+            let row_len = Node::from_row(from_row_start).len();
+            let row = from_row_start.get(..row_len).unwrap_or(&[]);
             // Cannot overflow: the new arena is smaller than the old one, whose offsets fit.
             slot.row_ref = u32::try_from(arena.len() + 1).unwrap_or(u32::MAX);
             arena.extend_from_slice(row);
@@ -285,34 +293,42 @@ mod tests {
         let mut model = BTreeMap::new();
         let mut random = 1_u32;
         for _ in 0..20_000 {
+            // A linear congruential generator picks one of 120 one-label names, and whether to store or
+            // remove it.
             random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             let number = u8::try_from((random >> 16) % 120).unwrap();
             let name = [1, number, 0];
             let tag = u32::MAX - u32::from(number % 7);
-            if random >> 31 == 0 {
+            let is_store = random >> 31 == 0;
+            if is_store {
                 // The child count and the TTL carry random values, which the model records.
+                let children = random;
+                let ttl_s = random >> 8;
                 let size = usize::from(number);
-                let sets = [RrSet::new(Rtype(65280), random >> 8, vec![vec![number; size].into()]).unwrap()];
-                let is_new = shard.store(tag, &name, random, &sets).unwrap();
+                let sets = [RrSet::new(Rtype(65280), ttl_s, vec![vec![number; size].into()]).unwrap()];
+                let is_new = shard.store(tag, &name, children, &sets).unwrap();
                 shard.compact_if_needed();
-                assert_eq!(is_new, model.insert(number, (random, random >> 8)).is_none());
+                assert_eq!(is_new, model.insert(number, (children, ttl_s)).is_none());
             } else {
                 assert_eq!(shard.remove(tag, &name), model.remove(&number).is_some());
             }
             assert_eq!(shard.names, model.len());
         }
+
         for number in 0..120 {
             let actual = shard.find(u32::MAX - u32::from(number % 7), &[1, number, 0]);
             let actual = actual.map(|node| (node.children(), node.sets().next().unwrap().ttl_s));
             assert_eq!(actual, model.get(&number).copied());
         }
-        let live: usize = shard
+
+        // Every byte of the arena is counted as live or dead, and compaction has kept up.
+        let live_bytes: usize = shard
             .slots
             .iter()
             .filter_map(|slot| shard.node(*slot))
             .map(Node::len)
             .sum();
-        assert_eq!(live + shard.dead_bytes, shard.arena.len());
+        assert_eq!(live_bytes + shard.dead_bytes, shard.arena.len());
         assert!(shard.dead_bytes < MIN_COMPACTION_BYTES.max(shard.arena.len()));
     }
 }

@@ -27,7 +27,7 @@ const V4_HINT: u16 = 4;
 const ECH: u16 = 5;
 const V6_HINT: u16 = 6;
 const OHTTP: u16 = 8;
-/// This key is parsed by name but formatted as `key9`, which every server accepts.
+/// This key is not in `KEYS`: it is parsed by name, but formatted as `key9`, which every server accepts.
 const TLS_GROUPS: u16 = 9;
 const TLS_GROUPS_NAME: &str = "tls-supported-groups";
 /// Reserved as an invalid key (RFC 9460, 14.3.2).
@@ -45,14 +45,7 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     let mut params: Vec<Param> = Vec::with_capacity(tokens.len());
     for (token_index, token) in tokens.iter().enumerate() {
         let error = |reason: &str| (token_index, format!("`{:.40}`: {reason}", token.raw));
-        let split = token.bytes.iter().position(|byte| *byte == b'=');
-        let (name, text) = match split {
-            Some(split) => (
-                token.bytes.get(..split).unwrap_or(&[]),
-                token.bytes.get(split + 1..),
-            ),
-            None => (token.bytes.as_slice(), None),
-        };
+        let (name, text) = split_param(&token.bytes);
         let key = std::str::from_utf8(name)
             .ok()
             .and_then(parse_key)
@@ -82,6 +75,14 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
         wire.extend(value);
     }
     Ok(wire)
+}
+
+/// Splits `key=value` at the first `=`. The value is `None` if there is no `=`.
+fn split_param(param: &[u8]) -> (&[u8], Option<&[u8]>) {
+    match param.iter().position(|byte| *byte == b'=') {
+        Some(equals) => (param.get(..equals).unwrap_or(&[]), param.get(equals + 1..)),
+        None => (param, None),
+    }
 }
 
 /// Checks that no key is repeated and that no required key is missing. `params` must be sorted by key.
@@ -125,20 +126,26 @@ fn parse_key(name: &str) -> Option<u16> {
 
 fn parse_tls_groups(text: Option<&[u8]>) -> Option<Vec<u8>> {
     // Each group is a 16-bit number, so the port parser applies.
-    let groups = text?
-        .split(|byte| *byte == b',')
-        .map(|group| parse_value(PORT, Some(group)));
-    Some(groups.collect::<Option<Vec<_>>>()?.concat())
+    let mut wire = Vec::new();
+    for group in text?.split(|byte| *byte == b',') {
+        wire.extend(parse_value(PORT, Some(group))?);
+    }
+    Some(wire)
 }
 
 /// Replaces `ohttp` with `key8` in formatted RDATA, because BIND 9.18 does not know that name.
 pub(crate) fn portable(data: &str) -> String {
-    let words = crate::text::tokenize(data).unwrap_or_default();
-    let word = |word: &Token<'_>| match word.raw {
-        raw if raw == "ohttp" || raw.starts_with("mandatory=") => raw.replace("ohttp", "key8"),
-        raw => raw.to_owned(),
-    };
-    Vec::from_iter(words.iter().map(word)).join(" ")
+    let tokens = crate::text::tokenize(data).unwrap_or_default();
+    let mut words = Vec::new();
+    for token in &tokens {
+        let may_name_ohttp = token.raw == "ohttp" || token.raw.starts_with("mandatory=");
+        if may_name_ohttp {
+            words.push(token.raw.replace("ohttp", "key8"));
+        } else {
+            words.push(token.raw.to_owned());
+        }
+    }
+    words.join(" ")
 }
 
 fn format_key(key: u16) -> String {
@@ -159,15 +166,18 @@ fn hint(key: u16) -> &'static str {
     }
 }
 
-/// Parses the value of `key` into wire format.
+/// Parses the value of `key` into wire format. `text` is `None` if the key has no `=` after it. Returns
+/// `None` if the value is invalid.
 fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
     if matches!(key, NO_DEFAULT_ALPN | OHTTP) {
-        return text.is_none_or(<[u8]>::is_empty).then(Vec::new);
+        // These keys are flags and must not have a value.
+        let has_value = text.is_some_and(|text| !text.is_empty());
+        return if has_value { None } else { Some(Vec::new()) };
     }
     let is_named_key = usize::from(key) < KEYS.len();
     let Some(text) = text else {
-        // A key without a name may omit its value, which is then empty.
-        return (!is_named_key).then(Vec::new);
+        // Only a key without a name may omit its value, which is then empty.
+        return if is_named_key { None } else { Some(Vec::new()) };
     };
     let as_str = || std::str::from_utf8(text).ok();
     let mut wire = Vec::new();
@@ -178,14 +188,20 @@ fn parse_value(key: u16, text: Option<&[u8]>) -> Option<Vec<u8>> {
             let count = keys.len();
             keys.sort_unstable();
             keys.dedup();
-            if keys.len() != count || keys.first() == Some(&MANDATORY) {
+            let has_duplicates = keys.len() != count;
+            let lists_itself = keys.first() == Some(&MANDATORY);
+            if has_duplicates || lists_itself {
                 return None;
             }
             wire.extend(keys.into_iter().flat_map(u16::to_be_bytes));
         }
         ALPN => {
             for item in split_list(text)? {
-                wire.push(u8::try_from(item.len()).ok().filter(|length| *length > 0)?);
+                if item.is_empty() {
+                    return None;
+                }
+                let length = u8::try_from(item.len()).ok()?;
+                wire.push(length);
                 wire.extend(item);
             }
         }
@@ -227,6 +243,7 @@ fn split_list(text: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(items)
 }
 
+/// Decodes the wire value of `mandatory`, which is a list of 16-bit keys.
 fn mandatory_keys(value: &[u8]) -> impl Iterator<Item = u16> {
     value
         .chunks_exact(2)
@@ -236,16 +253,16 @@ fn mandatory_keys(value: &[u8]) -> impl Iterator<Item = u16> {
 /// Formats the parameters. Returns `None` if no text would parse back to the same bytes.
 pub(crate) fn format_params(mut wire: &[u8]) -> Option<Vec<String>> {
     let mut params = Vec::new();
-    let mut last: Option<u16> = None;
+    let mut previous_key: Option<u16> = None;
     while !wire.is_empty() {
         let (head, rest) = wire.split_first_chunk::<4>()?;
         let key = u16::from_be_bytes([head[0], head[1]]);
         let length = usize::from(u16::from_be_bytes([head[2], head[3]]));
         let (value, tail) = rest.split_at_checked(length)?;
-        if last.is_some_and(|last| last >= key) || key == INVALID_KEY {
+        if previous_key.is_some_and(|previous_key| previous_key >= key) || key == INVALID_KEY {
             return None;
         }
-        last = Some(key);
+        previous_key = Some(key);
         params.push(format_param(key, value)?);
         wire = tail;
     }
@@ -255,7 +272,8 @@ pub(crate) fn format_params(mut wire: &[u8]) -> Option<Vec<String>> {
 fn format_param(key: u16, value: &[u8]) -> Option<String> {
     let name = format_key(key);
     let text = match key {
-        NO_DEFAULT_ALPN | OHTTP => return value.is_empty().then_some(name),
+        NO_DEFAULT_ALPN | OHTTP if value.is_empty() => return Some(name),
+        NO_DEFAULT_ALPN | OHTTP => return None,
         MANDATORY => {
             let keys: Vec<u16> = mandatory_keys(value).collect();
             let is_ascending = keys.array_windows().all(|[a, b]| a < b);
@@ -310,9 +328,10 @@ fn format_addresses<const N: usize>(
     if value.is_empty() || !value.len().is_multiple_of(N) {
         return None;
     }
-    let formatted: Option<Vec<String>> = value
-        .chunks_exact(N)
-        .map(|bytes| Some(format_address(bytes.try_into().ok()?)))
-        .collect();
-    Some(formatted?.join(","))
+    let mut formatted = Vec::new();
+    for bytes in value.chunks_exact(N) {
+        let octets: [u8; N] = bytes.try_into().ok()?;
+        formatted.push(format_address(octets));
+    }
+    Some(formatted.join(","))
 }

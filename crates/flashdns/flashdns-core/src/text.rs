@@ -1,8 +1,8 @@
 //! Presentation format of record types and data (RFC 1035 section 5, RFC 3597).
 //!
 //! The input comes through the API from anyone who may edit a zone. This parser is therefore small, has no
-//! directives, comments or parentheses, and is fuzzed against the `domain` crate's parser. That parser is
-//! used only in tests, because it indexes out of bounds on `TXT ( a`, which would let a client crash a
+//! directives, comments or parentheses, and is fuzzed against the `domain` crate's parser. The `domain`
+//! parser is used only in tests: it indexes out of bounds on `TXT ( a`, which would let a client crash a
 //! process that aborts on panic.
 //!
 //! The fields of each type are defined in `rdata_format`. Other types use the generic `\# LENGTH HEX` format
@@ -134,13 +134,11 @@ pub enum TextError {
 /// Parses a type such as `A`, `aaaa` or `TYPE65280`.
 pub fn parse_type(text: &str) -> Result<Rtype, TextError> {
     let upper = text.to_ascii_uppercase();
-    let by_mnemonic = MNEMONICS
-        .iter()
-        .find(|(_, name)| *name == upper)
-        .map(|&(number, _)| number);
-    let number = || upper.strip_prefix("TYPE")?.parse().ok();
-    by_mnemonic
-        .or_else(number)
+    if let Some(&(number, _)) = MNEMONICS.iter().find(|(_, name)| *name == upper) {
+        return Ok(Rtype(number));
+    }
+    let number = upper.strip_prefix("TYPE").and_then(|digits| digits.parse().ok());
+    number
         .map(Rtype)
         .ok_or_else(|| TextError::Type(truncate(text, 32)))
 }
@@ -183,16 +181,17 @@ pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, Text
     let formatted = format_rdata(rtype, &wire);
     let actual = tokenize(data).unwrap_or_default();
     let expected = tokenize(&formatted).unwrap_or_default();
-    let same = |(a, b): (&Token<'_>, &Token<'_>)| {
+    let is_same_token = |(a, b): (&Token<'_>, &Token<'_>)| {
         a.is_quoted == b.is_quoted && a.bytes.eq_ignore_ascii_case(&b.bytes)
     };
     let is_canonical = match rtype {
+        // Every valid spelling is accepted.
         Rtype::AAAA | rdata_format::LOC => true,
         // Long strings are split when they are parsed, so only the quoting is checked.
         Rtype::TXT | rdata_format::SPF => actual.iter().all(|token| token.is_quoted),
         // Parameters have several common spellings, so only the priority and the target are compared.
-        Rtype::SVCB | Rtype::HTTPS => actual.iter().zip(&expected).take(2).all(same),
-        _ => actual.len() == expected.len() && actual.iter().zip(&expected).all(same),
+        Rtype::SVCB | Rtype::HTTPS => actual.iter().zip(&expected).take(2).all(is_same_token),
+        _ => actual.len() == expected.len() && actual.iter().zip(&expected).all(is_same_token),
     };
     if is_canonical {
         return Ok(wire);
@@ -201,11 +200,12 @@ pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, Text
     Err(data_error(rtype, data, reason))
 }
 
+/// Splits RDATA text into words and quoted strings. The error is a reason to show to the user.
 pub(crate) fn tokenize(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
     let mut tokens = Vec::new();
     let mut rest = data.trim_start_matches([' ', '\t']);
     while !rest.is_empty() {
-        let (body, quoted) = match rest.strip_prefix('"') {
+        let (body, is_quoted) = match rest.strip_prefix('"') {
             Some(body) => (body, true),
             None => (rest, false),
         };
@@ -213,18 +213,19 @@ pub(crate) fn tokenize(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
             bytes,
             consumed,
             is_pair,
-        } = read_token(body, quoted)?;
+        } = read_token(body, is_quoted)?;
         let (raw, tail) = body
             .split_at_checked(consumed)
             .ok_or("it is cut inside a character")?;
         tokens.push(Token {
             raw,
             bytes,
+            // Positions are reported only for zone files, which have their own lexer.
             offset: 0,
             is_pair,
-            is_quoted: quoted,
+            is_quoted,
         });
-        rest = if quoted {
+        rest = if is_quoted {
             tail.strip_prefix('"').ok_or("a quote is not closed")?
         } else {
             tail
@@ -241,7 +242,7 @@ struct DecodedToken {
     bytes: Vec<u8>,
     /// The token's length in the input, without any quotes around the whole token.
     consumed: usize,
-    /// Whether the token is a key with a quoted value (see [`Token`]).
+    /// Whether the token is a key with a quoted value, such as `alpn="h2,h3"`.
     is_pair: bool,
 }
 
@@ -255,16 +256,17 @@ impl DecodedToken {
     }
 }
 
-/// Reads one token. If it is `quoted`, `body` starts after the opening quote.
-fn read_token(body: &str, quoted: bool) -> Result<DecodedToken, &'static str> {
+/// Reads one token and decodes its escapes. If `is_quoted`, `body` starts after the opening quote.
+fn read_token(body: &str, is_quoted: bool) -> Result<DecodedToken, &'static str> {
     let text = body.as_bytes();
     let mut bytes = Vec::new();
     let mut offset = 0;
     let byte_before = |offset: usize| offset.checked_sub(1).and_then(|index| text.get(index)).copied();
     while let Some(&byte) = text.get(offset) {
         match byte {
-            b'"' if quoted => return Ok(DecodedToken::plain(bytes, offset)),
-            b' ' | b'\t' if !quoted => return Ok(DecodedToken::plain(bytes, offset)),
+            b'"' if is_quoted => return Ok(DecodedToken::plain(bytes, offset)),
+            b' ' | b'\t' if !is_quoted => return Ok(DecodedToken::plain(bytes, offset)),
+            // A quote after `=` opens the value of a pair, which is read like a quoted token.
             b'"' if byte_before(offset) == Some(b'=') => {
                 let is_value_quoted = true;
                 let value = read_token(body.get(offset + 1..).unwrap_or(""), is_value_quoted)?;
@@ -276,8 +278,10 @@ fn read_token(body: &str, quoted: bool) -> Result<DecodedToken, &'static str> {
                     is_pair: true,
                 });
             }
-            0..=31 | 127 if byte != b'\t' => return Err("it must be one line without control characters"),
-            b'(' | b')' | b';' | b'"' if !quoted => {
+            _ if byte.is_ascii_control() && byte != b'\t' => {
+                return Err("it must be one line without control characters");
+            }
+            b'(' | b')' | b';' | b'"' if !is_quoted => {
                 return Err("`(`, `)`, `;` and `\"` must be quoted or escaped with `\\`");
             }
             b'\\' => {
@@ -292,7 +296,7 @@ fn read_token(body: &str, quoted: bool) -> Result<DecodedToken, &'static str> {
             }
         }
     }
-    if quoted {
+    if is_quoted {
         Err("a quote is not closed")
     } else {
         Ok(DecodedToken::plain(bytes, offset))
@@ -302,11 +306,13 @@ fn read_token(body: &str, quoted: bool) -> Result<DecodedToken, &'static str> {
 /// Decodes the escape sequence after a backslash. Returns the byte and the length of the sequence.
 pub(crate) fn decode_escape(text: &[u8]) -> Option<(u8, usize)> {
     match text {
+        // `\DDD` is the byte with that decimal value.
         [a, b, c, ..] if [a, b, c].iter().all(|digit| digit.is_ascii_digit()) => {
             let digit = |byte: &u8| u16::from(byte - b'0');
             let value = u8::try_from(digit(a) * 100 + digit(b) * 10 + digit(c)).ok()?;
             Some((value, 3))
         }
+        // `\X` is X itself, where X is a tab, printable ASCII or a byte of a non-ASCII character.
         [first @ (b'\t' | b' '..=b'~' | 128..), ..] if !first.is_ascii_digit() => Some((*first, 1)),
         _ => None,
     }
@@ -326,6 +332,7 @@ pub fn format_rdata(rtype: Rtype, rdata: &[u8]) -> String {
 mod tests {
     use super::*;
 
+    /// Parses and formats `data`, checks that the result parses to the same bytes, and returns the result.
     fn round_trip(rtype: &str, data: &str) -> String {
         let rtype = parse_type(rtype).unwrap();
         let wire = parse_rdata(rtype, data).unwrap();

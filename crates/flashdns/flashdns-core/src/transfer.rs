@@ -3,7 +3,8 @@
 //! ```text
 //!   query ──> TransferRequest ── Transfer::start(snapshot, journal steps) ── next, next, ... ──> messages
 //! ```
-//! The caller authorizes the transfer. The records come from one of three places:
+//! The caller authorizes the transfer. A snapshot is an immutable version of the name tree, and the journal
+//! is the log of recent record changes. The records come from one of three places:
 //! - A zone that this server signs, or that has an ALIAS, is *rendered*: a `TransferStream` generates its
 //!   signatures and ALIAS addresses, for AXFR and IXFR alike.
 //! - An IXFR of any other zone sends [`Changes`], which are taken from the journal.
@@ -36,7 +37,7 @@ const MAX_AUTHORITY: u16 = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferRequest {
     pub zone: DnsName,
-    /// For IXFR, the client's current serial.
+    /// The client's current serial for an IXFR, and `None` for an AXFR.
     pub client_serial: Option<u32>,
 }
 
@@ -47,14 +48,18 @@ pub fn is_transfer_query(query: &[u8]) -> bool {
     let question = query.get(HEADER_LEN..).unwrap_or(&[]);
     let rtype = crate::name::wire_len(question).and_then(|length| u16_at(question, length));
     matches!(rtype.map(Rtype), Some(Rtype::AXFR | Rtype::IXFR))
-        && message::header(query).is_some_and(|(_, flags)| !flags.is_response() && flags.opcode() == 0)
+        && message::header(query).is_some_and(|(_, flags)| is_standard_query(flags))
+}
+
+fn is_standard_query(flags: Flags) -> bool {
+    !flags.is_response() && flags.opcode() == 0
 }
 
 /// Parses a transfer query. Returns `None` for other messages. The error is the response code to send.
 #[must_use]
 pub fn parse_request(query: &[u8]) -> Option<Result<TransferRequest, u16>> {
     let (_, flags) = message::header(query)?;
-    if flags.is_response() || flags.opcode() != 0 {
+    if !is_standard_query(flags) {
         return None;
     }
     let mut reader = Reader::new(query);
@@ -79,7 +84,8 @@ pub fn parse_request(query: &[u8]) -> Option<Result<TransferRequest, u16>> {
     }
 }
 
-/// Returns the serial in the authority section of an IXFR query (RFC 1995, 3).
+/// Returns the serial of the zone's first SOA in the authority section of an IXFR query (RFC 1995, 3).
+/// Returns `None` if there is no such SOA or the query is malformed.
 fn read_ixfr_serial(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
     if reader.answer_count() != 0 || reader.authority_count() > MAX_AUTHORITY {
         return None;
@@ -89,7 +95,8 @@ fn read_ixfr_serial(zone: &DnsName, reader: &mut Reader<'_>) -> Option<u32> {
         let record = reader.record()?;
         if record.rtype == Rtype::SOA && record.owner == *zone {
             let serial_offset = record.data.len().checked_sub(SOA_NUMBERS_LEN)?;
-            client_serial = client_serial.or(Some(u32_at(record.data, serial_offset)?));
+            let serial = u32_at(record.data, serial_offset)?;
+            client_serial = client_serial.or(Some(serial));
         }
     }
     client_serial
@@ -174,6 +181,9 @@ enum RecordSource<'a> {
 impl Transfer {
     /// Starts the transfer that `query` requests. `steps` are the journal steps from the client's serial to
     /// the snapshot's, if they are available. Returns `None` if the snapshot has no such zone.
+    ///
+    /// The transfer comes with [`Changes`] only if it is an IXFR of a zone that is not rendered. The caller
+    /// passes that value on to [`Transfer::next`].
     pub fn start(
         snapshot: Snapshot,
         request: &TransferRequest,
@@ -189,7 +199,8 @@ impl Transfer {
             return Ok(Self::from_stored_records(snapshot, request, steps, query));
         }
 
-        // The journal has only stored records, so a rendered zone computes its own difference.
+        // The journal has only stored records, so the steps cannot be sent as they are. Start without them,
+        // which gives a transfer that is either up to date or full, and then try to make it incremental.
         let Some((mut transfer, _)) = Self::from_stored_records(snapshot, request, None, query) else {
             return Ok(None);
         };
@@ -198,60 +209,66 @@ impl Transfer {
             if !zone.is_valid(now_s) {
                 return Err(CannotSign);
             }
-            let ixfr_stream = request
-                .client_serial
-                .zip(steps)
-                .and_then(|(from, steps)| transfer.try_make_incremental(&zone, from, &steps));
+            let ixfr_stream = match (request.client_serial, steps) {
+                (Some(client_serial), Some(steps)) => {
+                    transfer.try_make_incremental(&zone, client_serial, &steps)
+                }
+                _ => None,
+            };
             transfer.stream = Some(ixfr_stream.unwrap_or_else(|| TransferStream::axfr(zone)));
         }
         Ok(Some((transfer, None)))
     }
 
-    /// Turns the transfer of a rendered zone into an incremental one. Returns `None` if it must stay a full
-    /// one.
+    /// Turns the transfer of a rendered zone into an IXFR, and returns the stream of its changes. Returns
+    /// `None` if the whole zone must be sent.
     fn try_make_incremental(
         &mut self,
         zone: &RenderedZone,
-        from: u32,
+        client_serial: u32,
         steps: &[Arc<JournalStep>],
     ) -> Option<TransferStream> {
-        let stream = TransferStream::ixfr(zone, &self.soa, from, steps)?;
-        let soa = self
-            .snapshot
-            .node(self.zone.wire())?
-            .set(Rtype::SOA)?
-            .to_owned()?;
+        let stream = TransferStream::ixfr(zone, &self.soa, client_serial, steps)?;
+        let apex = self.snapshot.node(self.zone.wire())?;
+        let soa = apex.set(Rtype::SOA)?.to_owned()?;
         // A difference opens with the SOA of the version that the client has.
-        self.pending.push(soa_with_serial(&self.zone, &soa, from)?);
+        self.pending
+            .push(soa_with_serial(&self.zone, &soa, client_serial)?);
         self.kind = TransferKind::Incremental;
         Some(stream)
     }
 
-    /// Builds a transfer of the stored records, and chooses its kind from the client's serial.
+    /// Builds a transfer of the stored records, and chooses its kind from the client's serial. Returns `None`
+    /// if the snapshot has no such zone.
     fn from_stored_records(
         snapshot: Snapshot,
         request: &TransferRequest,
         steps: Option<Vec<Arc<JournalStep>>>,
         query: &[u8],
     ) -> Option<(Self, Option<Changes>)> {
-        let serial = snapshot.zone_serial(&request.zone);
-        let node = snapshot.node(request.zone.wire()).filter(|node| node.is_apex())?;
-        let set = node.set(Rtype::SOA)?.to_owned()?;
-        let soa = soa_with_serial(&request.zone, &set, serial)?;
-        let serial_order = request
-            .client_serial
-            .and_then(|from| serial::compare(from, serial));
-        let changes = match (request.client_serial, serial_order) {
-            (Some(from), Some(Ordering::Less)) => {
-                steps.and_then(|steps| Changes::new(&snapshot, &request.zone, &set, from, &steps))
+        let zone_serial = snapshot.zone_serial(&request.zone);
+        let apex = snapshot.node(request.zone.wire()).filter(|node| node.is_apex())?;
+        let soa_set = apex.set(Rtype::SOA)?.to_owned()?;
+        let soa = soa_with_serial(&request.zone, &soa_set, zone_serial)?;
+
+        let mut kind = TransferKind::Full;
+        let mut changes = None;
+        if let Some(client_serial) = request.client_serial {
+            match serial::compare(client_serial, zone_serial) {
+                Some(Ordering::Equal | Ordering::Greater) => kind = TransferKind::UpToDate,
+                Some(Ordering::Less) => {
+                    changes = steps.and_then(|steps| {
+                        Changes::new(&snapshot, &request.zone, &soa_set, client_serial, &steps)
+                    });
+                    if changes.is_some() {
+                        kind = TransferKind::Incremental;
+                    }
+                }
+                // Serials that are exactly 2^31 apart have no order (RFC 1982).
+                None => {}
             }
-            _ => None,
-        };
-        let kind = match serial_order {
-            Some(Ordering::Equal | Ordering::Greater) => TransferKind::UpToDate,
-            _ if changes.is_some() => TransferKind::Incremental,
-            _ => TransferKind::Full,
-        };
+        }
+
         let transfer = Self {
             zone: request.zone.clone(),
             snapshot,
@@ -288,6 +305,7 @@ impl Transfer {
             return false;
         }
         let source = self.prepare_source(changes, limit);
+        // Only the first message repeats the question.
         let question = match message::question(&self.query) {
             Some((question, _)) if self.is_first_message => Some(question),
             _ => None,
@@ -303,17 +321,20 @@ impl Transfer {
 
         let mut writer = Writer::new(out, limit, id, flags, question, None);
         writer.set_flag(Flags::AA);
+        // The writer borrows names from `self`, so progress is kept in locals until the message is finished.
         let mut cursor = self.cursor;
         let mut tree_position = self.tree_position;
-        let mut written = 0;
+        let mut pending_written = 0;
         let result = match source {
             RecordSource::Journal(changes) => changes.write(&mut writer, &self.soa, &mut cursor),
             RecordSource::Rendered { is_last } => {
-                self.write_rendered(&mut writer, &mut cursor, is_last, &mut written)
+                self.write_rendered(&mut writer, &mut cursor, is_last, &mut pending_written)
             }
             RecordSource::Tree => self.write_from_tree(&mut writer, &mut cursor, &mut tree_position),
         };
-        // A record is at most 60000 bytes and so fits an empty message.
+        // An error means that the message is full, and the next message continues from there. A record is at
+        // most 60000 bytes and so fits an empty message. If one did not, the transfer would end here instead
+        // of looping forever.
         debug_assert!(result.is_ok() || !writer.is_empty(), "a record fits a message");
         if result.is_err() && writer.is_empty() {
             cursor = Cursor::Done;
@@ -321,7 +342,7 @@ impl Transfer {
         writer.finish(rcode::NOERROR);
         self.cursor = cursor;
         self.tree_position = tree_position;
-        self.pending.drain(..written.min(self.pending.len()));
+        self.pending.drain(..pending_written.min(self.pending.len()));
         true
     }
 
@@ -342,8 +363,8 @@ impl Transfer {
         Ok(RecordSource::Rendered { is_last })
     }
 
-    /// Writes the pending records of a rendered zone. `is_last` means that the stream has no more records
-    /// after them.
+    /// Writes the pending records of a rendered zone, and counts in `written` those that fit. `is_last` means
+    /// that the stream has no more records after them.
     fn write_rendered<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
@@ -367,6 +388,8 @@ impl Transfer {
         Ok(())
     }
 
+    /// Writes records from the tree until the message is full or the transfer is done, advancing `cursor` and
+    /// `position`.
     fn write_from_tree<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
@@ -418,6 +441,7 @@ impl Transfer {
         let mut index = 0;
         for set in node.sets() {
             let is_included = match part {
+                // The SOA is sent separately, as the first and last record.
                 NodePart::All => set.rtype != Rtype::SOA,
                 NodePart::Delegation => set.rtype == Rtype::NS,
             };
@@ -428,7 +452,7 @@ impl Transfer {
                 if index >= skip {
                     // A secondary zone stores all of a name's signatures as one set. Send each with the TTL
                     // of the set that it signs.
-                    let own_ttl_s = match set.rtype {
+                    let signed_ttl_s = match set.rtype {
                         Rtype::RRSIG => u32_at(rdata, RRSIG_ORIGINAL_TTL_OFFSET),
                         _ => None,
                     };
@@ -437,7 +461,7 @@ impl Transfer {
                             Section::Answer,
                             node.name(),
                             set.rtype,
-                            own_ttl_s.unwrap_or(set.ttl_s),
+                            signed_ttl_s.unwrap_or(set.ttl_s),
                             rdata,
                         )
                         .map_err(|full| (index, full))?;
@@ -452,18 +476,22 @@ impl Transfer {
     fn part_in_zone(&self, node: Node<'_>) -> Option<NodePart> {
         let name = node.name();
         let apex = self.zone.wire();
-        let start = name.len().checked_sub(apex.len())?;
-        if name.get(start..) != Some(apex) || !message::starts_label(name, start) {
+        let apex_start = name.len().checked_sub(apex.len())?;
+        let is_within_apex = name.get(apex_start..) == Some(apex) && message::starts_label(name, apex_start);
+        if !is_within_apex {
             return None;
         }
+        // The walk finds the closest zone that encloses the name, and the parent of that zone.
         let walk = self.snapshot.walk(name);
-        let is_zone =
+        let is_transferred_zone =
             |candidate: Option<(Node<'_>, usize)>| candidate.is_some_and(|(zone, _)| zone.name() == apex);
-        match (is_zone(walk.zone), is_zone(walk.parent)) {
-            (true, _) => Some(NodePart::All),
+        if is_transferred_zone(walk.zone) {
+            Some(NodePart::All)
+        } else if is_transferred_zone(walk.parent) && node.is_apex() {
             // This is the apex of a child zone that is also served here. Its NS records form the delegation.
-            (_, true) if node.is_apex() => Some(NodePart::Delegation),
-            _ => None,
+            Some(NodePart::Delegation)
+        } else {
+            None
         }
     }
 }
@@ -523,7 +551,7 @@ impl Changes {
         snapshot: &Snapshot,
         zone: &DnsName,
         soa: &RrSet,
-        from: u32,
+        client_serial: u32,
         steps: &[Arc<JournalStep>],
     ) -> Option<Self> {
         let is_in_zone = |rr: &&Rr| {
@@ -531,32 +559,34 @@ impl Changes {
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())
         };
         // A zone's serial is the base serial, which all zones in the tree share, plus the zone's own offset.
-        // A step's revision gives the base serial after that step.
+        // A step has the store revision of its change, which gives the base serial after that step.
         let zone_serial = snapshot.zone_serial(zone);
         let base_serial = snapshot.serial();
         let offset = zone_serial.wrapping_sub(base_serial);
 
+        // Each difference is the old SOA, the removed records, the new SOA and the added records (RFC 1995,
+        // 4).
         let mut records = Vec::new();
-        let mut old = from;
+        let mut old_serial = client_serial;
         for step in steps {
             let removed: Vec<Rr> = step.removed.iter().filter(is_in_zone).cloned().collect();
             let added: Vec<Rr> = step.added.iter().filter(is_in_zone).cloned().collect();
             if removed.is_empty() && added.is_empty() {
                 continue;
             }
-            let new = serial::from_revision(u64::try_from(step.revision).ok()?).wrapping_add(offset);
-            records.push(soa_with_serial(zone, soa, old)?);
+            let new_serial = serial::from_revision(u64::try_from(step.revision).ok()?).wrapping_add(offset);
+            records.push(soa_with_serial(zone, soa, old_serial)?);
             records.extend(removed);
-            records.push(soa_with_serial(zone, soa, new)?);
+            records.push(soa_with_serial(zone, soa, new_serial)?);
             records.extend(added);
-            old = new;
+            old_serial = new_serial;
             if records.len() > MAX_IXFR_RECORDS {
                 return None;
             }
         }
-        if old != zone_serial {
+        if old_serial != zone_serial {
             // The serial has advanced through changes to other zones, so add an empty difference.
-            records.push(soa_with_serial(zone, soa, old)?);
+            records.push(soa_with_serial(zone, soa, old_serial)?);
             records.push(soa_with_serial(zone, soa, zone_serial)?);
         }
         Some(Self {
@@ -595,7 +625,8 @@ pub fn refuse(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
 
 /// Writes a NOTIFY message (RFC 1996) for a zone. Returns `false` if the snapshot has no such zone.
 pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8>) -> bool {
-    const NOTIFY_AA: u16 = 4 << 11 | 0x0400;
+    /// The header flags: opcode 4 (NOTIFY) and the AA bit.
+    const NOTIFY_AA: u16 = 4 << 11 | Flags::AA;
     let set = snapshot
         .node(zone.wire())
         .and_then(|node| node.set(Rtype::SOA)?.to_owned());
@@ -608,9 +639,11 @@ pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8
     out.extend(id);
     out.extend(NOTIFY_AA.to_be_bytes());
     out.extend([0, 1, 0, 1, 0, 0, 0, 0]);
+    // Question
     out.extend_from_slice(zone.wire());
     out.extend(Rtype::SOA.0.to_be_bytes());
     out.extend(CLASS_IN.to_be_bytes());
+    // Answer
     out.extend(message::QUESTION_NAME_POINTER);
     out.extend(Rtype::SOA.0.to_be_bytes());
     out.extend(CLASS_IN.to_be_bytes());

@@ -9,7 +9,7 @@
 //! does not exist. The cost of a query for a nonexistent name does not depend on the size of the zone.
 //!
 //! A row is one name with its records in packed form, and a `Node` is a view of a row. A guest is a tenant's VM,
-//! which sees only some of the names.
+//! which sees only some of the names. A parameter called `wire` is a lower-case name in wire format.
 
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
@@ -30,6 +30,8 @@ use crate::{
 const MAX_SHARDS: usize = 1024;
 /// A [small](Snapshot::small) tree gets more shards when it averages this many names per shard.
 const NAMES_PER_SHARD: usize = 1024;
+/// The factor by which the number of shards then grows.
+const GROWTH_FACTOR: usize = 32;
 
 /// The rows (see `node`) that only the guests of one private network see, by name.
 type PrivateRows = HashMap<Box<[u8]>, Arc<[u8]>>;
@@ -39,9 +41,10 @@ type PrivateRows = HashMap<Box<[u8]>, Arc<[u8]>>;
 pub struct Snapshot {
     shards: Arc<[Arc<Shard>]>,
     hasher: ahash::RandomState,
+    /// The base serial that all zones in the tree share.
     pub(crate) serial: u32,
-    /// The data that zone transfers depend on besides the records. With `None`, ALIAS records are not
-    /// expanded.
+    /// The signing time and the addresses of external ALIAS targets, which zone transfers depend on. With
+    /// `None`, transfers do not replace ALIAS records with addresses.
     pub(crate) inputs: Option<Arc<RenderInputs>>,
     /// The names that have an ALIAS.
     pub(crate) aliases: imbl::OrdSet<DnsName>,
@@ -51,12 +54,13 @@ pub struct Snapshot {
     pub(crate) signing: Arc<dnssec::Zones>,
     /// Per-zone offsets that are added to `serial`, for zones whose owner has raised the serial.
     pub(crate) serial_offsets: Arc<HashMap<Box<[u8]>, u32>>,
-    /// The denial chains of secondary zones that were signed by their primary, by apex.
+    /// The NSEC or NSEC3 chains of secondary zones that were signed by their primary, by apex.
     pub(crate) presigned: Arc<HashMap<Box<[u8]>, Arc<Chain>>>,
-    /// Names that all guests see although they look like a tenant's, and their ancestors. The value is the
-    /// number of such names at or below the key.
+    /// Exceptions to the rule that hides other tenants' names from a guest: names that look like a tenant's
+    /// but that all guests see, and their ancestors. The value is the number of such names at or below the
+    /// key.
     pub(crate) shared_names: Arc<HashMap<Box<[u8]>, u32>>,
-    /// The zones that have their own trees, if there are any.
+    /// The zones that are kept in trees of their own instead of this tree, if there are any.
     pub(crate) primaries: Option<Arc<Primaries>>,
     /// The rows of each private network, by network ID.
     networks: Arc<HashMap<u16, Arc<PrivateRows>>>,
@@ -73,7 +77,8 @@ pub(crate) fn keyed_hasher() -> ahash::RandomState {
     ahash::RandomState::with_seeds(a, b, c, d)
 }
 
-/// A bit set of name lengths, used to rule out most names without hashing them.
+/// A set of name lengths, used to rule out most names without hashing them. It has one bit for each length
+/// from 0 to 255.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct NameLengthSet([u64; 4]);
 
@@ -135,11 +140,9 @@ impl Snapshot {
         if count >= MAX_SHARDS || self.names < count * NAMES_PER_SHARD {
             return;
         }
-        let old = std::mem::replace(
-            &mut self.shards,
-            Self::with_shards(MAX_SHARDS.min(count * 32)).shards,
-        );
-        for row in old.iter().flat_map(|shard| shard.nodes()) {
+        let new_count = MAX_SHARDS.min(count * GROWTH_FACTOR);
+        let old_shards = std::mem::replace(&mut self.shards, Self::with_shards(new_count).shards);
+        for row in old_shards.iter().flat_map(|shard| shard.nodes()) {
             self.edit(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
         }
     }
@@ -190,11 +193,13 @@ impl Snapshot {
     /// Returns the names that have records at or below `ancestor`, unordered. Scans the whole tree.
     #[must_use]
     pub fn names_within(&self, ancestor: &DnsName) -> Vec<DnsName> {
-        let has_records = |node: &Node<'_>| node.sets().next().is_some();
-        let within = self.nodes().filter(|node| node.name().ends_with(ancestor.wire()));
-        let names = within.filter(has_records);
-        let names = names.filter_map(|node| DnsName::from_wire(node.name()).ok());
-        names.filter(|name| name.is_within(ancestor)).collect()
+        // Comparing bytes rules out most names cheaply. It can match inside a label, so `is_within` decides.
+        self.nodes()
+            .filter(|node| node.name().ends_with(ancestor.wire()))
+            .filter(|node| node.sets().next().is_some())
+            .filter_map(|node| DnsName::from_wire(node.name()).ok())
+            .filter(|name| name.is_within(ancestor))
+            .collect()
     }
 
     /// Iterates over all nodes in no particular order.
@@ -223,11 +228,10 @@ impl Snapshot {
 
     /// Returns the index of a name's shard, and the name's hash tag within it.
     fn locate(&self, wire: &[u8]) -> (usize, u32) {
+        // The top 16 bits of the hash select the shard, and the low 32 bits are the tag.
         let [a, b, _, _, tag @ ..] = self.hasher.hash_one(wire).to_be_bytes();
-        (
-            usize::from(u16::from_be_bytes([a, b])) & (self.shards.len() - 1),
-            u32::from_be_bytes(tag),
-        )
+        let shard = usize::from(u16::from_be_bytes([a, b])) & (self.shards.len() - 1);
+        (shard, u32::from_be_bytes(tag))
     }
 
     pub(crate) fn shard_of(&self, wire: &[u8]) -> (&Shard, u32) {
@@ -253,7 +257,8 @@ impl Snapshot {
         let networks = Arc::make_mut(&mut self.networks);
         let names = Arc::make_mut(networks.entry(network).or_default());
         let mut row = Vec::new();
-        if !sets.is_empty() && node::write(&mut row, name.wire(), 0, sets) {
+        let children = 0;
+        if !sets.is_empty() && node::write(&mut row, name.wire(), children, sets) {
             names.insert(name.wire().into(), row.into());
             return;
         }
@@ -307,8 +312,9 @@ impl Snapshot {
 
     /// Applies `change` to a name's shard, copying the shard first if it is shared.
     fn edit<T>(&mut self, wire: &[u8], change: impl FnOnce(&mut Shard, u32) -> T) -> Option<T> {
-        let (shard, tag) = self.locate(wire);
-        let shard = Arc::make_mut(Arc::make_mut(&mut self.shards).get_mut(shard)?);
+        let (index, tag) = self.locate(wire);
+        let shards = Arc::make_mut(&mut self.shards);
+        let shard = Arc::make_mut(shards.get_mut(index)?);
         let result = change(shard, tag);
         shard.compact_if_needed();
         Some(result)
@@ -338,12 +344,14 @@ impl Snapshot {
         self.index_alias(row.name(), row.set(Rtype::ALIAS).is_some());
     }
 
+    /// Adds `name` to `aliases` or removes it.
     fn index_alias(&mut self, name: &[u8], has_alias: bool) {
         if has_alias {
             if let Ok(owner) = DnsName::from_wire(name) {
                 self.aliases.insert(owner);
             }
         } else if self.aliases.contains(name) {
+            // The check comes first because removing from a shared set may copy parts of it.
             self.aliases.remove(name);
         }
     }
@@ -390,23 +398,24 @@ impl Snapshot {
         self.edit(wire, |shard, tag| shard.set_children(tag, wire, children));
     }
 
-    /// Increments the child count of a new name's parent, creating missing ancestors.
+    /// Increments the child count of a new name's parent. A missing parent is created, and is then linked to
+    /// its own parent in the same way.
     fn link_to_ancestors(&mut self, wire: &[u8]) {
-        let mut ancestor = parent(wire);
-        while let Some(wire) = ancestor {
-            let is_new = self.edit(wire, |shard, tag| {
-                match shard.find(tag, wire).map(Node::children) {
-                    Some(children) => {
-                        shard.set_children(tag, wire, children.saturating_add(1));
-                        Some(false)
-                    }
-                    None => shard.store(tag, wire, 1, &[]),
-                }
+        let mut next_ancestor = parent(wire);
+        while let Some(ancestor) = next_ancestor {
+            let is_new = self.edit(ancestor, |shard, tag| {
+                let Some(children) = shard.find(tag, ancestor).map(Node::children) else {
+                    // Create an empty non-terminal: one child and no records.
+                    return shard.store(tag, ancestor, 1, &[]);
+                };
+                shard.set_children(tag, ancestor, children.saturating_add(1));
+                let is_new = false;
+                Some(is_new)
             });
             if !self.count_if_new(is_new.flatten()) {
                 return;
             }
-            ancestor = parent(wire);
+            next_ancestor = parent(ancestor);
         }
     }
 
@@ -440,11 +449,13 @@ impl Snapshot {
 
     /// Like [`Self::walk`], but restricted to the names that `guest` can see.
     pub(crate) fn walk_as<'a>(&'a self, guest: Option<&Guest>, wire: &[u8]) -> Walk<'a> {
-        let (starts, labels) = label_starts(wire);
+        let (starts, label_count) = label_starts(wire);
         let mut walk = Walk::default();
-        for &start in starts[..labels].iter().rev() {
+        // Visit the suffixes of the name, from the root to the whole name, which starts at offset 0.
+        for &start in starts[..label_count].iter().rev() {
             let start = usize::from(start);
             let suffix = wire.get(start..).unwrap_or(&[0]);
+            // Above the first zone only an apex matters, so other suffixes need not be looked up.
             if walk.zone.is_none() && !self.apex_lengths.may_contain(suffix) {
                 continue;
             }
@@ -457,14 +468,17 @@ impl Snapshot {
             {
                 match guest.visibility(suffix, node) {
                     NameVisibility::Visible => {}
-                    // The name itself is hidden, but the guest may own an address below it.
+                    // An empty name in a reverse zone is not recorded as existing, but the guest may own an
+                    // address below it.
                     NameVisibility::EmptyReverseName => continue,
+                    // A shared name is visible after all.
                     NameVisibility::Hidden if self.shared_names.contains_key(suffix) => {}
                     NameVisibility::Hidden => break,
                 }
             }
+
             if node.is_apex() {
-                // A nested zone starts here, so the cuts and DNAMEs of the outer zone no longer apply.
+                // A zone starts here, so the cuts and DNAMEs of an outer zone no longer apply.
                 let is_direct_child = walk.cut.is_none() && walk.dname.is_none();
                 walk.parent = if is_direct_child { walk.zone } else { None };
                 walk.zone = Some((node, start));
@@ -478,6 +492,7 @@ impl Snapshot {
             if node.has_dname() && start > 0 && walk.cut.is_none() && walk.dname.is_none() && is_in_zone {
                 walk.dname = Some((node, start));
             }
+
             walk.encloser = start;
             walk.exact = (start == 0).then_some(node);
         }
@@ -547,15 +562,18 @@ mod tests {
         let mut tree = Snapshot::default();
         tree.put(&name("a.b.c"), &a_records());
         tree.put(&name("x.b.c"), &a_records());
+        // The two names, `b.c`, `c` and the root.
         assert_eq!(tree.names(), 5);
         tree.put(&name("a.b.c"), &[]);
         assert_eq!(tree.names(), 4);
         assert!(tree.node(name("b.c").wire()).is_some());
+        // Once `b.c` has records of its own, it outlives its last child.
         tree.put(&name("b.c"), &a_records());
         tree.put(&name("x.b.c"), &[]);
         assert_eq!(tree.names(), 3);
         tree.put(&name("b.c"), &[]);
         assert_eq!(tree.names(), 0);
+        // Removing a name that does not exist changes nothing.
         tree.put(&name("b.c"), &[]);
         assert_eq!(tree.names(), 0);
     }

@@ -31,12 +31,18 @@ const MAX_UNSIGNED: u32 = 99;
 const CLASS_ANY: u16 = 255;
 const TSIG: Rtype = Rtype(250);
 const NOTAUTH: u16 = 9;
-/// The error field of a TSIG record that reports no error.
+// Values of the error field of a TSIG record (RFC 8945, 3).
 const NO_ERROR: u16 = 0;
+const BADSIG: u16 = 16;
+const BADKEY: u16 = 17;
+const BADTIME: u16 = 18;
+const BADTRUNC: u16 = 22;
 /// Length of a TSIG timestamp, which has 48 bits.
 const TIME_LEN: usize = 6;
 /// A MAC that is shorter than this, or than half of its full length, is malformed (RFC 8945, 5.2.2.1).
 const MIN_MAC_LEN: usize = 10;
+// Offsets in a message's header.
+const FLAGS_OFFSET: usize = 2;
 const ADDITIONAL_COUNT_OFFSET: usize = 10;
 
 /// An HMAC algorithm for TSIG.
@@ -105,9 +111,11 @@ impl Algorithm {
         }
     }
 
+    /// Returns the algorithm's name as it appears in a TSIG record: a domain name in wire format.
     fn wire(self) -> Vec<u8> {
         let name = if self == Self::Md5 { MD5_NAME } else { self.name() };
-        crate::name::parse_to_wire(name, &[0]).unwrap_or_default()
+        let root = [0];
+        crate::name::parse_to_wire(name, &root).unwrap_or_default()
     }
 }
 
@@ -115,7 +123,8 @@ impl Algorithm {
 pub struct Key {
     name: DnsName,
     algorithm: Algorithm,
-    secret: Mac,
+    /// An HMAC that is keyed with the secret and has had no input. Each signature starts from a clone.
+    keyed_mac: Mac,
 }
 
 impl fmt::Debug for Key {
@@ -127,11 +136,10 @@ impl fmt::Debug for Key {
 impl Key {
     #[must_use]
     pub fn new(name: DnsName, algorithm: Algorithm, secret: &[u8]) -> Self {
-        let secret = Mac::new(algorithm, secret);
         Self {
             name,
             algorithm,
-            secret,
+            keyed_mac: Mac::new(algorithm, secret),
         }
     }
 
@@ -143,9 +151,13 @@ impl Key {
     /// Returns the maximum number of bytes that a TSIG record with this key adds to a message.
     #[must_use]
     pub fn max_signature_len(&self) -> usize {
-        // 10 bytes for type, class, TTL and RDATA length; 16 for time, fudge, MAC size, ID, error and other
-        // length; 6 for the time in the other data of a BADTIME error.
-        self.name.wire().len() + 10 + self.algorithm.wire().len() + 16 + 6 + self.algorithm.length()
+        // Type, class, TTL and RDATA length.
+        let record_header_len = 10;
+        // Time, fudge, MAC size, original ID, error and the length of the other data.
+        let fixed_fields_len = 16;
+        // The other data of a BADTIME error is a timestamp.
+        let rdata_len = self.algorithm.wire().len() + fixed_fields_len + self.algorithm.length() + TIME_LEN;
+        self.name.wire().len() + record_header_len + rdata_len
     }
 }
 
@@ -186,10 +198,10 @@ pub enum Refusal {
 impl Refusal {
     const fn code(self) -> u16 {
         match self {
-            Self::BadSignature => 16,
-            Self::BadKey => 17,
-            Self::BadTime => 18,
-            Self::BadTruncation => 22,
+            Self::BadSignature => BADSIG,
+            Self::BadKey => BADKEY,
+            Self::BadTime => BADTIME,
+            Self::BadTruncation => BADTRUNC,
         }
     }
 }
@@ -199,41 +211,37 @@ impl Refusal {
 /// # Errors
 /// [`Malformed`] if the message cannot be parsed or has a TSIG record anywhere else.
 pub fn find(message: &[u8]) -> Result<Option<TsigRecord<'_>>, Malformed> {
-    parse_tsig(message).ok_or(Malformed)
-}
-
-/// Implements [`find`]. The outer `None` means that the message is malformed.
-fn parse_tsig(message: &[u8]) -> Option<Option<TsigRecord<'_>>> {
     let mut reader = Reader::new(message);
-    let additional = reader.additional_count();
-    if additional == 0 {
-        return Some(None);
+    let additional_count = reader.additional_count();
+    if additional_count == 0 {
+        return Ok(None);
     }
+    if additional_count > MAX_ADDITIONAL {
+        return Err(Malformed);
+    }
+
+    // Skip to the last record.
     for _ in 0..reader.question_count() {
-        reader.question()?;
+        reader.question().ok_or(Malformed)?;
     }
-    let earlier_records = u32::from(reader.answer_count()) + u32::from(reader.authority_count());
-    for _ in 0..earlier_records {
-        if reader.record()?.rtype == TSIG {
-            return None;
+    let record_count =
+        u32::from(reader.answer_count()) + u32::from(reader.authority_count()) + u32::from(additional_count);
+    for _ in 0..record_count - 1 {
+        let record = reader.record().ok_or(Malformed)?;
+        if record.rtype == TSIG {
+            return Err(Malformed);
         }
     }
-    if additional > MAX_ADDITIONAL {
-        return None;
-    }
-    for _ in 1..additional {
-        if reader.record()?.rtype == TSIG {
-            return None;
-        }
-    }
-    let last = reader.record()?;
+
+    let last = reader.record().ok_or(Malformed)?;
     if last.rtype != TSIG {
-        return Some(None);
+        return Ok(None);
     }
     if reader.offset() != message.len() || last.class != CLASS_ANY || last.ttl_s != 0 {
-        return None;
+        return Err(Malformed);
     }
-    parse_tsig_record(message, last).map(Some)
+    let tsig = parse_tsig_record(message, last).ok_or(Malformed)?;
+    Ok(Some(tsig))
 }
 
 /// Parses the RDATA of a TSIG record (RFC 8945, 4.2).
@@ -282,10 +290,11 @@ impl TsigRecord<'_> {
     /// record (RFC 8945, 4.3.2).
     fn digest_message(&self, digest: &mut Mac) -> Result<(), Malformed> {
         let (head, rest) = self.body.split_at_checked(HEADER_LEN).ok_or(Malformed)?;
-        let additional = u16_at(head, ADDITIONAL_COUNT_OFFSET).unwrap_or(0).wrapping_sub(1);
+        // The header is replayed with the original ID, and with an additional count that excludes the TSIG.
+        let additional_count = u16_at(head, ADDITIONAL_COUNT_OFFSET).unwrap_or(0).wrapping_sub(1);
         digest.update(&self.original_id);
-        digest.update(head.get(2..ADDITIONAL_COUNT_OFFSET).unwrap_or(&[]));
-        digest.update(&additional.to_be_bytes());
+        digest.update(head.get(FLAGS_OFFSET..ADDITIONAL_COUNT_OFFSET).unwrap_or(&[]));
+        digest.update(&additional_count.to_be_bytes());
         digest.update(rest);
         Ok(())
     }
@@ -302,7 +311,9 @@ impl TsigRecord<'_> {
         if self.mac.len() > full_mac_len || self.mac.len() < (full_mac_len / 2).max(MIN_MAC_LEN) {
             return Err(Malformed);
         }
-        let mut digest = key.secret.clone();
+
+        // The RFC prescribes this order: the MAC, as far as it was sent, then the time, then the truncation.
+        let mut digest = key.keyed_mac.clone();
         self.digest_message(&mut digest)?;
         digest.update(&encode_variables(
             key,
@@ -311,8 +322,8 @@ impl TsigRecord<'_> {
             self.error,
             self.other,
         ));
-        let tag = digest.sign();
-        let expected = tag.get(..self.mac.len()).unwrap_or(&[]);
+        let full_mac = digest.sign();
+        let expected = full_mac.get(..self.mac.len()).unwrap_or(&[]);
         if verify_slices_are_equal(expected, self.mac).is_err() {
             return Ok(Err(Refusal::BadSignature));
         }
@@ -324,7 +335,7 @@ impl TsigRecord<'_> {
         }
         Ok(Ok(Signer {
             key: key.clone(),
-            prior: self.mac.to_vec(),
+            previous_mac: self.mac.to_vec(),
             is_first: true,
         }))
     }
@@ -351,9 +362,9 @@ pub enum ReplyError {
 
 fn error_name(code: u16) -> String {
     match code {
-        16 => "BADSIG, the secrets differ".to_owned(),
-        17 => "BADKEY, unknown key".to_owned(),
-        18 => "BADTIME, the clocks differ".to_owned(),
+        BADSIG => "BADSIG, the secrets differ".to_owned(),
+        BADKEY => "BADKEY, unknown key".to_owned(),
+        BADTIME => "BADTIME, the clocks differ".to_owned(),
         other => format!("error {other}"),
     }
 }
@@ -365,6 +376,8 @@ pub struct ReplyVerifier {
     /// The running digest of the previous MAC and the unsigned messages since, which the next signature
     /// covers.
     digest: Mac,
+    /// The first reply must be signed, and its signature covers all TSIG variables instead of only the
+    /// timers.
     is_first: bool,
     /// Number of replies since the last signature.
     unsigned_count: u32,
@@ -375,7 +388,7 @@ impl ReplyVerifier {
     #[must_use]
     pub fn new(signer: &Signer) -> Self {
         Self {
-            digest: chained_digest(&signer.key, &signer.prior),
+            digest: chained_digest(&signer.key, &signer.previous_mac),
             key: signer.key.clone(),
             is_first: true,
             unsigned_count: 0,
@@ -405,7 +418,10 @@ impl ReplyVerifier {
         if !key_matches {
             return Err(ReplyError::Signature);
         }
-        let mut digest = std::mem::replace(&mut self.digest, chained_digest(&self.key, signature.mac));
+
+        // This signature ends the running digest. The digest for the next signature starts with this MAC.
+        let next_digest = chained_digest(&self.key, signature.mac);
+        let mut digest = std::mem::replace(&mut self.digest, next_digest);
         signature
             .digest_message(&mut digest)
             .map_err(|_| ReplyError::Malformed)?;
@@ -440,11 +456,11 @@ impl ReplyVerifier {
     }
 }
 
-/// Starts the digest for a signature that is chained to the MAC `prior`.
-fn chained_digest(key: &Key, prior: &[u8]) -> Mac {
-    let mut digest = key.secret.clone();
-    digest.update(&u16::try_from(prior.len()).unwrap_or(0).to_be_bytes());
-    digest.update(prior);
+/// Starts the digest for a signature that is chained to the MAC `previous_mac`.
+fn chained_digest(key: &Key, previous_mac: &[u8]) -> Mac {
+    let mut digest = key.keyed_mac.clone();
+    digest.update(&u16::try_from(previous_mac.len()).unwrap_or(0).to_be_bytes());
+    digest.update(previous_mac);
     digest
 }
 
@@ -461,6 +477,7 @@ fn encode_variables(key: &Key, time_s: u64, fudge_s: u16, error: u16, other: &[u
     bytes
 }
 
+/// Encodes the TSIG timers: the signing time in 48 bits, and the permitted clock skew (fudge) in 16.
 fn encode_timers(time_s: u64, fudge_s: u16) -> [u8; 8] {
     let [.., a, b, c, d, e, f] = time_s.to_be_bytes();
     let [high, low] = fudge_s.to_be_bytes();
@@ -472,7 +489,7 @@ fn encode_timers(time_s: u64, fudge_s: u16) -> [u8; 8] {
 pub struct Signer {
     key: Arc<Key>,
     /// The previous MAC: that of the request or of the last reply. Empty when signing a request.
-    prior: Vec<u8>,
+    previous_mac: Vec<u8>,
     /// The first signature covers all TSIG variables, and later ones only the timers (RFC 8945, 5.3.1).
     is_first: bool,
 }
@@ -483,7 +500,7 @@ impl Signer {
     pub fn request(key: Arc<Key>) -> Self {
         Self {
             key,
-            prior: Vec::new(),
+            previous_mac: Vec::new(),
             is_first: true,
         }
     }
@@ -496,7 +513,7 @@ impl Signer {
     /// Returns the most recent MAC, which is the request's until a reply is signed.
     #[must_use]
     pub fn last_mac(&self) -> &[u8] {
-        &self.prior
+        &self.previous_mac
     }
 
     /// Signs the next message by appending a TSIG record.
@@ -505,10 +522,11 @@ impl Signer {
     }
 
     fn sign_with(&mut self, message: &mut Vec<u8>, time_s: u64, error: u16, other: &[u8]) {
-        let mut digest = if self.prior.is_empty() {
-            self.key.secret.clone()
+        let is_request = self.previous_mac.is_empty();
+        let mut digest = if is_request {
+            self.key.keyed_mac.clone()
         } else {
-            chained_digest(&self.key, &self.prior)
+            chained_digest(&self.key, &self.previous_mac)
         };
         digest.update(message);
         if self.is_first {
@@ -516,17 +534,17 @@ impl Signer {
         } else {
             digest.update(&encode_timers(time_s, FUDGE_S));
         }
-        let tag = digest.sign();
+        let mac = digest.sign();
         append_tsig_record(
             message,
             &self.key.name,
             &self.key.algorithm.wire(),
             encode_timers(time_s, FUDGE_S),
-            &tag,
+            &mac,
             error,
             other,
         );
-        self.prior = tag;
+        self.previous_mac = mac;
         self.is_first = false;
     }
 }
@@ -541,25 +559,27 @@ fn append_tsig_record(
     error: u16,
     other: &[u8],
 ) {
-    let id = [
+    let original_id = [
         message.first().copied().unwrap_or(0),
         message.get(1).copied().unwrap_or(0),
     ];
-    let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes();
-    let mut data = algorithm.to_vec();
-    data.extend(timers);
-    data.extend(length(mac.len()));
-    data.extend_from_slice(mac);
-    data.extend(id);
-    data.extend(error.to_be_bytes());
-    data.extend(length(other.len()));
-    data.extend_from_slice(other);
+    let encode_length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes();
+    let mut rdata = algorithm.to_vec();
+    rdata.extend(timers);
+    rdata.extend(encode_length(mac.len()));
+    rdata.extend_from_slice(mac);
+    rdata.extend(original_id);
+    rdata.extend(error.to_be_bytes());
+    rdata.extend(encode_length(other.len()));
+    rdata.extend_from_slice(other);
+
     message.extend_from_slice(key.wire());
     message.extend(TSIG.0.to_be_bytes());
     message.extend(CLASS_ANY.to_be_bytes());
     message.extend([0; 4]); // TTL
-    message.extend(length(data.len()));
-    message.extend(data);
+    message.extend(encode_length(rdata.len()));
+    message.extend(rdata);
+
     let additional = u16_at(message, ADDITIONAL_COUNT_OFFSET)
         .unwrap_or(0)
         .wrapping_add(1);
@@ -580,46 +600,54 @@ pub fn refuse(
 ) {
     message::write_empty_reply(query, NOTAUTH, out);
     let code = refusal.code();
-    match (refusal, key) {
-        (Refusal::BadTime | Refusal::BadTruncation, Some(key)) => {
-            let mut signer = Signer {
-                key: key.clone(),
-                prior: request.mac.to_vec(),
-                is_first: true,
-            };
-            let now = encode_timers(now_s, 0);
-            let other = if refusal == Refusal::BadTime {
-                now.get(..TIME_LEN).unwrap_or(&[])
-            } else {
-                &[]
-            };
-            // Sign with the client's time, so that the client can verify the reply despite the clock skew
-            // (RFC 8945, 5.2.3).
-            signer.sign_with(out, request.time_s, code, other);
-        }
-        _ => append_tsig_record(
-            out,
-            &request.key,
-            request.algorithm.wire(),
-            encode_timers(request.time_s, request.fudge_s),
-            &[],
-            code,
-            &[],
-        ),
+    let was_mac_valid = matches!(refusal, Refusal::BadTime | Refusal::BadTruncation);
+    if was_mac_valid && let Some(key) = key {
+        let mut signer = Signer {
+            key: key.clone(),
+            previous_mac: request.mac.to_vec(),
+            is_first: true,
+        };
+        // A BADTIME error reports the server's time in the other data.
+        let server_timers = encode_timers(now_s, 0);
+        let other = if refusal == Refusal::BadTime {
+            server_timers.get(..TIME_LEN).unwrap_or(&[])
+        } else {
+            &[]
+        };
+        // Sign with the client's time, so that the client can verify the reply despite the clock skew
+        // (RFC 8945, 5.2.3).
+        signer.sign_with(out, request.time_s, code, other);
+        return;
     }
+
+    let no_mac = &[];
+    let no_other_data = &[];
+    append_tsig_record(
+        out,
+        &request.key,
+        request.algorithm.wire(),
+        encode_timers(request.time_s, request.fudge_s),
+        no_mac,
+        code,
+        no_other_data,
+    );
 }
 
 /// Whether a message may have a TSIG record. This is a cheap check to run before [`find`].
 #[must_use]
 pub fn may_be_signed(message: &[u8]) -> bool {
-    // A message whose only additional record is an OPT (type 41) is unsigned.
+    /// The first bytes of an OPT record: the root name and type 41.
+    const OPT_START: [u8; 3] = [0, 0, 41];
+
     match u16_at(message, ADDITIONAL_COUNT_OFFSET) {
         None | Some(0) => false,
         Some(1) => {
-            let question = message.get(HEADER_LEN..).and_then(crate::name::wire_len);
-            let offset = question.map(|length| HEADER_LEN + length + 4);
-            // The root name followed by type OPT.
-            offset.and_then(|offset| message.get(offset..offset + 3)) != Some(&[0, 0, 41])
+            // An ordinary EDNS query has an OPT record directly after its question, and is unsigned. A
+            // question is a name followed by 4 bytes of type and class.
+            let name_len = message.get(HEADER_LEN..).and_then(crate::name::wire_len);
+            let after_question = name_len.and_then(|length| message.get(HEADER_LEN + length + 4..));
+            let is_opt = after_question.is_some_and(|record| record.starts_with(&OPT_START));
+            !is_opt
         }
         Some(_) => true,
     }

@@ -4,6 +4,16 @@
 //!   message ── Update::read ──> affected names ── (caller fetches their records) ── check, apply ──> new records
 //! ```
 //! All errors are the response codes that the RFC specifies. The caller authorizes the update.
+//!
+//! In an update, a record's class selects what the record means (RFC 2136, 2.4 and 2.5):
+//!
+//! | class | as a prerequisite                 | as a change        |
+//! |-------|-----------------------------------|--------------------|
+//! | ANY   | the set must exist                | delete the set     |
+//! | NONE  | the set must not exist            | delete this record |
+//! | IN    | the set has exactly these records | add this record    |
+//!
+//! The type ANY stands for the whole name instead of one set.
 
 use std::collections::BTreeMap;
 
@@ -144,6 +154,7 @@ impl Update {
         if class != CLASS_IN {
             return Err(rcode::NOTAUTH);
         }
+
         let mut update = Self {
             zone,
             prerequisites: Vec::new(),
@@ -157,6 +168,7 @@ impl Update {
             let record = reader.record().ok_or(rcode::FORMERR)?;
             update.add_change(message, &record)?;
         }
+        // The additional records, such as a TSIG, are skipped, but must be well-formed.
         for _ in 0..reader.additional_count() {
             reader.record().ok_or(rcode::FORMERR)?;
         }
@@ -182,15 +194,8 @@ impl Update {
             }
             (CLASS_IN, rtype) if is_storable(rtype) => {
                 let rdata = read_rdata(message, record)?;
-                let existing_rdatas = self.prerequisites.iter_mut().find_map(|existing| match existing {
-                    Prerequisite::SetEquals(owner, set_type, rdatas)
-                        if *owner == name && *set_type == rtype =>
-                    {
-                        Some(rdatas)
-                    }
-                    _ => None,
-                });
-                if let Some(rdatas) = existing_rdatas {
+                // The records of one name and type together form one prerequisite.
+                if let Some(rdatas) = self.required_rdatas(&name, rtype) {
                     rdatas.push(rdata);
                     return Ok(());
                 }
@@ -200,6 +205,19 @@ impl Update {
         };
         self.prerequisites.push(prerequisite);
         Ok(())
+    }
+
+    /// Returns the records of the `SetEquals` prerequisite for a name and type, if there is one already.
+    fn required_rdatas(&mut self, name: &DnsName, rtype: Rtype) -> Option<&mut Vec<Box<[u8]>>> {
+        for prerequisite in &mut self.prerequisites {
+            if let Prerequisite::SetEquals(owner, set_type, rdatas) = prerequisite
+                && *owner == *name
+                && *set_type == rtype
+            {
+                return Some(rdatas);
+            }
+        }
+        None
     }
 
     /// Parses one record of the update section (RFC 2136, 3.4.1).
@@ -261,14 +279,14 @@ impl Update {
         names
     }
 
-    /// Checks the prerequisites against the served records (RFC 2136, 3.2.5).
+    /// Checks the prerequisites (RFC 2136, 3.2.5). `served` returns the current records of a name.
     ///
     /// # Errors
     /// The response code of the first prerequisite that fails.
     pub fn check(&self, served: impl Fn(&DnsName) -> Vec<RrSet>) -> Result<(), u16> {
         for prerequisite in &self.prerequisites {
             let set = |name, rtype| served(name).into_iter().find(|set| set.rtype() == rtype);
-            let (holds, code) = match prerequisite {
+            let (holds, failure_code) = match prerequisite {
                 Prerequisite::NameInUse(name) => (!served(name).is_empty(), rcode::NXDOMAIN),
                 Prerequisite::NameNotInUse(name) => (served(name).is_empty(), rcode::YXDOMAIN),
                 Prerequisite::SetExists(name, rtype) => (set(name, *rtype).is_some(), rcode::NXRRSET),
@@ -279,7 +297,7 @@ impl Update {
                 ),
             };
             if !holds {
-                return Err(code);
+                return Err(failure_code);
             }
         }
         Ok(())
@@ -294,22 +312,25 @@ impl Update {
         for change in &self.changes {
             let sets = records.entry(change.name().clone()).or_default();
             let is_apex = *change.name() == self.zone;
-            let count = |sets: &[RrSet], rtype| {
-                let set = sets.iter().find(|set| set.rtype() == rtype);
-                set.map_or(0, |set| set.rdatas().len())
-            };
-            // RFC 2136, 3.4.2.3 and 3.4.2.4: a zone keeps its SOA and its last NS.
+            // RFC 2136, 3.4.2.3 and 3.4.2.4: a zone keeps its SOA and its last NS. A deletion that would
+            // remove them is silently ignored.
             let is_protected = |rtype| is_apex && matches!(rtype, Rtype::SOA | Rtype::NS);
             match change {
                 Change::Add {
                     rtype, ttl_s, rdata, ..
                 } => add(sets, *rtype, *ttl_s, rdata)?,
-                Change::DeleteName(_) if is_apex => sets.retain(|set| is_protected(set.rtype())),
-                Change::DeleteSet(_, rtype) if is_protected(*rtype) => {}
-                Change::DeleteRecord(_, rtype, _) if is_protected(*rtype) && count(sets, *rtype) <= 1 => {}
-                Change::DeleteName(_) => sets.clear(),
-                Change::DeleteSet(_, rtype) => sets.retain(|set| set.rtype() != *rtype),
-                Change::DeleteRecord(_, rtype, rdata) => remove(sets, *rtype, rdata)?,
+                Change::DeleteName(_) => sets.retain(|set| is_protected(set.rtype())),
+                Change::DeleteSet(_, rtype) => {
+                    if !is_protected(*rtype) {
+                        sets.retain(|set| set.rtype() != *rtype);
+                    }
+                }
+                Change::DeleteRecord(_, rtype, rdata) => {
+                    let is_last_protected = is_protected(*rtype) && record_count(sets, *rtype) <= 1;
+                    if !is_last_protected {
+                        remove(sets, *rtype, rdata)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -321,48 +342,62 @@ fn is_storable(rtype: Rtype) -> bool {
     !rtype.is_meta() && rtype.0 != 0
 }
 
+fn record_count(sets: &[RrSet], rtype: Rtype) -> usize {
+    let set = sets.iter().find(|set| set.rtype() == rtype);
+    set.map_or(0, |set| set.rdatas().len())
+}
+
+/// Returns a record's RDATA with its names decompressed.
 fn read_rdata(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
     let data = wire::decompress_rdata(message, record).ok_or(rcode::FORMERR)?;
     let data: Box<[u8]> = data.into();
-    // Validate the RDATA for its type.
+    // Building a set validates the RDATA for its type. The set itself is not needed.
     RrSet::new(record.rtype, 0, vec![data.clone()]).map_err(|_| rcode::FORMERR)?;
     Ok(data)
 }
 
+/// Whether `sets` has an SOA, and the serial in `soa_rdata` is newer than that SOA's.
+fn raises_serial(sets: &[RrSet], soa_rdata: &[u8]) -> bool {
+    let current_soa = sets.iter().find(|set| set.rtype() == Rtype::SOA);
+    let Some(current) = current_soa.and_then(serial::of_soa) else {
+        return false;
+    };
+    serial::in_rdata(soa_rdata).is_some_and(|new| serial::is_newer(new, current))
+}
+
+/// Adds a record to a name's `sets`. The record's whole set takes the new TTL.
 fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<(), u16> {
     let has_cname = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
     let has_others = sets.iter().any(|set| set.rtype() != Rtype::CNAME);
     // RFC 2136, 3.4.2.2: a record that conflicts with a CNAME is silently ignored, and so is an SOA whose
     // serial is not newer.
     let is_ignored = match rtype {
-        Rtype::SOA => {
-            let old = sets.iter().find(|set| set.rtype() == Rtype::SOA);
-            let serials = old.and_then(serial::of_soa).zip(serial::in_rdata(rdata));
-            !serials.is_some_and(|(old, new)| serial::is_newer(new, old))
-        }
+        Rtype::SOA => !raises_serial(sets, rdata),
         Rtype::CNAME => has_others,
         _ => has_cname,
     };
     if is_ignored {
         return Ok(());
     }
-    let old = sets.iter().position(|set| set.rtype() == rtype);
-    let mut rdatas: Vec<Box<[u8]>> = match old {
-        // These types allow only one record, so the new one replaces the old.
-        Some(_) if matches!(rtype, Rtype::CNAME | Rtype::DNAME | Rtype::SOA) => Vec::new(),
-        Some(index) => sets.get(index).map_or_else(Vec::new, |set| set.rdatas().to_vec()),
-        None => Vec::new(),
+
+    let existing_set = sets.iter_mut().find(|set| set.rtype() == rtype);
+    // These types allow only one record, so the new record replaces the old.
+    let is_singleton = matches!(rtype, Rtype::CNAME | Rtype::DNAME | Rtype::SOA);
+    let mut rdatas: Vec<Box<[u8]>> = match &existing_set {
+        Some(set) if !is_singleton => set.rdatas().to_vec(),
+        _ => Vec::new(),
     };
     rdatas.retain(|existing| !same_record(rtype, existing, rdata));
     rdatas.push(rdata.into());
-    let set = RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::REFUSED)?;
-    match old.and_then(|index| sets.get_mut(index)) {
-        Some(old) => *old = set,
-        None => sets.push(set),
+    let new_set = RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::REFUSED)?;
+    match existing_set {
+        Some(set) => *set = new_set,
+        None => sets.push(new_set),
     }
     Ok(())
 }
 
+/// Removes a record from a name's `sets`, and its set if that is then empty.
 fn remove(sets: &mut Vec<RrSet>, rtype: Rtype, rdata: &[u8]) -> Result<(), u16> {
     let Some(index) = sets.iter().position(|set| set.rtype() == rtype) else {
         return Ok(());
@@ -373,10 +408,8 @@ fn remove(sets: &mut Vec<RrSet>, rtype: Rtype, rdata: &[u8]) -> Result<(), u16> 
     rdatas.retain(|existing| !same_record(rtype, existing, rdata));
     sets.remove(index);
     if !rdatas.is_empty() {
-        sets.insert(
-            index,
-            RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::SERVFAIL)?,
-        );
+        let remaining = RrSet::new(rtype, ttl_s, rdatas).map_err(|_| rcode::SERVFAIL)?;
+        sets.insert(index, remaining);
     }
     Ok(())
 }

@@ -2,6 +2,9 @@
 //!
 //! Input is converted or rejected, so that an IP address, a URL or Unicode text is never stored as a name
 //! that no client would query. A character escaped with `\` is always taken literally.
+//!
+//! A classless reverse zone (RFC 2317) covers less than a /24, and has a name such as
+//! `0/26.2.0.192.in-addr.arpa`.
 
 use std::net::IpAddr;
 
@@ -14,17 +17,22 @@ use crate::{
 
 const IN_ADDR: &str = ".in-addr.arpa";
 
+/// The root's name in a URL path, where `.` cannot be a segment. `2E` is the dot's code in hexadecimal.
+const ROOT_IN_URL: &str = "=2E";
+
+/// Parses an IP address, ignoring trailing dots and the brackets of `[2001:db8::1]`.
 pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
     text.trim_end_matches('.').trim_matches(['[', ']']).parse().ok()
 }
 
 /// Whether `text` is a DNS-SD service instance name, whose first label is free UTF-8 text (RFC 6763, 4.1.1).
-pub(crate) fn is_service(text: &str) -> bool {
+pub(crate) fn is_service_instance(text: &str) -> bool {
     let mut labels = text.split('.');
     let instance = labels.next().unwrap_or_default();
     !instance.starts_with('_') && labels.any(|label| label == "_tcp" || label == "_udp")
 }
 
+/// Converts an internationalized name to its `xn--` form. A name that also has `\` escapes is refused.
 pub(crate) fn to_ascii(text: &str) -> Result<String, String> {
     const HINT: &str = "this is not a valid internationalized name; write its `xn--` form, or each byte as `\\` and three digits";
     match idna::domain_to_ascii(text) {
@@ -39,8 +47,11 @@ fn stray_character(text: &str) -> Option<char> {
     let mut previous = '.';
     while let Some(character) = characters.next() {
         match character {
-            '\\' => drop(characters.next()),
-            // Classless reverse zones (RFC 2317).
+            '\\' => {
+                // Skip the escaped character.
+                characters.next();
+            }
+            // A slash between digits belongs to the name of a classless reverse zone.
             '/' if previous.is_ascii_digit() && characters.peek().is_some_and(char::is_ascii_digit) => {}
             _ if character <= ' ' || "/:@,;?\"'<>[]{}".contains(character) => return Some(character),
             _ => {}
@@ -63,7 +74,7 @@ pub fn parse_name(text: &str) -> Result<DnsName, String> {
     }
     // The instance label of a DNS-SD name is free text, so only the rest is converted and checked.
     let instance_len = match text.find('.') {
-        Some(dot) if is_service(text) => dot + 1,
+        Some(dot) if is_service_instance(text) => dot + 1,
         _ => 0,
     };
     let (instance, rest) = text.split_at(instance_len);
@@ -90,22 +101,24 @@ pub fn parse_name(text: &str) -> Result<DnsName, String> {
     }
 }
 
-/// Parses a zone name. A network means its reverse zone, and `=2E` means the root, because `.` cannot be a
-/// segment of a URL path.
+/// Parses a zone name. A network means its reverse zone, and `=2E` means the root.
 ///
 /// # Errors
 /// As for [`parse_name`], and for a network that has no reverse zone of its own.
 pub fn parse_zone(text: &str) -> Result<DnsName, String> {
-    if text == "=2E" {
+    if text == ROOT_IN_URL {
         return Ok(DnsName::root());
     }
     if text.starts_with("*.") {
         return Err("a zone cannot be a wildcard; leave out `*.`, and add a record named `*`".to_owned());
     }
-    let (head, prefix) = text.trim_end_matches('.').split_once('/').unwrap_or((text, ""));
+    // Near misses such as `198.51.100.0` and `10/8` count as networks too, so that they get an error instead
+    // of becoming zone names.
+    let (address, prefix_len) = text.trim_end_matches('.').split_once('/').unwrap_or((text, ""));
     let is_numeric =
         |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let looks_like_network = parse_address(head).is_some() || (is_numeric(head) && is_numeric(prefix));
+    let looks_like_network =
+        parse_address(address).is_some() || (is_numeric(address) && is_numeric(prefix_len));
     if !looks_like_network {
         return parse_name(text);
     }
@@ -127,13 +140,19 @@ pub fn parse_owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
         _ => return parse_name(text),
     };
     let pointer = pointer_name(address).map_err(|error| error.to_string())?;
-    match address {
-        // A classless zone adds a label: 192.0.2.5 is `5.0/26.2.0.192.in-addr.arpa`.
-        IpAddr::V4(v4) if pointer.parent() == apex.parent() && is_classless(apex) => apex
-            .child(&v4.octets()[3].to_string())
-            .map_err(|error| error.to_string()),
-        _ => Ok(pointer),
+    // A classless zone hangs below the /24 that it is part of, and so adds a label to the usual PTR name:
+    // 192.0.2.5 is `5.0/26.2.0.192.in-addr.arpa`.
+    let is_in_same_24 = pointer.parent() == apex.parent();
+    if let IpAddr::V4(v4) = address
+        && is_in_same_24
+        && is_classless(apex)
+    {
+        let last_octet = v4.octets()[3];
+        return apex
+            .child(&last_octet.to_string())
+            .map_err(|error| error.to_string());
     }
+    Ok(pointer)
 }
 
 /// Whether the first label of a reverse zone is not a number, as in `0/26.2.0.192.in-addr.arpa` (RFC 2317).
@@ -148,25 +167,26 @@ fn is_classless(apex: &DnsName) -> bool {
 /// # Errors
 /// As for [`parse_owner`], and for an IP address followed by the name of a reverse zone.
 pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
-    let full = parse_owner(text, apex)?.to_string();
+    let owner = parse_owner(text, apex)?.to_string();
     let zone = apex.to_string();
-    // Catch `192.0.2.5.2.0.192.in-addr.arpa`. Outside IPv4 reverse zones, such a prefix can be intended.
+    // The mistake to catch is `192.0.2.5.2.0.192.in-addr.arpa`: an address with the zone's name appended.
+    // Outside IPv4 reverse zones, or with escapes, such a name can be intended.
     if !zone.contains(IN_ADDR) || text.contains('\\') {
         return Ok(());
     }
-    match full.strip_suffix(&zone).and_then(parse_address) {
-        Some(address) => Err(format!(
-            "the record of the address {address} is named `{}`",
-            parse_owner(&address.to_string(), apex)?
-        )),
-        None => Ok(()),
-    }
+    let Some(address) = owner.strip_suffix(&zone).and_then(parse_address) else {
+        return Ok(());
+    };
+    let intended = parse_owner(&address.to_string(), apex)?;
+    Err(format!(
+        "the record of the address {address} is named `{intended}`"
+    ))
 }
 
 /// Parses one record's RDATA, applying the rules of [`parse_name`] to the names in it.
 pub fn parse_record_data(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
-    let read = |token: &Token<'_>| Ok(parse_name(token.raw)?.wire().to_vec());
-    text::parse_with(rtype, data, NameSyntax::Custom(&read))
+    let name_to_wire = |token: &Token<'_>| Ok(parse_name(token.raw)?.wire().to_vec());
+    text::parse_with(rtype, data, NameSyntax::Custom(&name_to_wire))
 }
 
 /// Parses a TTL in seconds, or with units as in a zone file. The error is a syntax hint.
@@ -176,7 +196,7 @@ pub fn parse_ttl(text: &str) -> Result<u32, &'static str> {
 }
 
 /// Unescapes the slash of a classless reverse zone in a formatted name, or in RDATA that ends with such a
-/// name.
+/// name. Formatting writes `/` as `\047`. Text with quotes is left alone, because it is a string.
 #[must_use]
 pub fn unescape_classless(formatted: &str) -> String {
     if formatted.trim_end_matches('.').ends_with(IN_ADDR) && !formatted.contains('"') {
@@ -195,6 +215,7 @@ mod tests {
 
     #[test]
     fn zones_are_converted_or_refused() {
+        // The expectation is the parsed name, or the start of the error message.
         for (text, expected) in [
             ("Bücher.example", "xn--bcher-kva.example."),
             ("198.51.100.0/24", "100.51.198.in-addr.arpa."),
@@ -237,6 +258,7 @@ mod tests {
 
     #[test]
     fn names_in_data_are_converted_or_refused() {
+        // The expectation is the formatted RDATA, or a part of the error message, which starts with "it ".
         for (rtype, data, expected) in [
             ("CNAME", "_a.bücher.example.", "_a.xn--bcher-kva.example."),
             (

@@ -66,6 +66,7 @@ impl<'m> Reader<'m> {
 
     /// Returns a section's record count from the header: 0 question, 1 answer, 2 authority, 3 additional.
     pub(crate) fn count(&self, section: usize) -> u16 {
+        // The counts follow the ID and the flags.
         u16_at(self.message, 4 + 2 * section).unwrap_or(0)
     }
 
@@ -96,6 +97,7 @@ impl<'m> Reader<'m> {
 
     pub(crate) fn record(&mut self) -> Option<Record<'m>> {
         let offset = self.offset;
+        // The owner is followed by the type (2 bytes), the class (2), the TTL (4) and the RDATA length (2).
         let (owner, fields_offset) = read_name(self.message, offset)?;
         let data_offset = fields_offset + RECORD_FIELDS_LEN;
         let length = usize::from(u16_at(self.message, fields_offset + RDATA_LENGTH_OFFSET)?);
@@ -124,13 +126,15 @@ pub(crate) fn read_name(message: &[u8], start: usize) -> Option<(DnsName, usize)
 fn decompress_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
     let mut wire = Vec::with_capacity(64);
     let mut offset = start;
-    let mut end = None;
+    // A compressed name ends in the message after its first pointer, wherever the pointers lead.
+    let mut after_first_pointer = None;
     let mut jumps = 0;
     loop {
         match *message.get(offset)? {
             0 => {
                 wire.push(0);
-                return Some((wire, end.unwrap_or(offset + 1)));
+                let end = after_first_pointer.unwrap_or(offset + 1);
+                return Some((wire, end));
             }
             length @ 1..=63 => {
                 let label = message.get(offset..=offset + usize::from(length))?;
@@ -147,7 +151,7 @@ fn decompress_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
                 if target >= offset || jumps > MAX_POINTERS {
                     return None;
                 }
-                end = end.or(Some(offset + 2));
+                after_first_pointer = after_first_pointer.or(Some(offset + 2));
                 offset = target;
             }
             _ => return None,
@@ -162,7 +166,8 @@ pub fn freshness(reply: &[u8]) -> u32 {
     min_ttl(reply).unwrap_or(0)
 }
 
-/// Returns `None` if the reply is malformed, or has neither answer nor authority records.
+/// Returns the TTL for [`freshness`], or `None` if the reply is malformed or has neither answer nor authority
+/// records.
 fn min_ttl(reply: &[u8]) -> Option<u32> {
     let mut reader = Reader::new(reply);
     for _ in 0..reader.question_count() {

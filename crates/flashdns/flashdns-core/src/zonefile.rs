@@ -1,4 +1,5 @@
-//! Zone files: RFC 1035 section 5 with `$TTL` (RFC 2308), unknown types (RFC 3597), and BIND's `$GENERATE` and TTL rules.
+//! Zone files: RFC 1035 section 5 with `$TTL` (RFC 2308), unknown types (RFC 3597), and BIND's `$GENERATE`
+//! and TTL rules.
 //!
 //! A file that BIND loads yields the same records here. The quirks of other exporters are interpreted as
 //! intended, and each is reported in a [`Note`]. The parser never accesses the file system: `$INCLUDE` can
@@ -27,7 +28,7 @@ pub use notes::{Note, NoteKind};
 
 /// An error in a zone file, with its position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}line {line}, column {column}: {reason}", .file.as_ref().map(|file| format!("`{file}`, ")).unwrap_or_default())]
+#[error("{}line {line}, column {column}: {reason}", file_prefix(.file.as_deref()))]
 pub struct ZoneFileError {
     /// The included file, as `$INCLUDE` names it; `None` for the main file.
     pub file: Option<String>,
@@ -37,6 +38,11 @@ pub struct ZoneFileError {
     pub column: usize,
     /// What is wrong and how to fix it.
     pub reason: String,
+}
+
+/// Returns the start of an error message, which names the file only if it is an included one.
+fn file_prefix(file: Option<&str>) -> String {
+    file.map(|file| format!("`{file}`, ")).unwrap_or_default()
 }
 
 /// A parse error at a byte offset, before it is converted to a line and column.
@@ -52,15 +58,19 @@ impl OffsetError {
         Self { offset, reason }
     }
 
+    /// Converts the offset into a line and column of `text`, the contents of `file`.
     fn locate(self, file: Option<&str>, text: &str) -> ZoneFileError {
         let before = text.as_bytes().get(..self.offset.min(text.len())).unwrap_or(&[]);
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-        let start = before
+        let line_start = before
             .iter()
             .rposition(|byte| *byte == b'\n')
             .map_or(0, |offset| offset + 1);
         // Count characters by skipping UTF-8 continuation bytes.
-        let characters = before.iter().skip(start).filter(|byte| **byte & 0xc0 != 0x80);
+        let characters = before
+            .iter()
+            .skip(line_start)
+            .filter(|byte| **byte & 0xc0 != 0x80);
         ZoneFileError {
             file: file.map(str::to_owned),
             line,
@@ -86,13 +96,13 @@ impl ZoneFile {
     /// # Errors
     /// Returns the first error, including a missing SOA and records that cannot coexist at one name.
     pub fn read(text: &str, origin: &DnsName) -> Result<Self, ZoneFileError> {
-        let contents = ZoneContents::read(text, origin, &BTreeMap::new(), &mut |_, _| Admission::Keep)?;
-        let missing = || OffsetError::new(0, format!("`{origin}` has no SOA record")).locate(None, text);
-        Ok(Self::new(
-            origin.clone(),
-            contents.soa.ok_or_else(missing)?,
-            contents.names,
-        ))
+        let no_includes = BTreeMap::new();
+        let contents = ZoneContents::read(text, origin, &no_includes, &mut |_, _| Admission::Keep)?;
+        let Some(soa) = contents.soa else {
+            let error = OffsetError::new(0, format!("`{origin}` has no SOA record"));
+            return Err(error.locate(None, text));
+        };
+        Ok(Self::new(origin.clone(), soa, contents.names))
     }
 
     /// Creates a zone from record sets, for use with [`ZoneFile::write`].
@@ -132,8 +142,8 @@ impl ZoneFile {
         Ok(())
     }
 
-    /// Formats the zone as a zone file: the SOA first, then the names in order, with one record per line and
-    /// absolute names.
+    /// Formats the zone as a zone file: the SOA and the apex first, then the other names in order, with one
+    /// record per line and absolute names.
     #[must_use]
     pub fn write(&self) -> String {
         let mut text = format!("$ORIGIN {}\n", unescape_classless(&self.apex.to_string()));
@@ -176,17 +186,19 @@ pub enum Admission {
     Refuse(String),
 }
 
-/// A caller's rule about what a file may contain.
+/// A caller's rule about what a file may contain. It gets the owner and the type of each record.
 pub type Rule<'r> = &'r mut dyn FnMut(&DnsName, Rtype) -> Admission;
 
-/// Whether a signer generates these records, so that a copy of them would go stale with the zone's first change.
+/// Whether a DNSSEC signer generates these records, so that a copy of them would go stale with the zone's
+/// first change.
 #[must_use]
 pub fn is_generated_by_signer(apex: &DnsName, owner: &DnsName, rtype: Rtype) -> bool {
-    match rtype.0 {
-        // RRSIG, NSEC, NSEC3, NSEC3PARAM.
-        46 | 47 | 50 | 51 => true,
-        // DNSKEY, CDS, CDNSKEY, and BIND's signing state.
-        48 | 59 | 60 | 65_534 => owner == apex,
+    /// The private type in which BIND keeps the state of signing.
+    const BIND_SIGNING_STATE: Rtype = Rtype(65_534);
+
+    match rtype {
+        Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3 | Rtype::NSEC3PARAM => true,
+        Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY | BIND_SIGNING_STATE => owner == apex,
         _ => false,
     }
 }

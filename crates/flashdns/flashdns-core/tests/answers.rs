@@ -1,5 +1,6 @@
-//! Snapshot tests of query responses. Each snapshot shows the response code and flags, then one line per
-//! entry: `?` question, `=` answer, `@` authority, `+` additional.
+//! Tests of the responses to queries. An expected response shows the response code and flags, then one line
+//! per entry: `?` question, `=` answer, `@` authority, `+` additional. The lines of a section are sorted as
+//! text, so they are not in the order of the packet.
 
 use std::cell::OnceCell;
 
@@ -46,13 +47,17 @@ unknown TYPE65280 \\# 3 010203
 ";
 
 // Offsets in a message's header.
-const FLAGS: usize = 2;
-const QUESTION_COUNT: usize = 4;
-const ANSWER_COUNT: usize = 6;
-const AUTHORITY_COUNT: usize = 8;
-const ADDITIONAL_COUNT: usize = 10;
+const FLAGS_OFFSET: usize = 2;
+const QUESTION_COUNT_OFFSET: usize = 4;
+const ANSWER_COUNT_OFFSET: usize = 6;
+const AUTHORITY_COUNT_OFFSET: usize = 8;
+const ADDITIONAL_COUNT_OFFSET: usize = 10;
 /// Length of an OPT record without options.
 const OPT_LEN: usize = 11;
+// Values for the first byte of the flags.
+const RESPONSE_WITH_RD: u8 = 0x81;
+const NOTIFY_WITH_AA: u8 = 0x24;
+const OPCODE_UPDATE: u8 = 0x28;
 
 fn check(snapshot: &Snapshot, name: &str, rtype: Rtype, expected: Expect) {
     expected.assert_eq(&query_text(snapshot, name, rtype));
@@ -305,6 +310,7 @@ fn delegations() {
 fn the_closest_zone_answers() {
     let mut catalog = Catalog::new();
     load(&mut catalog, "example.", ZONE);
+    // This zone lies below `sub.example`, which the first zone delegates.
     let serial = load(
         &mut catalog,
         "deep.sub.example.",
@@ -371,6 +377,7 @@ fn axfr_and_meta_types_are_rejected() {
     );
 }
 
+/// Returns the reply to a packet, or `None` if the server stays silent.
 fn reply(snapshot: &Snapshot, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
     // The buffer starts with junk, which `answer` must discard.
     let mut out = vec![1, 2, 3];
@@ -384,13 +391,18 @@ fn reply(snapshot: &Snapshot, query: &[u8], transport: Transport) -> Option<Vec<
 fn large_answers_are_truncated_over_udp_only() {
     let records: String = (0..60).map(|n| format!("big 60 TXT \"{n:0100}\"\n")).collect();
     let snapshot = zone("example.", &format!("{ZONE}{records}"));
-    for (edns, max_len) in [
+    // The UDP limit is 512 without EDNS. With EDNS it is the client's size, clamped to 512..=1232.
+    for (edns_size, max_len) in [
         (None, 512),
         (Some(4096), 1232),
         (Some(100), 512),
         (Some(1000), 1000),
     ] {
-        let query = query("big.example", TXT, edns.map(|size| Edns { size, version: 0 }));
+        let query = query(
+            "big.example",
+            TXT,
+            edns_size.map(|size| Edns { size, version: 0 }),
+        );
         let udp = reply(&snapshot, &query, Transport::Udp).unwrap();
         assert!(udp.len() <= max_len, "{} bytes", udp.len());
         assert!(
@@ -445,23 +457,25 @@ fn edns_version_and_unknown_options() {
     );
 
     let plain = reply(&snapshot, &query("www.example", A, None), Transport::Udp).unwrap();
-    assert_eq!(plain[ADDITIONAL_COUNT + 1], 0, "a query without OPT gets no OPT");
+    let additional_count = plain[ADDITIONAL_COUNT_OFFSET + 1];
+    assert_eq!(additional_count, 0, "a query without OPT gets no OPT");
 
     // An unknown option (code 65001, two bytes) is ignored, and the reply has an OPT without options.
     let mut query_with_option = query("www.example", A, Some(Edns::DEFAULT));
-    let end = query_with_option.len();
-    query_with_option[end - 2..].copy_from_slice(&6_u16.to_be_bytes());
-    query_with_option.extend([0xfd, 0xe9, 0, 2, 7, 7]);
+    let option = [0xfd, 0xe9, 0, 2, 7, 7];
+    // The query ends with the OPT's RDATA length, which must now cover the option's 6 bytes.
+    let length_offset = query_with_option.len() - 2;
+    query_with_option[length_offset..].copy_from_slice(&6_u16.to_be_bytes());
+    query_with_option.extend(option);
     let option_reply = reply(&snapshot, &query_with_option, Transport::Udp).unwrap();
     assert!(
         format_reply(&option_reply).starts_with("NOERROR aa rd"),
         "{}",
         format_reply(&option_reply)
     );
-    assert_eq!(
-        option_reply[option_reply.len() - OPT_LEN..],
-        [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0]
-    );
+    // The root name, type 41, a UDP size of 1232, no flags and no data.
+    let bare_opt = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
+    assert_eq!(option_reply[option_reply.len() - OPT_LEN..], bare_opt);
 }
 
 /// Returns a copy of `base` in which `bytes` overwrite those at `offset`.
@@ -488,7 +502,7 @@ fn packets_that_are_not_queries_get_no_reply() {
     for (case, packet) in [
         ("empty", vec![]),
         ("an incomplete header", good[..HEADER_LEN - 1].to_vec()),
-        ("a response", patch(&good, FLAGS, &[0x81])),
+        ("a response", patch(&good, FLAGS_OFFSET, &[RESPONSE_WITH_RD])),
     ] {
         for transport in [Transport::Udp, Transport::Tcp] {
             assert_eq!(reply(&snapshot, &packet, transport), None, "{case}");
@@ -500,12 +514,12 @@ fn packets_that_are_not_queries_get_no_reply() {
 fn wrong_section_counts_are_format_errors() {
     let good = query("www.example", A, Some(Edns::DEFAULT));
     for (case, field, count) in [
-        ("no question", QUESTION_COUNT, 0_u16),
-        ("two questions", QUESTION_COUNT, 2),
-        ("65535 questions", QUESTION_COUNT, u16::MAX),
-        ("65535 answers", ANSWER_COUNT, u16::MAX),
-        ("65535 authorities", AUTHORITY_COUNT, u16::MAX),
-        ("65535 additional", ADDITIONAL_COUNT, u16::MAX),
+        ("no question", QUESTION_COUNT_OFFSET, 0_u16),
+        ("two questions", QUESTION_COUNT_OFFSET, 2),
+        ("65535 questions", QUESTION_COUNT_OFFSET, u16::MAX),
+        ("65535 answers", ANSWER_COUNT_OFFSET, u16::MAX),
+        ("65535 authorities", AUTHORITY_COUNT_OFFSET, u16::MAX),
+        ("65535 additional", ADDITIONAL_COUNT_OFFSET, u16::MAX),
     ] {
         assert_rcode(case, &patch(&good, field, &count.to_be_bytes()), FORMERR);
     }
@@ -515,6 +529,7 @@ fn wrong_section_counts_are_format_errors() {
 fn malformed_names_are_format_errors() {
     let plain = query("www.example", A, None);
     let name_starting_with = |bytes: &[u8]| patch(&plain, HEADER_LEN, bytes);
+    // 0xc0 starts a compression pointer, and the name itself is at offset 12.
     assert_rcode("a pointer to itself", &name_starting_with(&[0xc0, 12]), FORMERR);
     assert_rcode("a forward pointer", &name_starting_with(&[0xc0, 40]), FORMERR);
     assert_rcode("a label of 64", &name_starting_with(&[64]), FORMERR);
@@ -538,13 +553,15 @@ fn malformed_opt_records_are_format_errors() {
     let good = query("www.example", A, Some(Edns::DEFAULT));
     let opt_offset = good.len() - OPT_LEN;
 
-    let mut duplicate = patch(&good, ADDITIONAL_COUNT, &[0, 2]);
+    let mut duplicate = patch(&good, ADDITIONAL_COUNT_OFFSET, &[0, 2]);
     duplicate.extend_from_slice(&good[opt_offset..]);
     assert_rcode("two OPT", &duplicate, FORMERR);
 
+    // The owner is a compression pointer to the query name instead of the root.
     let owned_by_query_name = patch(&good, opt_offset, &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0]);
     assert_rcode("OPT that is not at the root", &owned_by_query_name, FORMERR);
 
+    // The RDATA length announces 9 bytes that are not there.
     let wrong_length = patch(&good, good.len() - 1, &[9]);
     assert_rcode("OPT with a wrong length", &wrong_length, FORMERR);
 }
@@ -555,8 +572,9 @@ fn hostile_packets() {
     let good = query("www.example", A, Some(Edns::DEFAULT));
     let plain = query("www.example", A, None);
     assert_rcode("trailing garbage", &[&good[..], b"x"].concat(), FORMERR);
-    assert_rcode("NOTIFY", &patch(&good, FLAGS, &[0x24]), NOTIMP);
-    assert_rcode("UPDATE", &patch(&good, FLAGS, &[0x28]), NOTIMP);
+    assert_rcode("NOTIFY", &patch(&good, FLAGS_OFFSET, &[NOTIFY_WITH_AA]), NOTIMP);
+    assert_rcode("UPDATE", &patch(&good, FLAGS_OFFSET, &[OPCODE_UPDATE]), NOTIMP);
+    // A query without EDNS ends with its class, and 3 is CH.
     assert_rcode("class CH", &patch(&plain, plain.len() - 1, &[3]), REFUSED);
     for end in HEADER_LEN..good.len() {
         let response = reply(&snapshot, &good[..end], Transport::Udp).unwrap();
@@ -564,8 +582,9 @@ fn hostile_packets() {
     }
 }
 
-/// Sends an address query, with `resolved` as the resolved addresses of the external ALIAS target. Returns the
-/// formatted reply, and the target that the caller would have to resolve, if any.
+/// Sends an address query. An ALIAS target is external if no local zone has it, and the server must then
+/// resolve it upstream; `resolved` is the result, or `None` before that. Returns the formatted reply, and the
+/// target that the server would have to resolve, if any.
 fn query_alias(
     snapshot: &Snapshot,
     name: &str,
@@ -593,48 +612,66 @@ fn query_alias(
     )
 }
 
-/// Builds two zones with ALIAS records. Only `out.example` has an external target, `lb.test`.
+/// A zone with ALIAS records. An ALIAS answers address queries with the addresses of its target. Only `out`
+/// has an external target.
+const ALIAS_ZONE: &str = "\
+    $TTL 300\n\
+    @ SOA ns h 7 1 2 3 60\n\
+    @ NS ns\n\
+    @ MX 5 mail\n\
+    @ ALIAS www\n\
+    www CNAME web.other.test.\n\
+    out 50 ALIAS lb.test.\n\
+    to CNAME out\n\
+    loop ALIAS pool\n\
+    pool ALIAS loop\n\
+    own ALIAS www\n\
+    own A 192.0.2.9\n\
+    none ALIAS nothing\n\
+    *.w ALIAS www\n";
+
+/// The local zone that `www` in [`ALIAS_ZONE`] points to.
+const TARGET_ZONE: &str = "\
+    $TTL 30\n\
+    @ SOA ns h 7 1 2 3 60\n\
+    web A 192.0.2.1\n\
+    web A 192.0.2.2\n";
+
+/// Builds a snapshot of both zones, and checks that each survives being written and read again.
 fn zones_with_aliases() -> Snapshot {
     let mut catalog = Catalog::new();
-    for (origin, text) in [
-        (
-            "example.",
-            "$TTL 300\n@ SOA ns h 7 1 2 3 60\n@ NS ns\n@ MX 5 mail\n@ ALIAS www\nwww CNAME web.other.test.\nout 50 ALIAS lb.test.\n\
-             to CNAME out\nloop ALIAS pool\npool ALIAS loop\nown ALIAS www\nown A 192.0.2.9\nnone ALIAS nothing\n\
-             *.w ALIAS www\n",
-        ),
-        (
-            "other.test.",
-            "$TTL 30\n@ SOA ns h 7 1 2 3 60\nweb A 192.0.2.1\nweb A 192.0.2.2\n",
-        ),
-    ] {
+    for (origin, text) in [("example.", ALIAS_ZONE), ("other.test.", TARGET_ZONE)] {
         let zone = ZoneFile::read(text, &origin.parse().unwrap()).unwrap();
         assert_eq!(ZoneFile::read(&zone.write(), zone.apex()).unwrap(), zone);
         zone.add_to(&mut catalog).unwrap();
     }
-    catalog.snapshot(7)
+    let serial = 7;
+    catalog.snapshot(serial)
 }
 
 #[test]
 fn an_alias_has_the_addresses_of_another_name() {
     let snapshot = zones_with_aliases();
-    let negative = "@ example 60 SOA ns.example. h.example. 7 1 2 3 60\n";
+    let nodata = "@ example 60 SOA ns.example. h.example. 7 1 2 3 60\n";
     for (name, rtype, expected) in [
+        // The apex follows `www` to `web.other.test`, which has a TTL of 30 and no AAAA record.
         (
             "example",
             Rtype::A,
             "= example 30 A 192.0.2.1\n= example 30 A 192.0.2.2\n",
         ),
-        ("example", Rtype::AAAA, negative),
+        ("example", Rtype::AAAA, nodata),
         (
             "x.w.example",
             Rtype::A,
             "= x.w.example 30 A 192.0.2.1\n= x.w.example 30 A 192.0.2.2\n",
         ),
+        // A name's own records of the queried type take precedence over its ALIAS.
         ("own.example", Rtype::A, "= own.example 300 A 192.0.2.9\n"),
-        ("own.example", Rtype::AAAA, negative),
-        ("none.example", Rtype::A, negative),
-        ("loop.example", Rtype::A, negative),
+        ("own.example", Rtype::AAAA, nodata),
+        // The target does not exist, or the aliases form a loop.
+        ("none.example", Rtype::A, nodata),
+        ("loop.example", Rtype::A, nodata),
     ] {
         let (reply, unresolved_target) = query_alias(&snapshot, name, rtype, None);
         let head = format!(
@@ -673,23 +710,20 @@ fn an_external_alias_target_must_be_resolved_first() {
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb CNAME pool\npool A 198.51.100.7\n",
     );
     let upstream_answer = resolve_external_target(&external_zone);
-    let (reply, _) = query_alias(
-        &snapshot,
-        "to.example",
-        Rtype::A,
-        Some(&upstream_answer.addresses(Rtype::A, 10)),
-    );
+    let age_s = 10;
+    let addresses = upstream_answer.addresses(Rtype::A, age_s);
+    let (reply, _) = query_alias(&snapshot, "to.example", Rtype::A, Some(&addresses));
     // The upstream's TTL of 40, less the age of 10, is lower than the ALIAS's own TTL of 50.
     let expected = "NOERROR aa rd\n? to.example A\n= out.example 30 A 198.51.100.7\n= to.example 300 CNAME out.example.\n";
     assert_eq!(reply, expected);
-    let (reply, _) = query_alias(
-        &snapshot,
-        "out.example",
-        Rtype::AAAA,
-        Some(&upstream_answer.addresses(Rtype::AAAA, 10)),
-    );
+
+    // The upstream's answer has no AAAA records, which gives NODATA.
+    let addresses = upstream_answer.addresses(Rtype::AAAA, age_s);
+    let (reply, _) = query_alias(&snapshot, "out.example", Rtype::AAAA, Some(&addresses));
     assert!(reply.starts_with("NOERROR aa rd"), "{reply}");
     assert!(reply.contains("SOA"), "{reply}");
+
+    // If the upstream fails, so does the query.
     let (reply, _) = query_alias(
         &snapshot,
         "out.example",

@@ -23,7 +23,7 @@ fn directory(name: &str) -> PathBuf {
         .join(name)
 }
 
-fn files(name: &str) -> BTreeSet<PathBuf> {
+fn zone_files(name: &str) -> BTreeSet<PathBuf> {
     let paths = directory(name)
         .read_dir()
         .unwrap()
@@ -35,21 +35,22 @@ fn apex() -> DnsName {
     "example.com".parse().unwrap()
 }
 
-fn read_with(bytes: &[u8], includes: &BTreeMap<String, String>) -> Result<ZoneContents, String> {
+/// Decodes and parses a zone file. `includes` has the text of each file that `$INCLUDE` may name.
+fn parse(bytes: &[u8], includes: &BTreeMap<String, String>) -> Result<ZoneContents, String> {
     let text = decode(bytes).map_err(|error| error.to_string())?;
     ZoneContents::read(&text, &apex(), includes, &mut |_, _| Admission::Keep)
         .map_err(|error| error.to_string())
 }
 
-fn read(path: &Path) -> ZoneContents {
+/// Parses the zone file at `path`, with the files that it includes from the same directory.
+fn read_file(path: &Path) -> ZoneContents {
     let bytes = std::fs::read(path).unwrap();
-    let includes = included_files(&decode(&bytes).unwrap())
-        .into_iter()
-        .map(|(_, name)| {
-            let text = std::fs::read_to_string(path.with_file_name(&name)).unwrap();
-            (name, text)
-        });
-    read_with(&bytes, &includes.collect()).unwrap_or_else(|error| panic!("{path:?}: {error}"))
+    let mut includes = BTreeMap::new();
+    for (_line, name) in included_files(&decode(&bytes).unwrap()) {
+        let text = std::fs::read_to_string(path.with_file_name(&name)).unwrap();
+        includes.insert(name, text);
+    }
+    parse(&bytes, &includes).unwrap_or_else(|error| panic!("{path:?}: {error}"))
 }
 
 fn to_zone_text(contents: &ZoneContents) -> String {
@@ -75,6 +76,7 @@ fn to_generic_text(contents: &ZoneContents) -> String {
 
 /// Returns the records of `file` as `named-compilezone` prints them.
 fn compile_with_bind(file: &Path) -> BTreeSet<String> {
+    // Turn off the integrity checks (`-i`) and the host name checks (`-k`), and print to stdout.
     let output = Command::new("named-compilezone")
         .args(["-i", "none", "-k", "ignore", "-o", "-", "example.com"])
         .arg(file)
@@ -107,10 +109,12 @@ fn files_that_bind_loads_give_the_same_records() {
     }
     let scratch = tempfile::tempdir().unwrap();
     let our_file = scratch.path().join("zone");
-    for file in files("bind") {
-        let contents = read(&file);
+    for file in zone_files("bind") {
+        let contents = read_file(&file);
         let expected = compile_with_bind(&file);
+        // A nearly empty result would make the comparison meaningless.
         assert!(expected.len() >= 3, "{file:?}");
+        // BIND must find the same records in our output, in both forms, as in the original file.
         for text in [to_generic_text(&contents), to_zone_text(&contents)] {
             std::fs::write(&our_file, &text).unwrap();
             let actual = compile_with_bind(&our_file);
@@ -118,7 +122,9 @@ fn files_that_bind_loads_give_the_same_records() {
             assert!(differences.is_empty(), "{file:?}: {differences:#?}");
         }
     }
-    let all_types = to_zone_text(&read(&directory("bind").join("all-types.zone")));
+
+    // `\#` starts the generic form, which our output uses only for a type without a text form.
+    let all_types = to_zone_text(&read_file(&directory("bind").join("all-types.zone")));
     assert_eq!(
         all_types.matches("\\#").count(),
         2,
@@ -129,8 +135,8 @@ fn files_that_bind_loads_give_the_same_records() {
 #[test]
 fn files_that_bind_misreads_parse_as_intended() {
     let mut output = String::new();
-    for file in files("other") {
-        let contents = read(&file);
+    for file in zone_files("other") {
+        let contents = read_file(&file);
         writeln!(output, "== {}", file.file_name().unwrap().display()).unwrap();
         output += &to_zone_text(&contents);
         for note in contents.notes {
@@ -157,7 +163,7 @@ fn encodings_and_line_ends_do_not_matter() {
         utf16(&format!("\u{feff}{text}"), u16::to_le_bytes),
         utf16(&format!("\u{feff}{text}"), u16::to_be_bytes),
     ];
-    let read = |bytes: &[u8]| read_with(bytes, &BTreeMap::new()).unwrap();
+    let read = |bytes: &[u8]| parse(bytes, &BTreeMap::new()).unwrap();
     for variant in variants {
         assert_eq!(read(&variant), read(text.as_bytes()), "{variant:?}");
     }
@@ -170,10 +176,10 @@ fn encodings_and_line_ends_do_not_matter() {
 
 #[test]
 fn errors_name_the_file_and_the_cause() {
-    let includes = [("loop", "$INCLUDE loop\n"), ("bad", "\na 1 A x\n")];
-    let includes = includes
-        .map(|(name, text)| (name.to_owned(), text.to_owned()))
-        .into();
+    let includes = BTreeMap::from([
+        ("loop".to_owned(), "$INCLUDE loop\n".to_owned()),
+        ("bad".to_owned(), "\na 1 A x\n".to_owned()),
+    ]);
     let cases: [(&[u8], &str); 10] = [
         (b"$INCLUDE bad", "`bad`, line 2, column 7: unexpected `x`"),
         (b"$INCLUDE loop", "does `loop` include itself?"),
@@ -198,11 +204,12 @@ fn errors_name_the_file_and_the_cause() {
             b"; <<>> DiG 9 <<>> axfr\n@ 1 SOA a b 1 2 3 4 5\n; Transfer failed.",
             "the zone is incomplete",
         ),
+        // UTF-16 with an unpaired surrogate on its second line.
         (b"\xff\xfea\0\n\0\0\xd8", "line 2, column 1: invalid UTF-16"),
         ("t 1 TXT “a b”".as_bytes(), "typographic"),
     ];
     for (bytes, expected) in cases {
-        let error = read_with(bytes, &includes).unwrap_err();
+        let error = parse(bytes, &includes).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -216,13 +223,17 @@ proptest! {
 
     #[test]
     fn rdata_of_any_type_round_trips_through_a_file(
+        // The ranges in which IANA has assigned record types, from type 7 on.
         rtype in prop_oneof![7..=68u16, 99..=109u16, 256..=264u16],
+        // Mostly small bytes, which are likely to be valid lengths of labels and strings.
         rdata in vec(prop_oneof![4 => 0..4u8, 1 => any::<u8>()], 0..24),
     ) {
+        // RDATA that is invalid for its type is skipped.
         if let Ok(set) = flashdns_core::RrSet::new(Rtype(rtype), 1, vec![rdata.clone().into()]) {
             let line = format!("t 1 TYPE{rtype} {}", text::format_rdata(Rtype(rtype), &rdata));
-            let contents = read_with(line.as_bytes(), &BTreeMap::new());
-            prop_assert_eq!(contents.map(|contents| contents.names.into_values().next()), Ok(Some(vec![set])), "{}", line);
+            let contents = parse(line.as_bytes(), &BTreeMap::new());
+            let parsed_sets = contents.map(|contents| contents.names.into_values().next());
+            prop_assert_eq!(parsed_sets, Ok(Some(vec![set])), "{}", line);
         }
     }
 }

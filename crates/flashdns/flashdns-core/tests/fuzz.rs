@@ -48,6 +48,7 @@ const MAX_INPUT_BYTES: usize = 16_384;
 /// Maximum growth of resident memory per target. It allows for the corpus and for memory that the allocator
 /// retains.
 const MAX_GROWTH_BYTES: usize = 128 << 20;
+/// The number of calls of [`fuzz_target`], which share the run time equally.
 const TARGET_COUNT: u32 = 6;
 const MESSAGE_ID: [u8; 2] = [1, 2];
 const ZONE: &str = "o.";
@@ -70,31 +71,39 @@ impl Drop for PrintInputOnPanic<'_> {
 
 fn resident_bytes() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
-    text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
+    // The second field is the number of resident pages.
+    let pages: usize = text.split(' ').nth(1).unwrap().parse().unwrap();
+    pages * 4096
 }
 
 /// Applies up to eight random mutations to `input`. Some of them splice in bytes from `other`.
 fn mutate(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
+    /// Boundary values, and bytes with a meaning in DNS: the header's length, type OPT, the longest label,
+    /// and the start of a compression pointer.
     const INTERESTING_BYTES: [u8; 10] = [0, 1, 12, 0x29, 0x3f, 0x40, 0x7f, 0x80, 0xc0, 0xff];
     for _ in 0..=random.below(8) {
-        let at = random.below(input.len() + 1);
-        let end = at + random.below(input.len() - at + 1).min(64);
+        // Pick a span of up to 64 bytes. The mutations change its first byte, delete it, cut the input there,
+        // duplicate it, replace it with a span of `other`, or insert a byte before it.
+        let start = random.below(input.len() + 1);
+        let end = start + random.below(input.len() - start + 1).min(64);
         match random.below(8) {
-            0 if at < input.len() => input[at] ^= 1 << random.below(8),
-            1 if at < input.len() => input[at] = INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())],
-            2 if at < input.len() => input[at] = input[at].wrapping_add(1),
-            3 => drop(input.drain(at..end)),
-            4 => input.truncate(at),
+            0 if start < input.len() => input[start] ^= 1 << random.below(8),
+            1 if start < input.len() => {
+                input[start] = INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())]
+            }
+            2 if start < input.len() => input[start] = input[start].wrapping_add(1),
+            3 => drop(input.drain(start..end)),
+            4 => input.truncate(start),
             5 => {
-                let duplicate = input[at..end].to_vec();
-                input.splice(at..at, duplicate);
+                let duplicate = input[start..end].to_vec();
+                input.splice(start..start, duplicate);
             }
             6 => {
                 let from = random.below(other.len() + 1);
                 let to = from + random.below(other.len() - from + 1).min(64);
-                input.splice(at..end, other[from..to].iter().copied());
+                input.splice(start..end, other[from..to].iter().copied());
             }
-            _ => input.insert(at, INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())]),
+            _ => input.insert(start, INTERESTING_BYTES[random.below(INTERESTING_BYTES.len())]),
         }
     }
     input.truncate(MAX_INPUT_BYTES);
@@ -109,11 +118,11 @@ fn fuzz_target(
     run: impl Fn(&[u8]) -> u64,
 ) {
     let seconds = test_env::size(RUN_TIME_S, 600);
-    let end = Instant::now() + Duration::from_secs(seconds) / TARGET_COUNT;
+    let deadline = Instant::now() + Duration::from_secs(seconds) / TARGET_COUNT;
     let mut seen_outcomes: HashSet<u64> = corpus.iter().map(|input| run(input)).collect();
-    let before = resident_bytes();
+    let resident_before = resident_bytes();
     let mut runs = 0;
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         for _ in 0..64 {
             let mut input = corpus[random.below(corpus.len())].clone();
             let other = random.below(corpus.len());
@@ -130,7 +139,7 @@ fn fuzz_target(
             runs += 1;
         }
     }
-    let growth = resident_bytes().saturating_sub(before);
+    let growth = resident_bytes().saturating_sub(resident_before);
     println!(
         "{name}: {runs} inputs, {} outcomes, {} KiB more memory",
         seen_outcomes.len(),
@@ -148,7 +157,8 @@ fn hash_outcome(value: impl Hash) -> u64 {
 
 /// Classifies a reply by its flags, section counts and approximate length.
 fn reply_shape(reply: &[u8]) -> (Option<&[u8]>, usize) {
-    (reply.get(2..12), reply.len() / 64)
+    let header_without_id = reply.get(2..HEADER_LEN);
+    (header_without_id, reply.len() / 64)
 }
 
 fn key() -> Arc<Key> {
@@ -156,9 +166,11 @@ fn key() -> Arc<Key> {
     Arc::new(Key::new("k.".parse().unwrap(), algorithm, &[7; 32]))
 }
 
+/// A random zone, and valid queries for it that seed the corpus.
 struct Fixture {
     snapshot: Snapshot,
     queries: Vec<Vec<u8>>,
+    /// The zone file of `snapshot`.
     text: String,
 }
 
@@ -168,10 +180,11 @@ fn fixture(random: &mut Random) -> Fixture {
         .map(|id| random_query(random, ZONE, id))
         .map(|(_, _, packet)| packet)
         .collect();
-    // Add a query with an 8-byte cookie option, by extending its empty OPT record.
+    // Add a query with a cookie. Its empty OPT record grows by 12 bytes: the option's code (10), its length
+    // (8) and the cookie.
     let mut with_cookie = query("a.o", A, Some(Edns::DEFAULT));
-    let length = with_cookie.len();
-    with_cookie[length - 1] = 12;
+    let rdlength_offset = with_cookie.len() - 1;
+    with_cookie[rdlength_offset] = 12;
     with_cookie.extend([0, 10, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8]);
     let mut signed = query("a.o", TXT, None);
     Signer::request(key()).sign(&mut signed, NOW_S);
@@ -187,9 +200,12 @@ fn fixture(random: &mut Random) -> Fixture {
     }
 }
 
+// Each `check_` function below is a fuzz target. It asserts what must hold for any input, and returns a
+// number that only tells its outcomes apart.
+
 fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
     let mut out = Vec::new();
-    let mut seen = Vec::new();
+    let mut outcomes = Vec::new();
     for (transport, max_len) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
         let context = QueryContext {
             may_recurse: false,
@@ -213,14 +229,15 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
                 assert!(out.len() >= HEADER_LEN && out.len() <= max_len);
                 assert_eq!(out[..2], packet[..2], "the ID is echoed");
                 assert!(is_response(&out));
+                // Formatting panics if the independent parser cannot read the reply.
                 format_reply(&out);
-                seen.push(hash_outcome(reply_shape(&out)));
+                outcomes.push(hash_outcome(reply_shape(&out)));
                 // Our own replies must not make `freshness` panic either.
                 let _ = freshness(&out);
             }
         }
     }
-    hash_outcome(seen)
+    hash_outcome(outcomes)
 }
 
 fn check_transfer_query(snapshot: &Snapshot, packet: &[u8]) -> u64 {
@@ -228,13 +245,16 @@ fn check_transfer_query(snapshot: &Snapshot, packet: &[u8]) -> u64 {
         Some(Ok(request)) => request,
         other => return hash_outcome(other.is_some()),
     };
-    let (mut transfer, mut changes) = match Transfer::start(snapshot.clone(), &request, None, packet, NOW_S) {
+    let journal_steps = None;
+    let started = Transfer::start(snapshot.clone(), &request, journal_steps, packet, NOW_S);
+    let (mut transfer, mut changes) = match started {
         Ok(Some(started)) => started,
         other => return hash_outcome(other.is_ok()),
     };
     let mut out = Vec::new();
     let mut messages = 0;
-    while transfer.next(&mut changes, 600, &mut out) {
+    let message_limit = 600;
+    while transfer.next(&mut changes, message_limit, &mut out) {
         messages += 1;
         assert!(out.len() <= 65_535 && messages < 10_000);
     }
@@ -261,9 +281,10 @@ fn check_update(snapshot: &Snapshot, message: &[u8]) -> u64 {
 /// Returns seed UPDATE messages that cover each kind of prerequisite and each kind of change.
 fn updates() -> Vec<Vec<u8>> {
     let record = |owner: &str, rtype: u16, class: u16, ttl: u32, data: &[u8]| {
+        // A record starts like a question: owner, type and class. Take a question and replace its class.
         let mut record = query(owner, rtype, None).split_off(HEADER_LEN);
-        let at = record.len() - 2;
-        record[at..].copy_from_slice(&class.to_be_bytes());
+        let class_offset = record.len() - 2;
+        record[class_offset..].copy_from_slice(&class.to_be_bytes());
         record.extend(ttl.to_be_bytes());
         record.extend(u16::try_from(data.len()).unwrap().to_be_bytes());
         record.extend(data);
@@ -284,34 +305,43 @@ fn updates() -> Vec<Vec<u8>> {
         record("m.o", MX, CLASS_IN, 60, b"\0\x05\x01a\x01o\0"),
     ];
 
-    // Each header has the ID, opcode UPDATE, and the counts of zones, prerequisites and changes.
+    // The ID, opcode UPDATE, one zone, `count` prerequisites, `count` changes and no additional records.
+    let header = |count: u8| [1, 2, 0x28, 0, 0, 1, 0, count, 0, count, 0, 0];
     let zone = query(ZONE, SOA, None).split_off(HEADER_LEN);
-    let pairs = prerequisites.iter().zip(&changes).map(|(prerequisite, change)| {
-        let header = [1, 2, 0x28, 0, 0, 1, 0, 1, 0, 1, 0, 0];
-        [&header[..], &zone, prerequisite, change].concat()
-    });
-    let all = [1, 2, 0x28, 0, 0, 1, 0, 5, 0, 5, 0, 0];
-    let all = [&all[..], &zone, &prerequisites.concat(), &changes.concat()].concat();
-    pairs.chain([all]).collect()
+
+    // One message for each pair of a prerequisite and a change, and one with all five pairs.
+    let mut messages = Vec::new();
+    for (prerequisite, change) in prerequisites.iter().zip(&changes) {
+        messages.push([&header(1)[..], &zone, prerequisite, change].concat());
+    }
+    messages.push([&header(5)[..], &zone, &prerequisites.concat(), &changes.concat()].concat());
+    messages
 }
 
-/// The numbers that this returns are arbitrary. They only tell the outcomes apart.
 fn check_signature(message: &[u8]) -> u64 {
+    const MALFORMED_MESSAGE: u64 = 1;
+    const UNSIGNED: u64 = 2;
+    const MALFORMED_MAC: u64 = 3;
+    const VERIFIED: u64 = 4;
+
     let key = key();
-    match tsig::find(message) {
-        Err(_) => 1,
-        Ok(None) => 2,
-        Ok(Some(request)) => {
-            let server_key = (request.key() == key.name()).then_some(&key);
-            match request.verify(server_key, NOW_S) {
-                Err(_) => 3,
-                Ok(Ok(_)) => 4,
-                Ok(Err(refusal)) => {
-                    let mut out = Vec::new();
-                    tsig::refuse(message, &request, server_key, refusal, NOW_S, &mut out);
-                    hash_outcome(reply_shape(&out))
-                }
-            }
+    let request = match tsig::find(message) {
+        Err(_) => return MALFORMED_MESSAGE,
+        Ok(None) => return UNSIGNED,
+        Ok(Some(request)) => request,
+    };
+    let server_key = if request.key() == key.name() {
+        Some(&key)
+    } else {
+        None
+    };
+    match request.verify(server_key, NOW_S) {
+        Err(_) => MALFORMED_MAC,
+        Ok(Ok(_)) => VERIFIED,
+        Ok(Err(refusal)) => {
+            let mut out = Vec::new();
+            tsig::refuse(message, &request, server_key, refusal, NOW_S, &mut out);
+            hash_outcome(reply_shape(&out))
         }
     }
 }
@@ -319,22 +349,29 @@ fn check_signature(message: &[u8]) -> u64 {
 /// Parses `message` as a reply from another server: as a zone transfer from a primary, and as an upstream's
 /// answer to a forwarded query.
 fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapshot, message: &[u8]) -> u64 {
-    let mut seen = vec![hash_outcome(
-        incoming::parse_soa_reply(zone, MESSAGE_ID, message).is_ok(),
-    )];
+    // As a primary's reply to an SOA query, an AXFR and an IXFR.
+    let is_soa_reply = incoming::parse_soa_reply(zone, MESSAGE_ID, message).is_ok();
+    let mut outcomes = vec![hash_outcome(is_soa_reply)];
     for kind in [Query::Axfr, Query::Ixfr(7)] {
         let mut incoming = InboundTransfer::new(zone.clone(), MESSAGE_ID, kind);
-        let result = incoming.push_message(message);
-        let copy = incoming.changes(snapshot);
-        let names = copy
-            .as_ref()
-            .map(|copy| copy.as_ref().map(|copy| copy.names.iter().count()));
-        seen.push(hash_outcome((result.is_ok(), names.ok())));
+        let is_accepted = incoming.push_message(message).is_ok();
+        let outcome = match incoming.changes(snapshot) {
+            Err(_) => hash_outcome((is_accepted, "failed")),
+            Ok(None) => hash_outcome((is_accepted, "up to date")),
+            Ok(Some(delta)) => {
+                let changed_names = delta.names.iter().count();
+                hash_outcome((is_accepted, changed_names))
+            }
+        };
+        outcomes.push(outcome);
     }
+
+    // As an upstream's answer, which is then passed on to a client without EDNS.
     let answer = UpstreamResponse::read(forwarded_query, MESSAGE_ID, message);
     if let Ok(answer) = &answer {
         let mut out = Vec::new();
-        answer.write(&query("a.o", A, None), 5, Transport::Udp, None, &mut out);
+        let age_s = 5;
+        answer.write(&query("a.o", A, None), age_s, Transport::Udp, None, &mut out);
         assert!(out.len() <= 512);
         // Record data from an upstream is passed through even if it is invalid. Only the message framing must
         // be valid.
@@ -343,16 +380,18 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
         for mut section in [answers, authority, additional] {
             assert!(section.all(|record| record.is_ok()));
         }
-        seen.push(hash_outcome((
+        outcomes.push(hash_outcome((
             reply_shape(&out),
             answer.unresolved_target(forwarded_query).is_some(),
         )));
     }
+
+    // As the reply to a signed request. No mutation may produce a valid signature.
     let mut request = incoming::encode_query(zone, MESSAGE_ID, Query::Axfr);
     let mut signer = Signer::request(key());
     signer.sign(&mut request, NOW_S);
     assert!(ReplyVerifier::new(&signer).check(message, NOW_S).is_err());
-    hash_outcome((seen, incoming::parse_notify(message).is_some()))
+    hash_outcome((outcomes, incoming::parse_notify(message).is_some()))
 }
 
 /// Checks that any zone file that parses also round-trips.
@@ -360,13 +399,12 @@ fn check_text(text: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(text);
     let origin: DnsName = ZONE.parse().unwrap();
     match ZoneFile::read(&text, &origin) {
-        // Hash the reason without the position, which differs for almost every input.
-        Err(error) => hash_outcome(
-            error
-                .to_string()
-                .trim_start_matches(|c: char| !c.is_alphabetic())
-                .get(..40),
-        ),
+        // Classify an error by the first 40 bytes of its message.
+        Err(error) => {
+            let message = error.to_string();
+            let from_first_letter = message.trim_start_matches(|c: char| !c.is_alphabetic());
+            hash_outcome(from_first_letter.get(..40))
+        }
         Ok(zone) => {
             let written = zone.write();
             assert_eq!(ZoneFile::read(&written, &origin).unwrap(), zone, "{written}");
@@ -400,16 +438,23 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
         check_update(&snapshot, message)
     });
 
-    let request = ForwardQuery::read(&query("a.o", A, None)).unwrap();
+    let forwarded_query = ForwardQuery::read(&query("a.o", A, None)).unwrap();
     let replies = seed_replies(&snapshot, &apex, &queries);
     let empty = Snapshot::default();
     fuzz_target("reply", &mut random, replies, |message| {
-        check_reply(&apex, &request, &empty, message)
+        check_reply(&apex, &forwarded_query, &empty, message)
     });
 
-    let extra_zone_text = "$ORIGIN o.\n$TTL 1h\n@ IN SOA ns h ( 1 2 ; x\n 3 4 5 )\n a 5 TXT \"q\\\"\\065\" b\n\
-                b SVCB 1 . alpn=h2 port=53 ipv4hint=192.0.2.1\nc LOC 51 30 12.7 N 0 7 39 W 10m\n\
-                d CAA 0 issue \"x\"\ne TYPE65280 \\# 2 0a0b\n*.f DS 1 8 2 0A\n";
+    // Syntax and types that the generated zones lack.
+    let extra_zone_text = "\
+        $ORIGIN o.\n\
+        $TTL 1h\n\
+        @ IN SOA ns h ( 1 2 ; x\n 3 4 5 )\n a 5 TXT \"q\\\"\\065\" b\n\
+        b SVCB 1 . alpn=h2 port=53 ipv4hint=192.0.2.1\n\
+        c LOC 51 30 12.7 N 0 7 39 W 10m\n\
+        d CAA 0 issue \"x\"\n\
+        e TYPE65280 \\# 2 0a0b\n\
+        *.f DS 1 8 2 0A\n";
     let texts = [text, extra_zone_text.to_owned(), zone_text(&mut random, ZONE)];
     fuzz_target(
         "zone file",

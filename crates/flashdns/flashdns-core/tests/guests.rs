@@ -1,7 +1,8 @@
 //! Tests of split-horizon answers for guest VMs, and of the isolation between tenants.
 //!
-//! The cluster's domain is `h.i.`, and tenant `a` owns the names below `a.h.i.`. Every guest here is a VM of
-//! tenant `a`, whose `spy` records point at other tenants' names. `common` is an ALIAS of `web.b.h.i.`.
+//! The cluster's domain is `h.i.`. Tenant `a` owns the names below `a.h.i.`, and `b`, `c` and `e` are other
+//! tenants. Every guest here is a VM of tenant `a`, whose `spy` records point at other tenants' names. A host
+//! is a running VM, for which the catalog generates address and PTR records.
 
 use std::sync::Arc;
 
@@ -18,11 +19,14 @@ use flashdns_core::{
     dnssec::{self, ZoneKey, keys},
 };
 
+/// The network that the VMs of all tenants share.
 const SHARED_NETWORK: u16 = 0;
 /// The private network of tenant `a`.
 const PRIVATE_NETWORK: u16 = 7;
 const OTHER_PRIVATE_NETWORK: u16 = 8;
 
+/// The records that belong to no tenant or to tenant `a`. `common` is an ALIAS of `web.b.h.i.`, written in
+/// the generic form because the test's parser does not know that type.
 const DOMAIN: &str = "\
 $TTL 60
 @ SOA ns h 1 2 3 4 5
@@ -46,6 +50,7 @@ spy4.a DNAME b
 spy5.a MX 5 web.e
 x.y.a TXT \"deep\"
 ";
+/// The zone `10.in-addr.arpa.`, whose wildcard answers for every address that the client cannot see.
 const REVERSE: &str = "$TTL 60\n@ SOA ns.h.i. h.h.i. 1 2 3 4 5\n@ NS ns.h.i.\n* PTR nobody.h.i.\n";
 /// Records that belong to other tenants.
 const OTHER_TENANT_RECORDS: &str = "\
@@ -91,13 +96,20 @@ impl dnssec::Signer for ChecksumSigner {
 }
 
 fn sign(catalog: &mut Catalog, zone: &str) {
+    let is_ksk = true;
     let key = ZoneKey {
-        dnskey: keys::dnskey(true, &[7; keys::PUBLIC_KEY_LEN]),
+        dnskey: keys::dnskey(is_ksk, &[7; keys::PUBLIC_KEY_LEN]),
         signs_keys: true,
         signs_data: true,
         signer: Arc::new(ChecksumSigner),
     };
-    let signed = dnssec::Zone::new(name(zone), vec![key], 0, &keys::DsRequest::Unpublished);
+    let keys_created_s = 0;
+    let signed = dnssec::Zone::new(
+        name(zone),
+        vec![key],
+        keys_created_s,
+        &keys::DsRequest::Unpublished,
+    );
     catalog.set_signing(&name(zone), Some(signed.unwrap()));
 }
 
@@ -126,7 +138,9 @@ fn build_snapshot(tenants: Tenants, dnssec: Dnssec) -> Snapshot {
     if has_others {
         catalog.set_host(&name("web.b.h.i"), host("10.0.1.6", SHARED_NETWORK));
         catalog.set_host(&name("api.b.h.i"), host("10.0.2.6", SHARED_NETWORK));
+        // This VM has the same address as `db.a`, in another private network.
         catalog.set_host(&name("db.b.h.i"), host("10.9.0.5", OTHER_PRIVATE_NETWORK));
+        // A VM that was in tenant `a`'s network and has been removed must leave no trace.
         catalog.set_host(&name("gone.b.h.i"), host("10.9.0.9", PRIVATE_NETWORK));
         catalog.set_host(&name("gone.b.h.i"), None);
     }
@@ -134,8 +148,10 @@ fn build_snapshot(tenants: Tenants, dnssec: Dnssec) -> Snapshot {
         sign(&mut catalog, "h.i.");
         sign(&mut catalog, "10.in-addr.arpa.");
     }
-    // The serials differ, so that a reply which leaked the serial would differ too.
-    catalog.snapshot(if has_others { 99 } else { 5 })
+    // A serial would reveal other tenants' activity. It differs here, so that a reply which leaked it would
+    // differ too.
+    let serial = if has_others { 99 } else { 5 };
+    catalog.snapshot(serial)
 }
 
 fn guest(network: u16) -> Guest {
@@ -166,8 +182,11 @@ fn answers_per_client(snapshot: &Snapshot, qname: &str, rtype: u16) -> [String; 
     let query = common::query(qname, rtype, None);
     [None, Some(guest(SHARED_NETWORK)), Some(guest(PRIVATE_NETWORK))].map(|guest| {
         let reply = format_reply(&send_query(snapshot, &query, guest.as_ref(), Transport::Udp));
-        let lines = reply.lines().filter(|line| line.starts_with('='));
-        let data: Vec<&str> = lines.map(|line| line.rsplit(' ').next().unwrap()).collect();
+        // An answer line starts with `=` and ends with the record's data. The reply starts with its code.
+        let answer_lines = reply.lines().filter(|line| line.starts_with('='));
+        let data: Vec<&str> = answer_lines
+            .map(|line| line.rsplit(' ').next().unwrap())
+            .collect();
         if data.is_empty() {
             reply.split(' ').next().unwrap().to_owned()
         } else {
@@ -178,17 +197,21 @@ fn answers_per_client(snapshot: &Snapshot, qname: &str, rtype: u16) -> [String; 
 
 #[test]
 fn answers_depend_on_the_clients_tenant_and_network() {
-    let tenants = build_snapshot(Tenants::All, Dnssec::Off);
+    let snapshot = build_snapshot(Tenants::All, Dnssec::Off);
+    // The expected answers are for a non-guest, a guest in the shared network and one in the private network.
     for (qname, rtype, expected) in [
         ("www.h.i", A, ["192.0.2.1"; 3]),
         ("web.a.h.i", A, ["10.0.1.5"; 3]),
-        // For a guest, another tenant's name does not exist, so the TXT wildcard of the domain applies.
+        // For a guest, another tenant's name does not exist, so the TXT wildcard of the domain applies. An
+        // address query then gets NOERROR without records.
         ("web.b.h.i", A, ["10.0.1.6", "NOERROR", "NOERROR"]),
         ("s.b.h.i", TXT, ["\"secret\"", "\"star\"", "\"star\""]),
         // Inside its private network the name has a different address, but its other records are unchanged.
         ("db.a.h.i", A, ["203.0.113.5", "203.0.113.5", "10.9.0.5"]),
         ("db.a.h.i", TXT, ["\"beside\""; 3]),
+        // A VM in a private network exists only for the guests of that network.
         ("far.a.h.i", A, ["NXDOMAIN", "NXDOMAIN", "172.16.0.5"]),
+        // That holds for `db.b` too, but for guests the wildcard hides whether anything is below `b`.
         ("db.b.h.i", A, ["NXDOMAIN", "NOERROR", "NOERROR"]),
         ("5.1.0.10.in-addr.arpa", PTR, ["web.a.h.i."; 3]),
         (
@@ -217,7 +240,7 @@ fn answers_depend_on_the_clients_tenant_and_network() {
         ),
     ] {
         assert_eq!(
-            answers_per_client(&tenants, qname, rtype),
+            answers_per_client(&snapshot, qname, rtype),
             expected,
             "{qname} {rtype}"
         );
@@ -265,6 +288,7 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
             answered += 1;
         }
 
+        // As a control, send some of the queries as a non-guest, who must notice the other tenants.
         if number % 64 == 0 {
             let (unsigned_all, unsigned_only_a) = &snapshot_pairs[0];
             let non_guest_reply = |snapshot| format_reply(&send_query(snapshot, &query, None, transport));
@@ -274,7 +298,7 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         }
     }
     println!("{count} questions, {answered} with answers");
-    // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
+    // The test is meaningful only if over 5 % of the queries had answers, and the control found a difference.
     assert!(answered * 20 > count, "{answered} {non_guest_differences}");
     assert!(non_guest_differences > 0, "{answered} {non_guest_differences}");
 }
@@ -299,6 +323,7 @@ fn random_query(random: &mut impl FnMut(usize) -> usize) -> Vec<u8> {
         "0.9.10.in-addr.arpa",
         "i",
     ];
+    /// Names whose records point into other tenants' zones.
     const CROSS_TENANT_NAMES: [&str; 7] = [
         "spy1.a.h.i",
         "spy2.a.h.i",
@@ -340,7 +365,8 @@ fn random_query(random: &mut impl FnMut(usize) -> usize) -> Vec<u8> {
     let edns = common::Edns::DEFAULT;
     let mut query = common::query(&qname, TYPES[random(TYPES.len())], Some(edns));
 
-    // The EDNS flags: none, DO, or DO and CO (compact denial).
+    // The first byte of the EDNS flags, 4 bytes before the end of the OPT: none, DO, or DO and CO (compact
+    // denial).
     let flags_offset = query.len() - 4;
     query[flags_offset] = [0, 0x80, 0xc0][random(3)];
     query

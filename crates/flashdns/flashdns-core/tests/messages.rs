@@ -1,5 +1,8 @@
 //! Tests of TSIG signatures, zone transfers, dynamic updates and forwarding, with both valid and malformed
 //! messages.
+//!
+//! A catalog builds the tree of names, and a snapshot is an immutable version of that tree with a serial. A
+//! host is a running VM, for which the catalog generates address and PTR records.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,7 +15,7 @@ use crate::common::{
 };
 use flashdns_core::{
     Catalog, DnsName, Host, RrSet, Rtype, Snapshot, Transport, ZoneRows, answer,
-    forward::{Cache, ForwardQuery as ForwardedQuery, UpstreamResponse, UpstreamResponseError},
+    forward::{Cache, ForwardQuery, UpstreamResponse, UpstreamResponseError},
     incoming::{self, InboundTransfer, IncomingError, Query, ZoneDelta},
     journal::{Journal, JournalStep},
     primary::Primaries,
@@ -25,8 +28,23 @@ use proptest::{collection::vec, prelude::*};
 
 const MESSAGE_ID: [u8; 2] = [7, 7];
 const ZONE: &str = "example.";
-const TEXT: &str = "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\nns 60 A 192.0.2.1\n*.w 60 MX 10 Mail\nc 60 CNAME ns\n\
-    sub 60 NS a.sub\na.sub 60 A 192.0.2.2\nt 60 TXT \"x\"\nd 60 DNAME ns\n";
+const ZONE_TEXT: &str = "\
+    @ 60 SOA ns h 5 1 2 3 4\n\
+    @ 60 NS ns\n\
+    ns 60 A 192.0.2.1\n\
+    *.w 60 MX 10 Mail\n\
+    c 60 CNAME ns\n\
+    sub 60 NS a.sub\n\
+    a.sub 60 A 192.0.2.2\n\
+    t 60 TXT \"x\"\n\
+    d 60 DNAME ns\n";
+/// The clock of the tests in which time does not pass.
+const NOW_S: u64 = 1_000;
+/// The serial at which the property tests start to record edits.
+const FIRST_SERIAL: u32 = 100;
+/// The header's ID, which a forwarder may change: TSIG signs the original ID in its own record (RFC 8945,
+/// 4.3.2).
+const HEADER_ID: std::ops::Range<usize> = 0..2;
 
 fn name(text: &str) -> DnsName {
     text.parse().unwrap()
@@ -37,19 +55,42 @@ fn key(algorithm: Algorithm) -> Arc<Key> {
 }
 
 /// Builds an IXFR query for the changes since `serial`.
-fn ixfr(serial: u32) -> Vec<u8> {
+fn ixfr_query(serial: u32) -> Vec<u8> {
     let mut message = query(ZONE, IXFR, None);
 
-    // One authority record: an SOA of the queried zone, whose RDATA is zero except for the serial.
-    message[9] = 1;
-    message.extend(b"\xc0\x0c\0\x06\0\x01\0\0\0\0\0\x16\0\0");
+    // The query carries one authority record: an SOA whose RDATA is zero except for the serial.
+    message[9] = 1; // The authority count.
+    message.extend([0xc0, 12]); // A compression pointer to the zone's name.
+    message.extend(SOA.to_be_bytes());
+    message.extend(CLASS_IN.to_be_bytes());
+    message.extend([0; 4]); // The TTL.
+    message.extend(22_u16.to_be_bytes()); // The RDATA length.
+    message.extend([0, 0]); // Two root names.
     message.extend(serial.to_be_bytes());
-    message.extend([0; 16]);
+    message.extend([0; 16]); // Four timers.
     message
 }
 
-/// All records of a transfer, in order.
-fn records(transfer: &mut Transfer, changes: &mut Option<transfer::Changes>, limit: usize) -> Vec<String> {
+/// Starts a transfer that must be possible. `steps` are the journal's changes for an IXFR.
+fn start_transfer(
+    snapshot: Snapshot,
+    request: &TransferRequest,
+    steps: Option<Vec<Arc<JournalStep>>>,
+    query: &[u8],
+) -> (Transfer, Option<transfer::Changes>) {
+    // The time matters only for signed zones.
+    let now_s = 0;
+    Transfer::start(snapshot, request, steps, query, now_s)
+        .unwrap()
+        .unwrap()
+}
+
+/// Runs a transfer with messages of at most `limit` bytes, and returns its records as text, in order.
+fn transfer_lines(
+    transfer: &mut Transfer,
+    changes: &mut Option<transfer::Changes>,
+    limit: usize,
+) -> Vec<String> {
     let mut lines = Vec::new();
     let mut message = Vec::new();
     while transfer.next(changes, limit, &mut message) {
@@ -82,31 +123,34 @@ fn format_answer_section(message: &[u8]) -> Vec<String> {
     lines.collect()
 }
 
-fn is_soa(line: &&String) -> bool {
+fn is_soa(line: &str) -> bool {
     line.contains(" SOA ")
 }
 
 #[test]
 fn axfr_has_every_record_between_two_soas() {
     let mut catalog = Catalog::new();
-    load(&mut catalog, ZONE, TEXT);
+    load(&mut catalog, ZONE, ZONE_TEXT);
+    // Of a child zone, only the NS record belongs in the transfer.
     load(
         &mut catalog,
         "inner.example.",
         "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns.example.\nx 60 A 192.0.2.9\n",
     );
+    // This name is a suffix of `example.` as text, but an unrelated zone.
     load(&mut catalog, "xample.", "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\n");
-    let snapshot = catalog.snapshot(77);
+    let serial = 77;
+    let snapshot = catalog.snapshot(serial);
     let question = query(ZONE, AXFR, None);
     let request = transfer::parse_request(&question).unwrap().unwrap();
     assert_eq!(&request.zone, &name(ZONE));
     assert_eq!(request.client_serial, None);
+
+    // The records are the same whether they take several messages or one.
     for limit in [200, 65_535] {
-        let (mut transfer, mut changes) = Transfer::start(snapshot.clone(), &request, None, &question, 0)
-            .unwrap()
-            .unwrap();
+        let (mut transfer, mut changes) = start_transfer(snapshot.clone(), &request, None, &question);
         assert_eq!(transfer.kind(), TransferKind::Full);
-        let mut lines = records(&mut transfer, &mut changes, limit);
+        let mut lines = transfer_lines(&mut transfer, &mut changes, limit);
         assert!(lines[0].contains("SOA ns.example. h.example. 77 "));
         assert!(lines.last() == lines.first());
         lines.pop();
@@ -127,6 +171,8 @@ fn axfr_has_every_record_between_two_soas() {
             ]
         );
     }
+
+    // A name that is not the apex of a zone cannot be transferred.
     for zone in ["w.example.", "example.com.", "."] {
         let request = TransferRequest {
             zone: name(zone),
@@ -141,6 +187,7 @@ fn axfr_has_every_record_between_two_soas() {
     }
 }
 
+/// Maps a random byte to the records of one name. No records means that the name is deleted.
 fn sample_sets(choice: u8) -> Vec<RrSet> {
     let set = |rtype, ttl_s, rdata: &[u8]| RrSet::new(rtype, ttl_s, vec![rdata.into()]).unwrap();
     match choice % 5 {
@@ -161,48 +208,49 @@ proptest! {
     /// Applying an IXFR to the old zone as RFC 1995 describes yields the new zone.
     #[test]
     fn ixfr_transforms_the_old_zone_into_the_new_one(
+        // Each edit selects one of 12 names and its new records.
         edits in vec((0..12_u8, any::<u8>()), 1..40),
-        from in 0..40_usize,
+        client_version in 0..40_usize,
         limit in prop_oneof![Just(200), Just(65_535)],
     ) {
         let mut catalog = Catalog::new();
-        load(&mut catalog, ZONE, TEXT);
+        load(&mut catalog, ZONE, ZONE_TEXT);
         catalog.track_changes(true);
         let mut journal = Journal::default();
-        journal.restart(Some(100));
-        let question = query(ZONE, AXFR, None);
-        let request = TransferRequest { zone: name(ZONE), client_serial: None };
-        let axfr_lines = |catalog: &Catalog, serial| {
+        journal.restart(Some(FIRST_SERIAL.into()));
+        let axfr_query = query(ZONE, AXFR, None);
+        let axfr_request = TransferRequest { zone: name(ZONE), client_serial: None };
+        // Returns the sorted records of the zone, with only one of the transfer's two SOAs.
+        let zone_lines = |catalog: &Catalog, serial| {
             let (mut transfer, mut changes) =
-                Transfer::start(catalog.snapshot(serial), &request, None, &question, 0).unwrap().unwrap();
-            let mut lines = records(&mut transfer, &mut changes, 65_535);
+                start_transfer(catalog.snapshot(serial), &axfr_request, None, &axfr_query);
+            let mut lines = transfer_lines(&mut transfer, &mut changes, 65_535);
             lines.remove(0);
             lines.sort();
             lines
         };
 
         // Record the full zone after each edit.
-        let mut states = vec![axfr_lines(&catalog, 100)];
-        let mut serial = 100;
+        let mut versions = vec![zone_lines(&catalog, FIRST_SERIAL)];
+        let mut serial = FIRST_SERIAL;
         for (name_index, choice) in edits {
             serial += 1;
             catalog.set_records(&name(&format!("n{name_index}.example")), sample_sets(choice));
             journal.push(catalog.take_changes(serial.into()));
-            states.push(axfr_lines(&catalog, serial));
+            versions.push(zone_lines(&catalog, serial));
         }
 
         // Request an IXFR from one of those versions.
-        let from = from % states.len();
-        let old = 100 + u32::try_from(from).unwrap();
-        let message = ixfr(old);
+        let client_version = client_version % versions.len();
+        let client_serial = FIRST_SERIAL + u32::try_from(client_version).unwrap();
+        let message = ixfr_query(client_serial);
         let request = transfer::parse_request(&message).unwrap().unwrap();
-        prop_assert_eq!(request.client_serial, Some(old));
-        let steps = journal.between(old, serial);
+        prop_assert_eq!(request.client_serial, Some(client_serial));
+        let steps = journal.between(client_serial, serial);
         prop_assert!(steps.is_some());
-        let (mut transfer, mut changes) =
-            Transfer::start(catalog.snapshot(serial), &request, steps, &message, 0).unwrap().unwrap();
-        let lines = records(&mut transfer, &mut changes, limit);
-        if old == serial {
+        let (mut transfer, mut changes) = start_transfer(catalog.snapshot(serial), &request, steps, &message);
+        let lines = transfer_lines(&mut transfer, &mut changes, limit);
+        if client_serial == serial {
             prop_assert_eq!(transfer.kind(), TransferKind::UpToDate);
             prop_assert_eq!(lines.len(), 1);
             return Ok(());
@@ -211,24 +259,25 @@ proptest! {
         let new_soa = lines[0].clone();
         prop_assert_eq!(lines.last(), Some(&new_soa));
 
-        // Apply it to that version. Each SOA switches between deleting and adding.
-        let mut state = states[from].clone();
+        // Apply the IXFR to the client's version. Between the first and the last record, each SOA switches
+        // between deleting and adding, and is itself deleted or added.
+        let mut client_zone = versions[client_version].clone();
         let mut deleting = false;
         for line in &lines[1..lines.len() - 1] {
-            if is_soa(&line) {
+            if is_soa(line) {
                 deleting = !deleting;
             }
             if deleting {
-                let at = state.iter().position(|existing| existing == line);
-                prop_assert!(at.is_some(), "deleted record {} does not exist", line);
-                state.remove(at.unwrap());
+                let index = client_zone.iter().position(|existing| existing == line);
+                prop_assert!(index.is_some(), "deleted record {} does not exist", line);
+                client_zone.remove(index.unwrap());
             } else {
-                prop_assert!(!state.contains(line), "added record {} already exists", line);
-                state.push(line.clone());
+                prop_assert!(!client_zone.contains(line), "added record {} already exists", line);
+                client_zone.push(line.clone());
             }
         }
-        state.sort();
-        prop_assert_eq!(&state, states.last().unwrap());
+        client_zone.sort();
+        prop_assert_eq!(&client_zone, versions.last().unwrap());
     }
 }
 
@@ -247,6 +296,8 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
         assert!(!tsig::may_be_signed(&plain));
         let request = tsig::find(&signed).unwrap().unwrap();
         assert_eq!(request.key(), key.name());
+
+        // The clocks may differ by the permitted skew, and no more.
         let verify = |now_s| request.verify(Some(&key), now_s).unwrap();
         let mut signer = verify(SIGNED_AT_S + MAX_SKEW_S).unwrap();
         assert_eq!(
@@ -257,11 +308,12 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
             verify(SIGNED_AT_S - MAX_SKEW_S - 1).unwrap_err(),
             Refusal::BadTime
         );
+
+        // The server must have the key, with the same algorithm.
         assert_eq!(
             request.verify(None, SIGNED_AT_S).unwrap().unwrap_err(),
             Refusal::BadKey
         );
-
         let others = Algorithm::ALL.into_iter().filter(|other| *other != algorithm);
         for other in others {
             let other = Arc::new(Key::new(key.name().clone(), other, b"x"));
@@ -272,9 +324,10 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
         }
 
         check_bit_flips_are_detected(&signed, &key, algorithm);
+
         // Identical replies get different signatures, because each MAC covers the previous one.
         let mut catalog = Catalog::new();
-        load(&mut catalog, ZONE, TEXT);
+        load(&mut catalog, ZONE, ZONE_TEXT);
         let mut reply = Vec::new();
         answer(&catalog.snapshot(1), &signed, Transport::Udp, &mut reply);
         let mut first = reply.clone();
@@ -283,13 +336,16 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
         signer.sign(&mut second, SIGNED_AT_S);
         assert_ne!(first, second);
         assert!(format_reply(&first).starts_with("NOERROR"));
+
+        // A refusal is NOTAUTH and has a TSIG record too.
         let mut refused = Vec::new();
+        let server_time_s = 2_000_000;
         tsig::refuse(
             &signed,
             &request,
             Some(&key),
             Refusal::BadTime,
-            2_000_000,
+            server_time_s,
             &mut refused,
         );
         assert_eq!(rcode_of(&refused), rcode::NOTAUTH);
@@ -302,19 +358,24 @@ fn check_bit_flips_are_detected(signed: &[u8], key: &Arc<Key>, algorithm: Algori
     for bit in HEADER_ID.end * 8..signed.len() * 8 {
         let mut changed = signed.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
-        // If the key name changed, the server would look up a different key.
-        if let Ok(Some(request)) = tsig::find(&changed) {
-            let verifies =
-                request.key() == key.name() && matches!(request.verify(Some(key), SIGNED_AT_S), Ok(Ok(_)));
-            // Names are compared case-insensitively.
-            let is_case_change = changed.eq_ignore_ascii_case(signed);
-            assert!(!verifies || is_case_change, "bit {bit} of {algorithm:?}");
-        }
+        // Names are compared case-insensitively.
+        let is_case_change = changed.eq_ignore_ascii_case(signed);
+        let is_accepted = verifies(&changed, key, SIGNED_AT_S);
+        assert!(!is_accepted || is_case_change, "bit {bit} of {algorithm:?}");
     }
 }
 
+/// Whether a server that has only `key` accepts the message's signature.
+fn verifies(message: &[u8], key: &Arc<Key>, now_s: u64) -> bool {
+    let Ok(Some(request)) = tsig::find(message) else {
+        return false;
+    };
+    // `verify` relies on its caller to look up the key by the name in the message.
+    matches!(request.verify(Some(key), now_s), Ok(Ok(_))) && request.key() == key.name()
+}
+
 /// Builds an UPDATE message from encoded prerequisite and change records.
-fn update(prerequisites: &[&[u8]], changes: &[&[u8]]) -> Vec<u8> {
+fn update_message(prerequisites: &[&[u8]], changes: &[&[u8]]) -> Vec<u8> {
     // The ID, opcode UPDATE and a zone count of one.
     let mut message = vec![0xbe, 0xef, 0x28, 0, 0, 1];
     for records in [prerequisites, changes] {
@@ -345,7 +406,7 @@ fn record(label: &str, rtype: u16, class: u16, ttl_s: u32, data: &[u8]) -> Vec<u
 
 /// Parses an update, and returns the response code that results.
 fn parsing_rcode(prerequisites: &[&[u8]], changes: &[&[u8]]) -> u16 {
-    let message = update(prerequisites, changes);
+    let message = update_message(prerequisites, changes);
     assert!(is_update(&message));
     Update::read(&message).err().unwrap_or(rcode::NOERROR)
 }
@@ -410,7 +471,7 @@ fn updates_are_parsed_according_to_rfc_2136() {
 fn the_zone_section_of_an_update_needs_type_soa_and_class_in() {
     let read_with_zone = |rtype: u16, class: u16| {
         // An empty update ends with the zone's type and class.
-        let mut message = update(&[], &[]);
+        let mut message = update_message(&[], &[]);
         message.truncate(message.len() - 4);
         message.extend(rtype.to_be_bytes());
         message.extend(class.to_be_bytes());
@@ -424,10 +485,11 @@ fn the_zone_section_of_an_update_needs_type_soa_and_class_in() {
 fn updates_are_applied_according_to_rfc_2136() {
     let mut zone_records: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
 
-    // Returns the type, TTL and record count of each set at `x.example` after the changes.
+    // Applies an update on top of the earlier ones. Returns the type, TTL and record count of each set at
+    // `x.example` afterwards.
     let mut apply = |changes: &[Vec<u8>]| {
         let changes: Vec<&[u8]> = changes.iter().map(Vec::as_slice).collect();
-        let update = Update::read(&update(&[], &changes)).unwrap();
+        let update = Update::read(&update_message(&[], &changes)).unwrap();
         update.apply(&mut zone_records).unwrap();
         let sets = zone_records.get(&name("x.example")).cloned().unwrap_or_default();
         sets.iter()
@@ -436,6 +498,8 @@ fn updates_are_applied_according_to_rfc_2136() {
     };
     let a_record = |last: u8, ttl_s| record("x", A, CLASS_IN, ttl_s, &[192, 0, 2, last]);
     let cname = |ttl_s, target: &[u8]| record("x", CNAME, CLASS_IN, ttl_s, target);
+
+    // A repeated record is stored once, and the set takes the latest TTL.
     assert_eq!(
         apply(&[a_record(1, 60), a_record(2, 61), a_record(1, 62)]),
         [(A, 62, 2)]
@@ -450,6 +514,8 @@ fn updates_are_applied_according_to_rfc_2136() {
         [(A, 62, 2)],
         "an SOA is not added below the apex"
     );
+
+    // Class NONE deletes one record, and does nothing if the record does not exist.
     assert_eq!(
         apply(&[record("x", A, CLASS_NONE, 0, &[192, 0, 2, 1])]),
         [(A, 62, 1)]
@@ -458,6 +524,7 @@ fn updates_are_applied_according_to_rfc_2136() {
         apply(&[record("x", A, CLASS_NONE, 0, &[192, 0, 2, 9])]),
         [(A, 62, 1)]
     );
+
     // Names in record data are decompressed and compared case-insensitively.
     assert_eq!(
         apply(&[record("x", MX, CLASS_IN, 5, b"\0\x0a\x04Mail\xc0\x0c")]),
@@ -467,6 +534,8 @@ fn updates_are_applied_according_to_rfc_2136() {
         apply(&[record("x", MX, CLASS_NONE, 0, b"\0\x0a\x04mail\xc0\x0c")]),
         [(A, 62, 1)]
     );
+
+    // Once the whole name is deleted, a CNAME can be added.
     assert_eq!(
         apply(&[record("x", ANY, CLASS_ANY, 0, &[]), cname(5, b"\x01a\0")]),
         [(CNAME, 5, 1)]
@@ -481,78 +550,88 @@ fn updates_are_applied_according_to_rfc_2136() {
         [(CNAME, 7, 1)],
         "a CNAME replaces the existing CNAME"
     );
+
+    // Class ANY deletes a set.
     assert_eq!(apply(&[record("x", CNAME, CLASS_ANY, 0, &[])]), []);
 }
 
 /// The position of the signed message in [`valid_messages`].
 const SIGNED_MESSAGE_INDEX: usize = 3;
 
-/// Returns well-formed messages for the tests to mutate.
+/// Returns five well-formed messages for the tests to mutate: an IXFR query, an AXFR query, an update, the
+/// same update signed, and a query with a cookie.
 fn valid_messages() -> Vec<Vec<u8>> {
-    let mut signed = update(
+    let update = update_message(
         &[&record("x", ANY, CLASS_NONE, 0, &[])],
         &[
             &record("x", MX, CLASS_IN, 60, b"\0\x0a\x04Mail\xc0\x0c"),
             &record("", ANY, CLASS_ANY, 0, &[]),
         ],
     );
-    let mut messages = vec![ixfr(3), query(ZONE, AXFR, None), signed.clone()];
-    Signer::request(key(Algorithm::Sha256)).sign(&mut signed, 1000);
-    messages.push(signed);
-    let mut cookie = query("ns.example", A, Some(common::Edns::DEFAULT));
+    let mut signed_update = update.clone();
+    Signer::request(key(Algorithm::Sha256)).sign(&mut signed_update, NOW_S);
 
-    // Extend the empty OPT record with a cookie option (code 10) of 24 bytes.
-    let rdlength_offset = cookie.len() - 1;
-    cookie[rdlength_offset] = 28;
-    cookie.extend(b"\0\x0a\0\x18");
-    cookie.extend([1; 24]);
-    messages.push(cookie);
-    messages
+    // Extend the empty OPT record by 28 bytes: the option's code (10), its length (24) and the cookie.
+    let mut with_cookie = query("ns.example", A, Some(common::Edns::DEFAULT));
+    let rdlength_offset = with_cookie.len() - 1;
+    with_cookie[rdlength_offset] = 28;
+    with_cookie.extend([0, 10, 0, 24]);
+    with_cookie.extend([1; 24]);
+
+    vec![
+        ixfr_query(3),
+        query(ZONE, AXFR, None),
+        update,
+        signed_update,
+        with_cookie,
+    ]
 }
 
-/// The header's ID, which a forwarder may change: TSIG signs the original ID in its own record (RFC 8945, section 4.3.2).
-const HEADER_ID: std::ops::Range<usize> = 0..2;
-
-/// Whether the byte is a letter of the key's or the algorithm's name. TSIG signs these in lowercase (RFC 8945, section 4.3.3).
+/// Whether the byte at `offset` is a letter of the key's or the algorithm's name. TSIG signs these in
+/// lowercase (RFC 8945, 4.3.3).
 fn is_letter_of_tsig_name(signed: &[u8], offset: usize) -> bool {
     let names: [&[u8]; 2] = [b"\x01k\x07example\0", b"\x0bhmac-sha256\0"];
-    let contains = |name: &[u8]| {
+    let covers_offset = |name: &[u8]| {
         let start = signed
             .windows(name.len())
             .rposition(|bytes| bytes == name)
             .unwrap();
         (start..start + name.len()).contains(&offset)
     };
-    signed[offset].is_ascii_alphabetic() && names.into_iter().any(contains)
+    signed[offset].is_ascii_alphabetic() && names.into_iter().any(covers_offset)
 }
 
 /// Whether this is the signed message, apart from its ID and the case of its TSIG record's names.
 fn is_authentic(message: &[u8]) -> bool {
     let signed = &valid_messages()[SIGNED_MESSAGE_INDEX];
-    let matches = |offset: usize| {
-        message[offset] == signed[offset]
-            || is_letter_of_tsig_name(signed, offset) && message[offset].eq_ignore_ascii_case(&signed[offset])
+    let is_same_byte = |offset: usize| {
+        if is_letter_of_tsig_name(signed, offset) {
+            message[offset].eq_ignore_ascii_case(&signed[offset])
+        } else {
+            message[offset] == signed[offset]
+        }
     };
-    message.len() == signed.len() && (HEADER_ID.end..signed.len()).all(matches)
+    message.len() == signed.len() && (HEADER_ID.end..signed.len()).all(is_same_byte)
 }
 
 #[test]
 fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
     let key = key(Algorithm::Sha256);
     let signed = &valid_messages()[SIGNED_MESSAGE_INDEX];
-    for (offset, bit) in (0..signed.len()).flat_map(|offset| (0..8).map(move |bit| (offset, 1 << bit))) {
-        let mut message = signed.clone();
-        message[offset] ^= bit;
-        let verifies = tsig::find(&message).ok().flatten().is_some_and(|request| {
-            matches!(request.verify(Some(&key), 1000), Ok(Ok(_))) && request.key() == key.name()
-        });
-        let is_case_change = bit == 0x20 && is_letter_of_tsig_name(signed, offset);
-        assert_eq!(
-            verifies,
-            is_case_change || HEADER_ID.contains(&offset),
-            "byte {offset} of {}, bit {bit:#x}",
-            signed.len()
-        );
+    for offset in 0..signed.len() {
+        for bit_index in 0..8 {
+            let bit: u8 = 1 << bit_index;
+            let mut message = signed.clone();
+            message[offset] ^= bit;
+            // An ASCII letter and its other case differ in the bit 0x20.
+            let is_case_change = bit == 0x20 && is_letter_of_tsig_name(signed, offset);
+            assert_eq!(
+                verifies(&message, &key, NOW_S),
+                is_case_change || HEADER_ID.contains(&offset),
+                "byte {offset} of {}, bit {bit:#x}",
+                signed.len()
+            );
+        }
     }
 }
 
@@ -562,28 +641,34 @@ fn process_untrusted(message: &[u8], snapshot: &Snapshot) {
     let key = key(Algorithm::Sha256);
     let mut out = Vec::new();
     if let Ok(Some(request)) = tsig::find(message) {
-        let verdict = request.verify(Some(&key), 1000);
-        let verifies = matches!(verdict, Ok(Ok(_))) && request.key() == key.name();
-        assert!(!verifies || is_authentic(message), "a forged message verified");
-        tsig::refuse(message, &request, Some(&key), Refusal::BadTime, 9, &mut out);
+        let is_accepted = verifies(message, &key, NOW_S);
+        assert!(!is_accepted || is_authentic(message), "a forged message verified");
+        let server_time_s = 9;
+        tsig::refuse(
+            message,
+            &request,
+            Some(&key),
+            Refusal::BadTime,
+            server_time_s,
+            &mut out,
+        );
     }
     let _ = tsig::may_be_signed(message);
     if let Some(Ok(transfer_request)) = transfer::parse_request(message) {
-        // The cheap check must agree with the parser. Long messages are exempt, and so are those whose name
-        // starts with a compression pointer (a byte above 63 after the header).
-        assert!(
-            transfer::is_transfer_query(message)
-                || message.len() > 300
-                || message.get(12).is_some_and(|byte| *byte > 63)
-        );
+        // The cheap check must agree with the parser, except for long messages and compressed names.
+        let is_long = message.len() > 300;
+        let name_starts_with_pointer = message.get(common::HEADER_LEN).is_some_and(|byte| *byte > 63);
+        assert!(transfer::is_transfer_query(message) || is_long || name_starts_with_pointer);
         if let Ok(Some((mut transfer, mut changes))) =
             Transfer::start(snapshot.clone(), &transfer_request, None, message, 0)
         {
             while transfer.next(&mut changes, 65_535, &mut out) {}
         }
     }
-    if is_update(message) {
-        let _ = Update::read(message).map(|update| update.apply(&mut BTreeMap::new()));
+    if is_update(message)
+        && let Ok(update) = Update::read(message)
+    {
+        let _ = update.apply(&mut BTreeMap::new());
     }
     transfer::refuse(message, rcode::REFUSED, &mut out);
     answer(snapshot, message, Transport::Udp, &mut out);
@@ -600,9 +685,11 @@ proptest! {
         cut in any::<u16>(),
     ) {
         let mut catalog = Catalog::new();
-        load(&mut catalog, ZONE, TEXT);
+        load(&mut catalog, ZONE, ZONE_TEXT);
         let snapshot = catalog.snapshot(9);
         process_untrusted(&message, &snapshot);
+
+        // Also flip bits in one of the valid messages, and cut up to 7 bytes off its end.
         let mut mutated = valid_messages()[message_index].clone();
         for (at, bits) in flips {
             let at = usize::from(at) % mutated.len();
@@ -616,7 +703,7 @@ proptest! {
 #[test]
 fn truncated_messages_and_compression_pointer_loops_are_handled() {
     let mut catalog = Catalog::new();
-    load(&mut catalog, ZONE, TEXT);
+    load(&mut catalog, ZONE, ZONE_TEXT);
     let snapshot = catalog.snapshot(9);
     for message in valid_messages() {
         for end in 0..message.len() {
@@ -624,90 +711,92 @@ fn truncated_messages_and_compression_pointer_loops_are_handled() {
         }
     }
 
-    // An update with 2000 changes, the first of which has an owner that points to itself.
-    let mut pointer_loops = update(&[], &[]);
-    pointer_loops[8..10].copy_from_slice(&2000_u16.to_be_bytes());
-    let start = pointer_loops.len();
+    // An update with 2000 changes, the first of which has an owner that points to itself. A compression
+    // pointer is 0xc000 plus a 14-bit offset.
+    let change_count_field = 8..10;
+    let mut pointer_loops = update_message(&[], &[]);
+    pointer_loops[change_count_field.clone()].copy_from_slice(&2000_u16.to_be_bytes());
+    let changes_start = pointer_loops.len();
     for _ in 0..2000 {
-        let at = u16::try_from(pointer_loops.len().min(0x3fff)).unwrap();
-        pointer_loops.extend((0xc000 | at).to_be_bytes());
-        pointer_loops.extend([0, 1, 0, 1, 0, 0, 0, 0, 0, 0]);
+        let own_offset = u16::try_from(pointer_loops.len().min(0x3fff)).unwrap();
+        pointer_loops.extend((0xc000 | own_offset).to_be_bytes());
+        pointer_loops.extend([0, 1, 0, 1, 0, 0, 0, 0, 0, 0]); // Type A, class IN, a TTL of 0 and no data.
     }
     assert_eq!(Update::read(&pointer_loops), Err(rcode::FORMERR));
-    // The parser follows only a bounded number of chained compression pointers.
-    pointer_loops.truncate(start);
-    pointer_loops[8..10].copy_from_slice(&[0, 1]);
+
+    // An update with one change that consists of 200 pointers. The first points to the zone's name, and each
+    // of the others to the pointer before it.
+    let mut pointer_chain = update_message(&[], &[]);
+    pointer_chain[change_count_field].copy_from_slice(&1_u16.to_be_bytes());
     for step in 0..200_u16 {
         let target = if step == 0 {
             12
         } else {
-            u16::try_from(start).unwrap() + 2 * (step - 1)
+            u16::try_from(changes_start).unwrap() + 2 * (step - 1)
         };
-        pointer_loops.extend((0xc000 | target).to_be_bytes());
+        pointer_chain.extend((0xc000 | target).to_be_bytes());
     }
-    process_untrusted(&pointer_loops, &snapshot);
+    process_untrusted(&pointer_chain, &snapshot);
 }
 
 /// Returns a signed AXFR query and its signer.
 fn signed_query(key: &Arc<Key>) -> (Vec<u8>, Signer) {
     let mut message = incoming::encode_query(&name(ZONE), MESSAGE_ID, Query::Axfr);
     let mut signer = Signer::request(key.clone());
-    signer.sign(&mut message, 1_000);
+    signer.sign(&mut message, NOW_S);
     (message, signer)
 }
 
 #[test]
 fn signed_replies_verify_only_in_order() {
+    // The client signs a query. The server verifies it, and signs the same empty reply twice.
     let key = key(Algorithm::Sha256);
     let (query, request_signer) = signed_query(&key);
-    let mut reply_signer = tsig::find(&query)
-        .unwrap()
-        .unwrap()
-        .verify(Some(&key), 1_000)
-        .unwrap()
-        .unwrap();
-    let mut plain = Vec::new();
-    transfer::refuse(&query, rcode::NOERROR, &mut plain);
-    let mut sign = |unsigned: &[u8]| {
-        let mut message = unsigned.to_vec();
-        reply_signer.sign(&mut message, 1_000);
-        message
-    };
-    let first = sign(&plain);
-    let second = sign(&plain);
-    let mut replies = ReplyVerifier::new(&request_signer);
-    assert!(!replies.is_covered());
-    assert_eq!(replies.check(&plain, 1_000), Err(ReplyError::Unsigned));
-    assert_eq!(replies.check(&first, 1_000), Ok(()));
-    assert!(replies.is_covered());
-    assert_eq!(replies.check(&second, 1_000), Ok(()));
+    let request = tsig::find(&query).unwrap().unwrap();
+    let mut reply_signer = request.verify(Some(&key), NOW_S).unwrap().unwrap();
+    let mut unsigned = Vec::new();
+    // With NOERROR, `refuse` just writes a reply without records.
+    transfer::refuse(&query, rcode::NOERROR, &mut unsigned);
+    let mut first = unsigned.clone();
+    reply_signer.sign(&mut first, NOW_S);
+    let mut second = unsigned.clone();
+    reply_signer.sign(&mut second, NOW_S);
+
+    // The first reply must be signed. In their order, both signed replies verify.
+    let mut verifier = ReplyVerifier::new(&request_signer);
+    assert!(!verifier.is_covered());
+    assert_eq!(verifier.check(&unsigned, NOW_S), Err(ReplyError::Unsigned));
+    assert_eq!(verifier.check(&first, NOW_S), Ok(()));
+    assert!(verifier.is_covered());
+    assert_eq!(verifier.check(&second, NOW_S), Ok(()));
 
     // Swapped or repeated replies are rejected.
-    for (messages, outcome) in [
-        ([&second, &first], Err(ReplyError::Signature)),
-        ([&first, &first], Err(ReplyError::Signature)),
-    ] {
-        let mut replies = ReplyVerifier::new(&request_signer);
-        let results = messages.map(|message| replies.check(message, 1_000));
-        assert!(results.contains(&outcome), "{results:?}");
+    for messages in [[&second, &first], [&first, &first]] {
+        let mut verifier = ReplyVerifier::new(&request_signer);
+        let results = messages.map(|message| verifier.check(message, NOW_S));
+        assert!(results.contains(&Err(ReplyError::Signature)), "{results:?}");
     }
+
+    // A reply that arrives too late is rejected.
     assert_eq!(
-        ReplyVerifier::new(&request_signer).check(&first, 2_000),
+        ReplyVerifier::new(&request_signer).check(&first, NOW_S + 1_000),
         Err(ReplyError::Time)
     );
+
     // Intermediate messages may be unsigned, but the next signature must cover them. `second` does not.
-    let mut replies = ReplyVerifier::new(&request_signer);
-    replies.check(&first, 1_000).unwrap();
-    replies.check(&plain, 1_000).unwrap();
-    assert!(!replies.is_covered());
-    assert_eq!(replies.check(&second, 1_000), Err(ReplyError::Signature));
-    // The server's TSIG error reaches the client. BADKEY is code 17.
+    let mut verifier = ReplyVerifier::new(&request_signer);
+    verifier.check(&first, NOW_S).unwrap();
+    verifier.check(&unsigned, NOW_S).unwrap();
+    assert!(!verifier.is_covered());
+    assert_eq!(verifier.check(&second, NOW_S), Err(ReplyError::Signature));
+
+    // The server's TSIG error reaches the client.
+    let badkey_code = 17;
     let mut refused = Vec::new();
-    let request = tsig::find(&query).unwrap().unwrap();
-    tsig::refuse(&query, &request, None, Refusal::BadKey, 1_000, &mut refused);
+    tsig::refuse(&query, &request, None, Refusal::BadKey, NOW_S, &mut refused);
     assert_eq!(
-        ReplyVerifier::new(&request_signer).check(&refused, 1_000),
-        Err(ReplyError::Refused(17))
+        ReplyVerifier::new(&request_signer).check(&refused, NOW_S),
+        Err(ReplyError::Refused(badkey_code))
     );
 }
 
@@ -720,9 +809,7 @@ fn run_transfer(
 ) -> Result<InboundTransfer, IncomingError> {
     let query = incoming::encode_query(&name(ZONE), MESSAGE_ID, kind);
     let parsed = transfer::parse_request(&query).unwrap().unwrap();
-    let (mut transfer, mut changes) = Transfer::start(source.clone(), &parsed, steps, &query, 0)
-        .unwrap()
-        .unwrap();
+    let (mut transfer, mut changes) = start_transfer(source.clone(), &parsed, steps, &query);
     let mut incoming = InboundTransfer::new(name(ZONE), MESSAGE_ID, kind);
     let mut message = Vec::new();
     let mut is_done = false;
@@ -734,6 +821,7 @@ fn run_transfer(
     Ok(incoming)
 }
 
+/// Returns the zone's records without the SOA, in a form that can be compared.
 fn whole_zone(snapshot: &Snapshot) -> BTreeMap<DnsName, Vec<RrSet>> {
     let names = snapshot.names_within(&name(ZONE)).into_iter();
     let sorted = |name: &DnsName| {
@@ -751,61 +839,70 @@ proptest! {
     /// After an AXFR followed by an IXFR, the secondary's copy equals the primary's zone.
     #[test]
     fn a_copy_follows_its_primary(
+        // Each edit selects one of 12 names and its new records.
         edits in vec((0..12_u8, any::<u8>()), 1..40),
-        from in 0..40_usize,
+        axfr_after_edit in 0..40_usize,
         limit in prop_oneof![Just(200), Just(65_535)],
     ) {
         let mut catalog = Catalog::new();
-        load(&mut catalog, ZONE, TEXT);
+        load(&mut catalog, ZONE, ZONE_TEXT);
         catalog.track_changes(true);
         let mut journal = Journal::default();
-        let mut serial = 100;
-        journal.restart(Some(100));
+        let mut serial = FIRST_SERIAL;
+        journal.restart(Some(FIRST_SERIAL.into()));
+
+        // Edit the primary's zone. After one of the edits, the secondary copies it with an AXFR.
         let mut copy = SecondaryTree::empty(&name(ZONE));
-        let mut copy_serial = 0;
-        let from = from % edits.len();
+        let mut axfr_serial = 0;
+        let axfr_after_edit = axfr_after_edit % edits.len();
         for (index, (name_index, choice)) in edits.into_iter().enumerate() {
             serial += 1;
             catalog.set_records(&name(&format!("n{name_index}.example")), sample_sets(choice));
             journal.push(catalog.take_changes(serial.into()));
-            if index == from {
+            if index == axfr_after_edit {
                 let axfr = run_transfer(&catalog.snapshot(serial), Query::Axfr, None, limit).unwrap();
-                copy = copy.apply(&axfr.changes(copy.tree()).unwrap().unwrap());
-                copy_serial = serial;
+                let delta = axfr.changes(copy.tree()).unwrap().unwrap();
+                copy = copy.apply(&delta);
+                axfr_serial = serial;
             }
         }
 
-        // Catch up with an IXFR.
-        let current = catalog.snapshot(serial);
-        let steps = journal.between(copy_serial, serial);
-        let changes = run_transfer(&current, Query::Ixfr(copy_serial), steps.clone(), limit).unwrap();
-        let changes = changes.changes(copy.tree()).unwrap();
-        prop_assert_eq!(changes.is_none(), copy_serial == serial);
-        if let Some(changes) = changes {
-            prop_assert!(!changes.is_full_transfer);
+        // The secondary catches up with an IXFR. There is no delta if it is up to date already.
+        let primary = catalog.snapshot(serial);
+        let steps = journal.between(axfr_serial, serial);
+        let ixfr = run_transfer(&primary, Query::Ixfr(axfr_serial), steps.clone(), limit).unwrap();
+        let delta = ixfr.changes(copy.tree()).unwrap();
+        prop_assert_eq!(delta.is_none(), axfr_serial == serial);
+        if let Some(delta) = delta {
+            prop_assert!(!delta.is_full_transfer);
+            // A second secondary, downstream of the first, stays at the version of the AXFR.
             let downstream = copy.clone();
-            copy = copy.apply(&changes);
+            copy = copy.apply(&delta);
+
             // The secondary can serve the changes downstream, but only from a serial that it has had itself.
-            prop_assert!(copy.steps_since(copy_serial + 1).is_none());
-            let relayed = run_transfer(copy.tree(), Query::Ixfr(copy_serial), copy.steps_since(copy_serial), limit).unwrap();
-            let relayed = relayed.changes(downstream.tree()).unwrap().unwrap();
-            prop_assert!(!relayed.is_full_transfer);
-            prop_assert_eq!(whole_zone(downstream.apply(&relayed).tree()), whole_zone(&current));
-            // Applying the same changes twice fails, unless they change only the serial.
-            let repeated = run_transfer(&current, Query::Ixfr(copy_serial), steps, limit).unwrap();
-            let repeated = repeated.changes(copy.tree());
-            prop_assert!(matches!(repeated, Err(IncomingError::Diverged) | Ok(Some(_))));
+            prop_assert!(copy.steps_since(axfr_serial + 1).is_none());
+            let relayed_steps = copy.steps_since(axfr_serial);
+            let relayed = run_transfer(copy.tree(), Query::Ixfr(axfr_serial), relayed_steps, limit).unwrap();
+            let relayed_delta = relayed.changes(downstream.tree()).unwrap().unwrap();
+            prop_assert!(!relayed_delta.is_full_transfer);
+            prop_assert_eq!(whole_zone(downstream.apply(&relayed_delta).tree()), whole_zone(&primary));
+
+            // The same IXFR, received again, is either refused as diverged or still applies, as when it
+            // changes only the serial. It causes no other error.
+            let repeated = run_transfer(&primary, Query::Ixfr(axfr_serial), steps, limit).unwrap();
+            let outcome = repeated.changes(copy.tree());
+            prop_assert!(matches!(outcome, Err(IncomingError::Diverged) | Ok(Some(_))));
         }
-        let snapshot = copy.tree().clone();
-        prop_assert_eq!(whole_zone(&snapshot), whole_zone(&current));
+        let copied_tree = copy.tree().clone();
+        prop_assert_eq!(whole_zone(&copied_tree), whole_zone(&primary));
         prop_assert_eq!(copy.serial(), Some(serial));
 
         // The copy survives being saved and loaded.
-        let stored = ZoneRows::from_snapshot(&snapshot, &name(ZONE)).unwrap().bytes().to_vec();
+        let stored = ZoneRows::from_snapshot(&copied_tree, &name(ZONE)).unwrap().bytes().to_vec();
         copy = SecondaryTree::load(&name(ZONE), &ZoneRows::from_bytes(stored).unwrap());
-        prop_assert_eq!(copy.tree().names(), snapshot.names());
+        prop_assert_eq!(copy.tree().names(), copied_tree.names());
         prop_assert_eq!(copy.serial(), Some(serial));
-        prop_assert_eq!(whole_zone(copy.tree()), whole_zone(&current));
+        prop_assert_eq!(whole_zone(copy.tree()), whole_zone(&primary));
     }
 
     #[test]
@@ -828,10 +925,13 @@ proptest! {
 
 #[test]
 fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
+    // The primary has a reverse zone with the serial 5.
     let mut primary = Catalog::new();
     let text = "@ 60 SOA ns h 5 1 2 3 4\n@ 60 NS ns\n5 60 PTR five\n";
     let zone = "10.in-addr.arpa.";
     load(&mut primary, zone, text);
+
+    // The secondary runs VMs whose addresses lie in that zone: one from before the transfer, one from after.
     let mut catalog = Catalog::new();
     let host = |address: &str| {
         Some(Host {
@@ -841,23 +941,27 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
         })
     };
     catalog.set_host(&name("web.d"), host("10.0.0.9"));
-    let mut soa = primary.served(&name(zone)).into_iter();
-    let soa = soa.find(|set| set.rtype() == Rtype::SOA).unwrap();
+    let apex_sets = primary.served(&name(zone));
+    let soa = apex_sets
+        .into_iter()
+        .find(|set| set.rtype() == Rtype::SOA)
+        .unwrap();
     let names = [zone, "5.10.in-addr.arpa."].map(|text| {
         let mut sets = primary.served(&name(text));
         sets.retain(|set| set.rtype() != Rtype::SOA);
         (name(text), sets)
     });
-    let copy = ZoneDelta {
+    let axfr = ZoneDelta {
         soa,
         names: names.into_iter().collect(),
         is_full_transfer: true,
     };
     let empty = SecondaryTree::empty(&name(zone));
-    let copy = empty.apply(&copy);
+    let copy = empty.apply(&axfr);
     catalog.set_host(&name("db.d"), host("10.0.0.8"));
 
     let lookup = |copy: &SecondaryTree, text: &str, rtype| {
+        // `Primaries` indexes all zones that have trees of their own, secondary zones included.
         let mut zones = Primaries::default();
         zones.set(&name(zone), vec![copy.served().clone()]);
         let mut reply = Vec::new();
@@ -869,13 +973,17 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
         );
         format_reply(&reply)
     };
-    assert!(lookup(&copy, zone, SOA).contains(" 5 1 2 3 4"));
+
+    // The SOA has the primary's serial, not the 77 of the secondary's own snapshot.
+    let primary_soa_numbers = " 5 1 2 3 4";
+    assert!(lookup(&copy, zone, SOA).contains(primary_soa_numbers));
     assert!(lookup(&copy, "5.10.in-addr.arpa", PTR).contains("five"));
     for vm in ["9.0.0.10.in-addr.arpa", "8.0.0.10.in-addr.arpa"] {
         let response = lookup(&copy, vm, PTR);
         assert!(response.starts_with("NXDOMAIN"), "{response}");
-        assert!(response.contains(" 5 1 2 3 4"), "{response}");
+        assert!(response.contains(primary_soa_numbers), "{response}");
     }
+    // Before its first transfer, the zone is not served.
     assert!(lookup(&empty, zone, SOA).starts_with("REFUSED"));
 }
 
@@ -884,33 +992,38 @@ fn secondary_zone_is_served_with_its_own_serial_and_without_vm_records() {
 fn forward_query(
     snapshot: &Snapshot,
     query: &[u8],
-) -> (ForwardedQuery, Result<UpstreamResponse, UpstreamResponseError>) {
-    let upstream_query = ForwardedQuery::read(query).unwrap();
+) -> (ForwardQuery, Result<UpstreamResponse, UpstreamResponseError>) {
+    let id = [3, 4];
+    let upstream_query = ForwardQuery::read(query).unwrap();
     let mut reply = Vec::new();
     answer(
         snapshot,
-        &upstream_query.to_message([3, 4]),
+        &upstream_query.to_message(id),
         Transport::Udp,
         &mut reply,
     );
-    let result = UpstreamResponse::read(&upstream_query, [3, 4], &reply);
-    for (id, other) in [([3, 5], "ns.example"), ([3, 4], "ns2.example")] {
-        let upstream_query = ForwardedQuery::read(&query_for(other, A)).unwrap();
+    let result = UpstreamResponse::read(&upstream_query, id, &reply);
+
+    let wrong_id = [3, 5];
+    for (other_id, other_name) in [(wrong_id, "ns.example"), (id, "ns2.example")] {
+        let other_query = ForwardQuery::read(&edns_query(other_name, A)).unwrap();
         assert_eq!(
-            UpstreamResponse::read(&upstream_query, id, &reply),
+            UpstreamResponse::read(&other_query, other_id, &reply),
             Err(UpstreamResponseError::Mismatched)
         );
     }
     (upstream_query, result)
 }
 
-fn query_for(name: &str, rtype: u16) -> Vec<u8> {
+fn edns_query(name: &str, rtype: u16) -> Vec<u8> {
     query(name, rtype, Some(common::Edns::DEFAULT))
 }
 
+const CACHE_BYTES: usize = 1 << 16;
+
 #[test]
 fn forwarded_answers_age_and_are_rewritten_for_each_client() {
-    let snapshot = common::zone(ZONE, TEXT);
+    let snapshot = common::zone(ZONE, ZONE_TEXT);
     let reply_text = |answer: &UpstreamResponse, query: &[u8], age_s| {
         let mut out = Vec::new();
         answer.write(query, age_s, Transport::Udp, None, &mut out);
@@ -920,59 +1033,59 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
     let (cache_key, answer) = forward_query(&snapshot, &plain);
     let answer = answer.unwrap();
     assert!(!answer.is_failure());
+    // At an age of 20 seconds, 40 remain of the TTL of 60.
     assert_eq!(
         reply_text(&answer, &plain, 20),
         "NOERROR rd ra\n? C.example A\n= C.example 40 CNAME ns.example.\n= ns.example 40 A 192.0.2.1\n"
     );
-    // The answer is cached for its lowest TTL, and only for the same question.
-    let mut cache = Cache::new(1 << 16);
-    let answer = Arc::new(answer);
-    cache.store(cache_key.clone(), answer.clone(), 1_000);
-    assert_eq!(cache.find(&cache_key, 1_059), Some((answer, 59)));
-    assert_eq!(cache.find(&cache_key, 1_060), None);
-    assert_eq!(
-        cache.find(
-            &ForwardedQuery::read(&query_for("c.example", AAAA)).unwrap(),
-            1_000
-        ),
-        None
-    );
 
-    // A negative answer is cached for the SOA's MINIMUM.
-    let (cache_key, nxdomain) = forward_query(&snapshot, &query_for("none.example", A));
+    // The answer is cached for its lowest TTL, and only for the same question. `find` also returns the age.
+    let mut cache = Cache::new(CACHE_BYTES);
+    let answer = Arc::new(answer);
+    cache.store(cache_key.clone(), answer.clone(), NOW_S);
+    assert_eq!(cache.find(&cache_key, NOW_S + 59), Some((answer, 59)));
+    assert_eq!(cache.find(&cache_key, NOW_S + 60), None);
+    let other_type_key = ForwardQuery::read(&edns_query("c.example", AAAA)).unwrap();
+    assert_eq!(cache.find(&other_type_key, NOW_S), None);
+
+    // A negative answer is cached for the SOA's MINIMUM, which is 4 seconds.
+    let (cache_key, nxdomain) = forward_query(&snapshot, &edns_query("none.example", A));
     let nxdomain = Arc::new(nxdomain.unwrap());
-    assert!(reply_text(&nxdomain, &query_for("none.example", A), 1).starts_with("NXDOMAIN rd ra"));
-    cache.store(cache_key.clone(), nxdomain, 1_000);
-    assert!(cache.find(&cache_key, 1_003).is_some());
-    assert!(cache.find(&cache_key, 1_004).is_none());
+    assert!(reply_text(&nxdomain, &edns_query("none.example", A), 1).starts_with("NXDOMAIN rd ra"));
+    cache.store(cache_key.clone(), nxdomain, NOW_S);
+    assert!(cache.find(&cache_key, NOW_S + 3).is_some());
+    assert!(cache.find(&cache_key, NOW_S + 4).is_none());
 }
 
 #[test]
 fn non_recursive_queries_transfers_and_bare_headers_are_not_forwarded() {
     let mut without_rd = query("C.example", A, None);
-    without_rd[2] = 0;
+    without_rd[2] = 0; // The first byte of the flags.
     for query in [
         without_rd,
         query(ZONE, AXFR, None),
-        ixfr(3),
+        ixfr_query(3),
         vec![0; common::HEADER_LEN],
     ] {
-        assert_eq!(ForwardedQuery::read(&query), None);
+        assert_eq!(ForwardQuery::read(&query), None);
     }
 }
 
 #[test]
 fn cache_retains_hot_entries_and_stays_within_its_size() {
-    let snapshot = common::zone(ZONE, TEXT);
-    let (_, answer) = forward_query(&snapshot, &query_for("ns.example", A));
+    let snapshot = common::zone(ZONE, ZONE_TEXT);
+    let (_, answer) = forward_query(&snapshot, &edns_query("ns.example", A));
     let answer = Arc::new(answer.unwrap());
-    let cache_key = |number: u32| ForwardedQuery::read(&query_for(&format!("n{number}.example"), A)).unwrap();
-    let mut cache = Cache::new(1 << 16);
+    let cache_key = |number: u32| ForwardQuery::read(&edns_query(&format!("n{number}.example"), A)).unwrap();
+    let mut cache = Cache::new(CACHE_BYTES);
+    // Entry 0 is read after every insertion, and so must never be evicted.
     for number in 0..5_000 {
         cache.store(cache_key(number), answer.clone(), 0);
         assert!(cache.find(&cache_key(0), 0).is_some(), "{number}");
     }
-    let cached = (0..5_000).filter(|number| cache.find(&cache_key(*number), 0).is_some());
-    let cached = cached.count();
+    // Only a small part of the 5000 entries fits.
+    let cached = (0..5_000)
+        .filter(|number| cache.find(&cache_key(*number), 0).is_some())
+        .count();
     assert!((20..500).contains(&cached), "{cached}");
 }

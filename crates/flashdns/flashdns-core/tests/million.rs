@@ -12,11 +12,13 @@ const BYTES_PER_NAME: usize = 262;
 
 fn resident_bytes() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
+    // The second field is the number of resident pages.
     let pages: usize = text.split(' ').nth(1).unwrap().parse().unwrap();
     pages * 4096
 }
 
-/// Builds the wire format directly, so that text parsing is not part of the measurement.
+/// Returns a name such as `host00000007.example`. Builds the wire format directly, so that text parsing is
+/// not part of the measurement.
 fn host_name(n: u32) -> DnsName {
     let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
     DnsName::from_wire(&wire).unwrap()
@@ -24,7 +26,7 @@ fn host_name(n: u32) -> DnsName {
 
 #[test]
 fn memory_of_a_large_zone_and_of_its_edits() {
-    let names: u32 = test_env::size(100_000, 1_000_000);
+    let name_count: u32 = test_env::size(100_000, 1_000_000);
     let mut catalog = Catalog::new();
     let serial = load(
         &mut catalog,
@@ -33,7 +35,8 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     );
     let before = resident_bytes();
     let start = Instant::now();
-    for n in 0..names {
+    for n in 0..name_count {
+        // The address of host 7 is 0.0.0.7, and so on.
         let set = RrSet::new(Rtype::A, 300, vec![n.to_be_bytes().into()]).unwrap();
         catalog.set_records(&host_name(n), vec![set]);
     }
@@ -42,13 +45,20 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     let published = catalog.snapshot(serial);
     let reported_bytes = published.bytes();
     println!(
-        "{names} names: {load_time:?}, {resident_growth} bytes resident, {reported_bytes} bytes counted"
+        "{name_count} names: {load_time:?}, {resident_growth} bytes resident, {reported_bytes} bytes counted"
     );
-    let limit = BYTES_PER_NAME * usize::try_from(names).unwrap() / 2;
-    assert!(reported_bytes < limit, "half of the budget is {limit}");
-    assert!(resident_growth < limit * 2, "the budget is {}", limit * 2);
+    // The tree's own count must stay within half of the budget, and the growth of the process within all of
+    // it.
+    let half_budget = BYTES_PER_NAME * usize::try_from(name_count).unwrap() / 2;
+    let budget = half_budget * 2;
+    assert!(
+        reported_bytes < half_budget,
+        "half of the budget is {half_budget}"
+    );
+    assert!(resident_growth < budget, "the budget is {budget}");
 
-    // Each edit after a snapshot copies one of the 1024 shards and leaves the published snapshot unchanged.
+    // The tree is split into 1024 copy-on-write shards. An edit after a snapshot copies only its shard, so
+    // the published snapshot keeps the old address and the tree grows little.
     let start = Instant::now();
     const EDITS: u32 = 1000;
     for n in 0..EDITS {
@@ -67,7 +77,7 @@ fn memory_of_a_large_zone_and_of_its_edits() {
     );
 
     // Deleting the names frees their memory. The root, the apex and `ns` remain.
-    for n in 0..names {
+    for n in 0..name_count {
         catalog.set_records(&host_name(n), vec![]);
     }
     let emptied = catalog.snapshot(serial);

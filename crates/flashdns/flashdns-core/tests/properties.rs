@@ -38,6 +38,7 @@ fn check(snapshot: &Snapshot, packet: &[u8]) {
                 assert!(out.len() >= HEADER_LEN && out.len() <= max_len);
                 assert_eq!(out[..2], packet[..2]);
                 assert!(is_response(&out));
+                // Formatting panics if the independent parser cannot read the reply.
                 format_reply(&out);
             }
         }
@@ -65,6 +66,7 @@ proptest! {
         rtype in prop::sample::select(vec![
             A, NS, CNAME, SOA, PTR, MX, TXT, AAAA, SRV, OPT, DS, IXFR, AXFR, ANY, PRIVATE_TYPE,
         ]),
+        // The UDP size and the EDNS version.
         edns in prop::option::of((any::<u16>(), 0u8..2)),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         cut in prop::option::of(any::<prop::sample::Index>()),
@@ -72,9 +74,9 @@ proptest! {
         let name = format!("{}.o", labels.join("."));
         let edns = edns.map(|(size, version)| Edns { size, version });
         let mut packet = query(&name, rtype, edns);
-        for (at, value) in changes {
-            let at = at.index(packet.len());
-            packet[at] = value;
+        for (position, value) in changes {
+            let offset = position.index(packet.len());
+            packet[offset] = value;
         }
         if let Some(cut) = cut {
             packet.truncate(cut.index(packet.len()));
@@ -85,6 +87,7 @@ proptest! {
     #[test]
     fn rdata_text_round_trips_without_panicking(
         rtype in prop::sample::select(vec![A, NS, CNAME, PTR, MX, TXT, AAAA, SRV, CAA, PRIVATE_TYPE]),
+        // Any printable text, or ASCII that is rich in the syntax of RDATA.
         data in "\\PC{0,60}|[ -~\\t\\\\\"();#0-9a-f.]{0,60}",
     ) {
         let rtype = Rtype(rtype);
@@ -101,12 +104,14 @@ proptest! {
     ) {
         let rtype = Rtype(rtype);
         let formatted = text::format_rdata(rtype, &data);
+        // Valid RDATA must also parse back. That is not checked for an SOA.
         if RrSet::new(rtype, 0, vec![data.clone().into()]).is_ok() && rtype != Rtype::SOA {
             prop_assert_eq!(&*text::parse_rdata(rtype, &formatted).unwrap(), &data[..]);
         }
     }
 
     #[test]
+    // The input is any printable text, or text made of the characters of names and escapes.
     fn names_never_panic(text in "\\PC{0,80}|[a-z.\\\\0-9]{0,300}") {
         if let Ok(name) = text.parse::<DnsName>() {
             prop_assert_eq!(name.to_string().parse::<DnsName>().unwrap(), name.clone());
@@ -115,21 +120,25 @@ proptest! {
     }
 }
 
-/// Sets or removes the TXT record or the VM of the name with this index in [`NAMES`].
+/// The names that are edited. Some are ancestors of others, and one is the apex.
+const NAMES: [&str; 8] = ["a.o", "b.a.o", "c.b.a.o", "d.o", "e.d.o", "o", "x.y.z.o", "y.z.o"];
+
+/// A change to one name, which is given by its index in [`NAMES`]. `None` is a removal.
 #[derive(Clone, Debug)]
 enum Edit {
+    /// Sets a TXT record that holds this byte.
     Records(usize, Option<u8>),
+    /// Sets a running VM, whose addresses in 10.0.0.0/24 end in these bytes.
     Host(usize, Option<Vec<u8>>),
 }
 
 fn edit() -> impl Strategy<Value = Edit> {
     prop_oneof![
-        (0..8usize, prop::option::of(any::<u8>())).prop_map(|(name, value)| Edit::Records(name, value)),
-        (0..8usize, prop::option::of(vec(0u8..4, 1..3))).prop_map(|(name, value)| Edit::Host(name, value)),
+        (0..NAMES.len(), prop::option::of(any::<u8>())).prop_map(|(name, value)| Edit::Records(name, value)),
+        (0..NAMES.len(), prop::option::of(vec(0u8..4, 1..3)))
+            .prop_map(|(name, value)| Edit::Host(name, value)),
     ]
 }
-
-const NAMES: [&str; 8] = ["a.o", "b.a.o", "c.b.a.o", "d.o", "e.d.o", "o", "x.y.z.o", "y.z.o"];
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(test_env::size(50, 300)))]
@@ -140,28 +149,29 @@ proptest! {
     fn edits_equal_a_fresh_build(edits in vec(edit(), 0..40)) {
         let mut catalog = base_catalog();
 
-        // The last edit of each name, separately for its records (`false`) and its VM (`true`).
-        let mut last: BTreeMap<(usize, bool), Edit> = BTreeMap::new();
-        let mut before = catalog.snapshot(1);
-        let mut expected = all_answers(&before);
+        // The last edit of each name's records, and of each name's VM.
+        let mut last_edits: BTreeMap<(usize, bool), Edit> = BTreeMap::new();
+        let mut snapshot = catalog.snapshot(1);
+        let mut snapshot_answers = all_answers(&snapshot);
         for edit in edits {
             apply(&mut catalog, &edit);
             // An edit must not change a snapshot that was taken before it.
-            prop_assert_eq!(&all_answers(&before), &expected);
-            before = catalog.snapshot(1);
-            expected = all_answers(&before);
-            let key = match &edit {
-                Edit::Records(name, _) => (*name, false),
-                Edit::Host(name, _) => (*name, true),
-            };
-            last.insert(key, edit);
+            prop_assert_eq!(&all_answers(&snapshot), &snapshot_answers);
+            snapshot = catalog.snapshot(1);
+            snapshot_answers = all_answers(&snapshot);
+
+            let (Edit::Records(name_index, _) | Edit::Host(name_index, _)) = edit;
+            let is_host = matches!(edit, Edit::Host(..));
+            last_edits.insert((name_index, is_host), edit);
         }
+
+        // The last edits alone must lead to the same state.
         let mut fresh = base_catalog();
-        for edit in last.values() {
+        for edit in last_edits.values() {
             apply(&mut fresh, edit);
         }
-        prop_assert_eq!(fresh.snapshot(1).names(), before.names());
-        prop_assert_eq!(all_answers(&fresh.snapshot(1)), expected);
+        prop_assert_eq!(fresh.snapshot(1).names(), snapshot.names());
+        prop_assert_eq!(all_answers(&fresh.snapshot(1)), snapshot_answers);
     }
 }
 
@@ -192,11 +202,9 @@ fn apply(catalog: &mut Catalog, edit: &Edit) {
 /// Returns the formatted replies to a fixed set of queries, for comparing snapshots.
 fn all_answers(snapshot: &Snapshot) -> String {
     let mut answers = String::new();
-    for name in NAMES
-        .iter()
-        .copied()
-        .chain(["z.o", "q.o", "0.0.0.10.in-addr.arpa", "1.0.0.10.in-addr.arpa"])
-    {
+    // An empty non-terminal, a name that never exists, and the PTR names of two VM addresses.
+    let other_names = ["z.o", "q.o", "0.0.0.10.in-addr.arpa", "1.0.0.10.in-addr.arpa"];
+    for name in NAMES.into_iter().chain(other_names) {
         for rtype in [Rtype::A, Rtype::TXT, Rtype::PTR] {
             answers += &common::query_text(snapshot, name, rtype);
         }
@@ -207,6 +215,7 @@ fn all_answers(snapshot: &Snapshot) -> String {
 /// An NXDOMAIN response takes as long in a large zone as in a small one: no code path may scan all names.
 #[test]
 fn nxdomain_time_is_independent_of_zone_size() {
+    // Times nine rounds of 2000 queries and takes the fastest, which is the least disturbed by other work.
     let fastest_round_with = |names: u32| {
         let mut catalog = Catalog::new();
         common::load(&mut catalog, "o.", "@ 60 SOA ns h 1 2 3 4 5\n");

@@ -9,8 +9,8 @@ use super::ZoneFileError;
 /// The first bytes of a zone that BIND saved in its binary format.
 const BIND_RAW_MAGIC: &[u8] = &[0, 0, 0, 2];
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark. A byte that is not UTF-8 becomes its `\DDD` escape, so that
-/// a Latin-1 comment is harmless and a Latin-1 string keeps its bytes, as in BIND.
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. A byte that is not UTF-8 becomes its `\DDD`
+/// escape, so that a Latin-1 comment is harmless and a Latin-1 string keeps its bytes, as in BIND.
 ///
 /// # Errors
 /// [`ZoneFileError`] for invalid UTF-16 and for files that are not text.
@@ -27,15 +27,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, ZoneFileError> {
             "the file is in BIND's raw format; convert it with `named-compilezone -f raw -F text`",
         ));
     }
-    let text = decode_with(bytes, |text, byte| {
-        // `byte` is not UTF-8. After an odd number of backslashes, its escape already has the backslash.
-        let backslashes = text.bytes().rev().take_while(|byte| *byte == b'\\').count();
-        let is_escaped = backslashes % 2 == 1;
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{}{byte}", if is_escaped { "" } else { "\\" });
-        Ok(())
-    });
-    let mut text = text.map_err(|error| match error {
+    let mut text = decode_with(bytes, push_escaped).map_err(|error| match error {
         EncodingError::Utf16 { line } => error_at(line, "invalid UTF-16; save the file as UTF-8"),
         other => error_at(1, &other.to_string()),
     })?;
@@ -46,4 +38,18 @@ pub fn decode(bytes: &[u8]) -> Result<String, ZoneFileError> {
         text = text.replace('\r', "\n");
     }
     Ok(text)
+}
+
+/// Appends the `\DDD` escape of a byte that is not UTF-8 to the text decoded so far.
+fn push_escaped(text: &mut String, byte: u8) -> Result<(), EncodingError> {
+    // After an odd number of backslashes, the file has already escaped the byte, and only the digits are
+    // needed.
+    let trailing_backslashes = text.bytes().rev().take_while(|byte| *byte == b'\\').count();
+    let has_backslash = trailing_backslashes % 2 == 1;
+    if !has_backslash {
+        text.push('\\');
+    }
+    // Writing to a String cannot fail.
+    let _ = write!(text, "{byte}");
+    Ok(())
 }

@@ -1,5 +1,7 @@
 //! Interprets the entries of a zone file: directives, owners, TTLs, and the quirks of files exported by other
-//! DNS software.
+//! DNS software. An entry is one record or directive, which may span lines.
+//!
+//! Whatever is skipped or reinterpreted is recorded in a note for the user.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -36,11 +38,12 @@ pub(super) fn read(
     rule: Rule<'_>,
 ) -> Result<ZoneContents, ZoneFileError> {
     let source = Source { name: None, text };
+    // `dig` reports a failed transfer only in a comment, after the records that it did receive.
     if text.trim_start().starts_with("; <<>> DiG")
-        && let Some(at) = text.find("; Transfer failed")
+        && let Some(offset) = text.find("; Transfer failed")
     {
         let reason = "the transfer that wrote this file failed, so the zone is incomplete; repeat it";
-        return Err(source.locate(OffsetError::new(at, reason)));
+        return Err(source.locate(OffsetError::new(offset, reason)));
     }
     let mut reader = Reader {
         names: NameReader {
@@ -59,12 +62,13 @@ pub(super) fn read(
         owner: None,
         default_ttl_s: None,
         last_ttl_s: None,
-        has_export_header: text.lines().take(8).any(|line| line.starts_with(";; Exported:")),
+        is_cloudflare_export: text.lines().take(8).any(|line| line.starts_with(";; Exported:")),
         usage: Usage::default(),
         sets: Collector::default(),
         notes: Notes::default(),
     };
-    reader.read_file(source, 0)?;
+    let depth = 0;
+    reader.read_file(source, depth)?;
     reader.sets.finish(apex, reader.notes)
 }
 
@@ -77,12 +81,18 @@ struct Usage {
     inclusions: usize,
 }
 
-/// Adds `amount` to a usage counter, and fails if the counter then exceeds `limit`.
-fn charge(used: &mut usize, amount: usize, limit: usize, unit: &str, at: usize) -> Result<(), OffsetError> {
+/// Adds `amount` to a usage counter, and fails at `offset` if the counter then exceeds `limit`.
+fn charge(
+    used: &mut usize,
+    amount: usize,
+    limit: usize,
+    unit: &str,
+    offset: usize,
+) -> Result<(), OffsetError> {
     *used = used.saturating_add(amount);
     if *used > limit {
         return Err(OffsetError::new(
-            at,
+            offset,
             format!("a zone file has at most {limit} {unit}"),
         ));
     }
@@ -97,15 +107,18 @@ struct Reader<'t, 'r> {
     position: Position<'t>,
     /// The most recent owner name, which a record without an owner inherits.
     owner: Option<DnsName>,
+    /// The value of `$TTL`.
     default_ttl_s: Option<u32>,
+    /// The most recent TTL of a record, which a record without a TTL inherits if there is no `$TTL`.
     last_ttl_s: Option<u32>,
     /// The file has the `;; Exported:` comment with which Cloudflare's exports begin.
-    has_export_header: bool,
+    is_cloudflare_export: bool,
     usage: Usage,
     sets: Collector<'t>,
     notes: Notes<'t>,
 }
 
+/// Whether the token is one of `words`, ignoring case.
 fn is_word(token: &Token<'_>, words: &[&str]) -> bool {
     words.iter().any(|word| token.raw.eq_ignore_ascii_case(word))
 }
@@ -116,11 +129,13 @@ impl<'t> Reader<'t, '_> {
             .add(kind, self.position.source.name, self.position.line, reason);
     }
 
+    /// Notes that the current entry is skipped. Always succeeds, so that a caller can return the result.
     fn skip(&mut self, reason: &'static str) -> Result<(), OffsetError> {
         self.note(NoteKind::Skipped, reason);
         Ok(())
     }
 
+    /// Reads all entries of a file. `depth` is the number of `$INCLUDE` directives that led to it.
     fn read_file(&mut self, source: Source<'t>, depth: usize) -> Result<(), ZoneFileError> {
         let locate = |error| source.locate(error);
         charge(
@@ -133,12 +148,10 @@ impl<'t> Reader<'t, '_> {
         .map_err(locate)?;
         let mut lexer = Lexer::new(source.text);
         while let Some(entry) = lexer.next_entry().map_err(locate)? {
-            let line = entry.line;
-            let at = entry.start;
             self.position = Position {
                 source,
-                line,
-                offset: at,
+                line: entry.line,
+                offset: entry.start,
             };
             match entry.tokens.as_slice() {
                 [first, arguments @ ..] if is_word(first, &["$INCLUDE"]) => {
@@ -156,6 +169,7 @@ impl<'t> Reader<'t, '_> {
                 [first, arguments @ ..] if first.raw.starts_with('$') && !first.is_quoted => {
                     self.read_directive(first, arguments).map_err(locate)?;
                 }
+                // The lexer reduces a line that starts with `#` or `//` to this one token.
                 [first] if first.raw == FOREIGN_COMMENT => {
                     self.note(
                         NoteKind::Skipped,
@@ -171,7 +185,7 @@ impl<'t> Reader<'t, '_> {
     /// Returns the file that an `$INCLUDE` names, and the origin to read it with.
     fn resolve_include(
         &mut self,
-        at: usize,
+        offset: usize,
         arguments: &[Token<'_>],
         depth: usize,
     ) -> Result<(Source<'t>, DnsName), OffsetError> {
@@ -180,7 +194,7 @@ impl<'t> Reader<'t, '_> {
             [file, origin] => (file, self.parse_name(origin)?),
             _ => {
                 return Err(OffsetError::new(
-                    at,
+                    offset,
                     "write `$INCLUDE`, a file name and perhaps an origin",
                 ));
             }
@@ -189,30 +203,39 @@ impl<'t> Reader<'t, '_> {
         let (name, text) = self
             .includes
             .get_key_value(file.raw)
-            .ok_or_else(|| OffsetError::new(at, reason))?;
+            .ok_or_else(|| OffsetError::new(offset, reason))?;
         if depth >= MAX_INCLUDE_DEPTH {
             let reason = format!(
                 "`$INCLUDE` is nested more than {MAX_INCLUDE_DEPTH} deep; does `{name}` include itself?"
             );
-            return Err(OffsetError::new(at, reason));
+            return Err(OffsetError::new(offset, reason));
         }
-        charge(&mut self.usage.inclusions, 1, MAX_INCLUSIONS, "inclusions", at)?;
-        Ok((
-            Source {
-                name: Some(name),
-                text,
-            },
-            origin,
-        ))
+        charge(
+            &mut self.usage.inclusions,
+            1,
+            MAX_INCLUSIONS,
+            "inclusions",
+            offset,
+        )?;
+        let source = Source {
+            name: Some(name),
+            text,
+        };
+        Ok((source, origin))
     }
 
-    fn read_directive(&mut self, first: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), OffsetError> {
-        let error = |reason: &str| Err(OffsetError::new(first.offset, reason));
-        match (first.raw.to_ascii_uppercase().as_str(), arguments) {
+    fn read_directive(&mut self, directive: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), OffsetError> {
+        let error = |reason: &str| Err(OffsetError::new(directive.offset, reason));
+        match (directive.raw.to_ascii_uppercase().as_str(), arguments) {
             ("$ORIGIN", [origin]) => {
                 // Accept a leading `$ORIGIN` that is the zone name without a trailing dot. BIND would append
                 // the zone name to itself and then reject the SOA.
-                if self.owner.is_none() && origin.raw.parse().as_ref() == Ok(self.names.apex) {
+                let is_before_first_record = self.owner.is_none();
+                let is_zone_name = origin
+                    .raw
+                    .parse::<DnsName>()
+                    .is_ok_and(|name| name == *self.names.apex);
+                if is_before_first_record && is_zone_name {
                     self.names.origin = self.names.apex.clone();
                 } else {
                     self.names.origin = self.parse_name(origin)?;
@@ -236,6 +259,8 @@ impl<'t> Reader<'t, '_> {
         Ok(())
     }
 
+    /// Expands `$GENERATE RANGE OWNER ...` and reads the resulting records. `rest` has their TTL, class, type
+    /// and data.
     fn generate(
         &mut self,
         range: &Token<'_>,
@@ -243,36 +268,26 @@ impl<'t> Reader<'t, '_> {
         rest: &[Token<'_>],
     ) -> Result<(), OffsetError> {
         let reason = "write the range as `START-STOP` or `START-STOP/STEP`, ascending and up to 2147483647";
-        let at = self.position.offset;
-        let values = generate::range(range.raw).ok_or_else(|| OffsetError::new(at, reason))?;
+        let offset = self.position.offset;
+        let values = generate::range(range.raw).ok_or_else(|| OffsetError::new(offset, reason))?;
         charge(
             &mut self.usage.generated,
             values.len(),
             MAX_GENERATED,
             "generated records",
-            at,
+            offset,
         )?;
 
-        let quoted_count = rest.iter().filter(|token| token.is_quoted).count();
-        let word = |token: &Token<'_>| match (token.is_quoted, quoted_count) {
-            (false, _) => token.raw.to_owned(),
-            // A single pair of quotes only groups record data that consists of several words.
-            (true, 1) => token.raw.replace("\\\"", "\""),
-            (true, _) => format!("\"{}\"", token.raw),
-        };
-        let template = format!(
-            "{} {}",
-            owner.raw,
-            Vec::from_iter(rest.iter().map(word)).join(" ")
-        );
-
+        let template = generate_template(owner, rest);
+        // The records after the directive do not inherit a generated owner.
         let outer_owner = self.owner.take();
         for value in values {
-            let line = generate::expand(&template, value).map_err(|reason| OffsetError::new(at, reason))?;
-            charge(&mut self.usage.bytes, line.len(), MAX_ZONE_TEXT, "bytes", at)?;
-            self.read_generated_line(&line, at).map_err(|error| {
+            let line =
+                generate::expand(&template, value).map_err(|reason| OffsetError::new(offset, reason))?;
+            charge(&mut self.usage.bytes, line.len(), MAX_ZONE_TEXT, "bytes", offset)?;
+            self.read_generated_line(&line, offset).map_err(|error| {
                 OffsetError::new(
-                    at,
+                    offset,
                     format!("in the generated record `{line:.80}`: {}", error.reason),
                 )
             })?;
@@ -293,6 +308,7 @@ impl<'t> Reader<'t, '_> {
     }
 
     fn parse_name(&mut self, token: &Token<'_>) -> Result<DnsName, OffsetError> {
+        // A token such as `key="value"` is valid only in the data of an SVCB or HTTPS record.
         if token.is_pair {
             return Err(OffsetError::new(
                 token.offset,
@@ -315,38 +331,40 @@ impl<'t> Reader<'t, '_> {
         }
     }
 
+    /// Parses a TTL. `hint` is the error message if the token is not a duration.
     fn parse_ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, OffsetError> {
         let written_s =
             rdata_format::parse_duration(token.raw).ok_or_else(|| OffsetError::new(token.offset, hint))?;
-        Ok(match written_s {
-            // This applies only to files that BIND would reject, so every other file is read as BIND
-            // reads it.
-            1 if self.names.omits_dots && self.has_export_header => {
-                self.note(
-                    NoteKind::Warning,
-                    "Cloudflare's TTL 1 means automatic, and was read as 300",
-                );
-                CLOUDFLARE_AUTOMATIC_TTL_S
-            }
-            seconds @ ..=MAX_TTL_S => seconds,
-            _ => {
-                self.note(
-                    NoteKind::Warning,
-                    "a TTL above 2147483647 was read as 0 (RFC 2181, 8)",
-                );
-                0
-            }
-        })
+        // Only a file that omits trailing dots gets Cloudflare's meaning. BIND rejects such a file, so every
+        // file that BIND loads is still read as BIND reads it.
+        if written_s == 1 && self.is_cloudflare_export && self.names.omits_dots {
+            self.note(
+                NoteKind::Warning,
+                "Cloudflare's TTL 1 means automatic, and was read as 300",
+            );
+            return Ok(CLOUDFLARE_AUTOMATIC_TTL_S);
+        }
+        if written_s > MAX_TTL_S {
+            self.note(
+                NoteKind::Warning,
+                "a TTL above 2147483647 was read as 0 (RFC 2181, 8)",
+            );
+            return Ok(0);
+        }
+        Ok(written_s)
     }
 
     /// Consumes the tokens before the type: TTL and class in either order, and the aging timestamp that
-    /// Windows DNS writes.
-    fn ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, OffsetError> {
+    /// Windows DNS writes. Returns the TTL, if there is one.
+    fn read_ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, OffsetError> {
         let mut ttl_s = None;
         let mut has_class = false;
         while let Some((first, rest)) = tokens.split_first() {
             let is_aging = |prefix| first.raw.starts_with(prefix) && first.raw.ends_with(']');
-            if first.raw.starts_with(|first: char| first.is_ascii_digit()) && ttl_s.is_none() {
+            let starts_with_digit = first
+                .raw
+                .starts_with(|character: char| character.is_ascii_digit());
+            if starts_with_digit && ttl_s.is_none() {
                 ttl_s = Some(self.parse_ttl(first, "a time to live is seconds up to 2147483647")?);
             } else if !has_class && is_word(first, &["IN", "CLASS1"]) {
                 has_class = true;
@@ -365,19 +383,15 @@ impl<'t> Reader<'t, '_> {
         Ok(ttl_s)
     }
 
+    /// Consumes the record's owner from `tokens`. An indented entry has none, and inherits the previous
+    /// owner.
     fn read_owner(&mut self, entry: &Entry<'_>, tokens: &mut &[Token<'_>]) -> Result<DnsName, OffsetError> {
         if !entry.is_indented
             && let Some(first) = tokens.split_off_first()
         {
-            // Cloudflare writes `example.com 3600 IN SOA`.
-            let is_soa = || {
-                tokens
-                    .iter()
-                    .take(3)
-                    .find(|token| !is_ttl_or_class(token))
-                    .is_some_and(|token| is_word(token, &["SOA"]))
-            };
-            if self.names.origin != DnsName::root() && self.names.lacks_dot(first.raw) && is_soa() {
+            // Cloudflare writes `example.com 3600 IN SOA`. A file whose SOA lacks the trailing dot is taken
+            // to omit such dots throughout.
+            if self.names.origin != DnsName::root() && self.names.lacks_dot(first.raw) && is_soa(tokens) {
                 self.names.omits_dots = true;
             }
             self.owner = Some(self.parse_name(first)?);
@@ -386,37 +400,39 @@ impl<'t> Reader<'t, '_> {
         self.owner.clone().ok_or_else(missing)
     }
 
+    /// Reads an entry of the form `[OWNER] [TTL] [CLASS] TYPE DATA`.
     fn read_record(&mut self, entry: &Entry<'_>) -> Result<(), OffsetError> {
         charge(&mut self.usage.records, 1, MAX_RECORDS, "records", entry.start)?;
         let mut tokens = entry.tokens.as_slice();
         let owner = self.read_owner(entry, &mut tokens)?;
-        let ttl_s = self.ttl_and_class(&mut tokens)?;
+        let ttl_s = self.read_ttl_and_class(&mut tokens)?;
         self.last_ttl_s = ttl_s.or(self.last_ttl_s);
 
         // Read the type, allowing for the pseudo-types that other DNS software exports.
-        let (first, rtype, data) = match tokens {
+        let (type_token, rtype, data) = match tokens {
             [] => return Err(OffsetError::new(entry.end, "a type and its data are missing")),
             [class, tsig, ..] if is_word(class, &["ANY"]) && is_word(tsig, &["TSIG"]) => {
                 return self.skip("TSIG signs a transfer and is not part of the zone");
             }
-            [first, ..] if is_word(first, &["WINS", "WINSR", "WINS-R"]) => {
+            [type_token, ..] if is_word(type_token, &["WINS", "WINSR", "WINS-R"]) => {
                 return self.skip("WINS lookups work only in Windows's DNS server");
             }
             // cli53 writes `AWS ALIAS TYPE TARGET ZONE-ID HEALTH`.
-            [first, alias, alias_type, data @ ..]
-                if is_word(first, &["AWS"]) && is_word(alias, &["ALIAS"]) =>
+            [type_token, alias, alias_type, data @ ..]
+                if is_word(type_token, &["AWS"]) && is_word(alias, &["ALIAS"]) =>
             {
                 if !is_word(alias_type, &["A", "AAAA"]) {
                     return self.skip("only Route 53 aliases of type A or AAAA can become ALIAS records");
                 }
                 self.note(NoteKind::Warning, "a Route 53 alias was read as an ALIAS record");
-                (first, Rtype::ALIAS, data.get(..1).unwrap_or_default())
+                let target = data.get(..1).unwrap_or_default();
+                (type_token, Rtype::ALIAS, target)
             }
-            [first, data @ ..] if is_word(first, &["ANAME"]) => (first, Rtype::ALIAS, data),
-            [first, data @ ..] => {
-                let rtype = text::parse_type(first.raw)
-                    .map_err(|error| OffsetError::new(first.offset, error.to_string()))?;
-                (first, rtype, data)
+            [type_token, data @ ..] if is_word(type_token, &["ANAME"]) => (type_token, Rtype::ALIAS, data),
+            [type_token, data @ ..] => {
+                let rtype = text::parse_type(type_token.raw)
+                    .map_err(|error| OffsetError::new(type_token.offset, error.to_string()))?;
+                (type_token, rtype, data)
             }
         };
 
@@ -424,7 +440,7 @@ impl<'t> Reader<'t, '_> {
         let apex = self.names.apex;
         if rtype == Rtype::SOA && owner != *apex {
             return Err(OffsetError::new(
-                first.offset,
+                type_token.offset,
                 format!("the SOA is at `{owner}`, but the zone is `{apex}`"),
             ));
         }
@@ -433,7 +449,7 @@ impl<'t> Reader<'t, '_> {
         }
         let admission = (self.rule)(&owner, rtype);
         if let Admission::Refuse(reason) = admission {
-            return Err(OffsetError::new(first.offset, reason));
+            return Err(OffsetError::new(type_token.offset, reason));
         }
 
         // Parse the data even if the caller's rule skips the record, so that syntax errors are reported.
@@ -443,14 +459,16 @@ impl<'t> Reader<'t, '_> {
             NameSyntax::Custom(&|token| self.names.parse_target(token)),
         )
         .map_err(|parse_error| {
-            let token = parse_error.token.and_then(|token| data.get(token));
-            OffsetError::new(token.map_or(entry.end, |token| token.offset), parse_error.reason)
+            // An error without a token means that the data ends too early.
+            let token = parse_error.token.and_then(|index| data.get(index));
+            let offset = token.map_or(entry.end, |token| token.offset);
+            OffsetError::new(offset, parse_error.reason)
         })?;
         self.note_name_warning();
         let reason = "there is no time to live: write it, or `$TTL` at the start of the file";
         let ttl_s = ttl_s
             .or_else(|| self.implied_ttl_s(rtype, &rdata))
-            .ok_or_else(|| OffsetError::new(first.offset, reason))?;
+            .ok_or_else(|| OffsetError::new(type_token.offset, reason))?;
 
         if let Admission::Skip(reason) = admission {
             return self.skip(reason);
@@ -458,29 +476,30 @@ impl<'t> Reader<'t, '_> {
         if let Admission::Warn(reason) = admission {
             self.note(NoteKind::Warning, reason);
         }
-        self.add_record(owner, rtype, ttl_s, rdata, first.offset);
+        self.add_record(owner, rtype, ttl_s, rdata, type_token.offset);
         Ok(())
     }
 
     /// Returns the TTL for a record without one. As in BIND, this is `$TTL`, or else the last explicit TTL.
     /// If there is neither, an SOA's minimum field becomes the `$TTL`.
     fn implied_ttl_s(&mut self, rtype: Rtype, rdata: &[u8]) -> Option<u32> {
-        if rtype == Rtype::SOA && self.default_ttl_s.or(self.last_ttl_s).is_none() {
+        let has_inherited_ttl = self.default_ttl_s.is_some() || self.last_ttl_s.is_some();
+        if rtype == Rtype::SOA && !has_inherited_ttl {
             let minimum = u32::from_be_bytes(*rdata.last_chunk()?);
             self.default_ttl_s = Some(if minimum > MAX_TTL_S { 0 } else { minimum });
         }
         self.default_ttl_s.or(self.last_ttl_s)
     }
 
-    fn add_record(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, at: usize) {
+    fn add_record(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, offset: usize) {
         let position = Position {
-            offset: at,
+            offset,
             ..self.position
         };
-        let (ttl_s, ttl_differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
+        let (set_ttl_s, ttl_differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
         // The RRSIGs of one name cover different RRsets, so their TTLs may differ.
         if rtype != Rtype::RRSIG {
-            self.last_ttl_s = Some(ttl_s);
+            self.last_ttl_s = Some(set_ttl_s);
             if ttl_differs {
                 self.note(
                     NoteKind::Warning,
@@ -495,6 +514,33 @@ impl<'t> Reader<'t, '_> {
             );
         }
     }
+}
+
+/// Joins the owner and the other arguments of `$GENERATE` into the text of a record, with its `$`
+/// placeholders.
+fn generate_template(owner: &Token<'_>, rest: &[Token<'_>]) -> String {
+    let quoted_count = rest.iter().filter(|token| token.is_quoted).count();
+    let mut words = Vec::new();
+    for token in rest {
+        let word = if !token.is_quoted {
+            token.raw.to_owned()
+        } else if quoted_count == 1 {
+            // A single pair of quotes only groups record data that consists of several words. Drop the pair,
+            // and unescape the quotes inside it.
+            token.raw.replace("\\\"", "\"")
+        } else {
+            // Several quoted tokens are the strings of the record, and keep their quotes.
+            format!("\"{}\"", token.raw)
+        };
+        words.push(word);
+    }
+    format!("{} {}", owner.raw, words.join(" "))
+}
+
+/// Whether the tokens after a record's owner have the type SOA. At most a TTL and a class precede the type.
+fn is_soa(after_owner: &[Token<'_>]) -> bool {
+    let type_token = after_owner.iter().take(3).find(|token| !is_ttl_or_class(token));
+    type_token.is_some_and(|token| is_word(token, &["SOA"]))
 }
 
 fn is_ttl_or_class(token: &Token<'_>) -> bool {

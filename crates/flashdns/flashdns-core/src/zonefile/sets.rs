@@ -17,8 +17,8 @@ pub(super) struct Source<'t> {
 }
 
 impl Source<'_> {
-    pub(super) fn locate(&self, fault: OffsetError) -> ZoneFileError {
-        fault.locate(self.name, self.text)
+    pub(super) fn locate(&self, error: OffsetError) -> ZoneFileError {
+        error.locate(self.name, self.text)
     }
 }
 
@@ -36,11 +36,12 @@ impl Position<'_> {
     }
 }
 
+/// The records of one name and type that have been read so far.
 struct PartialSet<'t> {
     ttl_s: u32,
     rdatas: Vec<Box<[u8]>>,
     first_position: Position<'t>,
-    /// The run that set `ttl_s`. A run is a sequence of consecutive records with the same owner.
+    /// The number of the run that set `ttl_s`.
     run: usize,
 }
 
@@ -48,7 +49,7 @@ struct PartialSet<'t> {
 pub(super) struct Collector<'t> {
     sets: BTreeMap<(DnsName, Rtype), PartialSet<'t>>,
     last_owner: Option<DnsName>,
-    /// Number of the current run of records with the same owner.
+    /// The number of the current run. A run is a sequence of consecutive records with the same owner.
     run: usize,
 }
 
@@ -86,24 +87,32 @@ impl<'t> Collector<'t> {
 
     /// Validates the RRsets and groups them by name. Names below a DNAME are skipped with a note.
     pub(super) fn finish(self, apex: &DnsName, mut notes: Notes<'t>) -> Result<ZoneContents, ZoneFileError> {
-        let dnames = self.sets.keys().filter(|(_, rtype)| *rtype == Rtype::DNAME);
-        let dnames: Vec<DnsName> = dnames.map(|(owner, _)| owner.clone()).collect();
+        // These are sorted, because the keys of `sets` are.
+        let dname_owners: Vec<DnsName> = self
+            .sets
+            .keys()
+            .filter(|(_, rtype)| *rtype == Rtype::DNAME)
+            .map(|(owner, _)| owner.clone())
+            .collect();
         let mut soa = None;
         let mut names = BTreeMap::<DnsName, Vec<RrSet>>::new();
-        let mut previous: Option<(DnsName, Position<'t>)> = None;
+        // The owner whose sets are being added, and the position of its first set in type order.
+        let mut current_owner: Option<(DnsName, Position<'t>)> = None;
         for ((owner, rtype), partial) in self.sets {
-            let first = partial.first_position;
-            let is_below_dname = !dnames.is_empty()
-                && std::iter::successors(owner.parent(), DnsName::parent)
-                    .any(|ancestor| dnames.binary_search(&ancestor).is_ok());
-            if is_below_dname {
+            let set_position = partial.first_position;
+            if is_below_any(&owner, &dname_owners) {
                 let reason = "the name is below a DNAME, which hides it (RFC 6672, 2.4)";
-                notes.add(NoteKind::Skipped, first.source.name, first.line, reason);
+                notes.add(
+                    NoteKind::Skipped,
+                    set_position.source.name,
+                    set_position.line,
+                    reason,
+                );
                 continue;
             }
             let set = RrSet::new(rtype, partial.ttl_s, partial.rdatas).map_err(|error| {
                 let type_name = text::format_type(rtype);
-                first.error(format!(
+                set_position.error(format!(
                     "the {type_name} records of `{owner}` cannot be used: {error}"
                 ))
             })?;
@@ -111,12 +120,12 @@ impl<'t> Collector<'t> {
                 soa = Some(set);
                 continue;
             }
-            // A conflict is reported at the position of the owner's first RRset in type order.
-            let owner_position = match previous {
+            // A conflict between an owner's sets is reported at the position of the first set.
+            let owner_position = match current_owner {
                 Some((ref name, position)) if *name == owner => position,
                 _ => {
-                    previous = Some((owner.clone(), first));
-                    first
+                    current_owner = Some((owner.clone(), set_position));
+                    set_position
                 }
             };
             let sets = names.entry(owner.clone()).or_default();
@@ -132,11 +141,22 @@ impl<'t> Collector<'t> {
     }
 }
 
+/// Whether `name` is strictly below one of `sorted_owners`.
+fn is_below_any(name: &DnsName, sorted_owners: &[DnsName]) -> bool {
+    // Most zones have no DNAME, so the ancestors need not be built.
+    if sorted_owners.is_empty() {
+        return false;
+    }
+    let mut ancestors = std::iter::successors(name.parent(), DnsName::parent);
+    ancestors.any(|ancestor| sorted_owners.binary_search(&ancestor).is_ok())
+}
+
 /// Returns an error message if the RRsets at `owner` cannot coexist. `sets` must be sorted by type.
 fn find_conflict(apex: &DnsName, owner: &DnsName, sets: &[RrSet]) -> Option<String> {
     let has = |rtype| sets.binary_search_by_key(&rtype, RrSet::rtype).is_ok();
     if has(Rtype::CNAME) {
-        // Only DNSSEC records may accompany a CNAME (RFC 4035, 2.5).
+        // Only DNSSEC records may accompany a CNAME (RFC 4035, 2.5). The apex has an SOA, which is not in
+        // `sets`.
         let allowed = [Rtype::CNAME, Rtype::RRSIG, Rtype::NSEC];
         if owner == apex || sets.iter().any(|set| !allowed.contains(&set.rtype())) {
             return Some(format!(

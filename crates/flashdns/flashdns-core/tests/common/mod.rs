@@ -19,13 +19,16 @@ use domain::{
 };
 use flashdns_core::{Catalog, DnsName, Outcome, RrSet, Rtype, Snapshot, Transport, answer};
 
-/// Loads a zone file into `catalog`. Returns its SOA serial, for use as the snapshot's serial.
+/// Loads a zone file into `catalog` with the `domain` crate's parser. Returns the zone's SOA serial, for use
+/// as the snapshot's serial.
 pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
     type TtlAndRdatas = (u32, Vec<Box<[u8]>>);
     let apex: DnsName = origin.parse().unwrap();
     let mut file = Zonefile::from(text);
     file.set_origin(Name::from_octets(bytes::Bytes::copy_from_slice(apex.wire())).unwrap());
     file.set_default_class(domain::base::iana::Class::IN);
+
+    // Group the records into sets. A set has the TTL of its first record.
     let mut rrsets: BTreeMap<(DnsName, u16), TtlAndRdatas> = BTreeMap::new();
     while let Some(entry) = file.next_entry().unwrap() {
         let Entry::Record(record) = entry else {
@@ -38,6 +41,8 @@ pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
         let (_, rdatas) = rrsets.entry(key).or_insert((record.ttl().as_secs(), Vec::new()));
         rdatas.push(wire.into());
     }
+
+    // The SOA creates the zone. The other sets are added afterwards, by name.
     let mut serial = 0;
     let mut names: BTreeMap<DnsName, Vec<RrSet>> = BTreeMap::new();
     for ((owner, rtype), (ttl_s, rdatas)) in rrsets {
@@ -45,7 +50,8 @@ pub fn load(catalog: &mut Catalog, origin: &str, text: &str) -> u32 {
         if set.rtype() == Rtype::SOA {
             let rdata = &set.rdatas()[0];
             // The serial is the first of the five 32-bit numbers that end the SOA.
-            serial = u32::from_be_bytes(rdata[rdata.len() - 20..rdata.len() - 16].try_into().unwrap());
+            let numbers = &rdata[rdata.len() - 5 * 4..];
+            serial = u32::from_be_bytes(numbers[..4].try_into().unwrap());
             catalog.add_zone_records(&apex, &set, vec![]).unwrap();
         } else {
             names.entry(owner).or_default().push(set);
@@ -106,13 +112,15 @@ pub fn query(name: &str, rtype: u16, edns: Option<Edns>) -> Vec<u8> {
     if let Some(Edns { size, version }) = edns {
         query.push(0); // The owner is the root.
         query.extend(codes::OPT.to_be_bytes());
-        query.extend(size.to_be_bytes());
-        query.extend([0, version, 0, 0, 0, 0]);
+        query.extend(size.to_be_bytes()); // The class field holds the UDP payload size.
+        query.extend([0, version, 0, 0]); // The extended response code, the version and the flags.
+        query.extend([0, 0]); // The RDATA length.
     }
     query
 }
 
-/// Formats a reply as text, with the records of each section sorted.
+/// Formats a reply as text: the response code and flags, then one line per entry, marked `?` question,
+/// `=` answer, `@` authority or `+` additional. The records of each section are sorted, and OPT is left out.
 pub fn format_reply(reply: &[u8]) -> String {
     let message = Message::from_octets(reply).unwrap();
     let header = message.header();

@@ -1,5 +1,8 @@
 //! The accepted differences between FlashDNS and the reference servers, each with its reason. Each rule is as
 //! narrow as possible and is checked against the zone, so that it does not hide other differences.
+//!
+//! `ours` is the reply of FlashDNS and `theirs` that of the reference server. A [`Record`] is a tuple of
+//! owner, type, TTL and data, with names in wire format.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +14,18 @@ use crate::common::codes::{ANY, CNAME, DNAME, NOERROR, NXDOMAIN, SERVFAIL, YXDOM
 
 /// In the generated data, only query names reach this length.
 const LONG_NAME_BYTES: usize = 200;
+const WILDCARD_GLUE_REASON: &str = "FlashDNS and BIND synthesize no glue from a wildcard below a zone cut";
 
 /// Returns the reason why the two replies may differ, or `None` if the difference is unexplained.
 pub fn explain_difference(
     kind: ServerKind,
-    rtype: u16,
-    zone: &str,
+    query_type: u16,
+    zone_text: &str,
     ours: &Reply,
     theirs: &Reply,
 ) -> Option<&'static str> {
-    let agrees = ours.agrees(theirs);
-    let our_additional = &ours.additional;
-    let their_additional = &theirs.additional;
-    let same_emptiness = ours.answer.is_empty() == theirs.answer.is_empty();
-    if rtype == ANY && ours.rcode == theirs.rcode && (theirs.tc || same_emptiness) {
+    let both_or_neither_answer = ours.answer.is_empty() == theirs.answer.is_empty();
+    if query_type == ANY && ours.rcode == theirs.rcode && (theirs.tc || both_or_neither_answer) {
         return Some("each server chooses its own RRset to answer ANY (RFC 8482, 4.1)");
     }
     if kind != ServerKind::Nsd && ours.answer.iter().any(is_self_referential_dname) {
@@ -37,68 +38,86 @@ pub fn explain_difference(
     if ours.tc && theirs.tc {
         return Some("the response code of a truncated reply depends on how much of the chain was followed");
     }
-    match kind {
-        ServerKind::Nsd if agrees && ours.aa && their_additional.is_empty() => {
-            Some("NSD with minimal-responses adds addresses to referrals only")
-        }
-        ServerKind::Nsd | ServerKind::Knot
-            if agrees
-                && our_additional.is_subset(their_additional)
-                && are_synthesized(their_additional.difference(our_additional), zone) =>
-        {
-            Some("FlashDNS and BIND synthesize no glue from a wildcard below a zone cut")
-        }
-        ServerKind::Bind
-            if agrees
-                && their_additional.is_subset(our_additional)
-                && are_synthesized(our_additional.difference(their_additional), zone) =>
-        {
-            Some("BIND adds no addresses that are synthesized from a wildcard")
-        }
-        ServerKind::Bind
-            if agrees
-                && their_additional.is_subset(our_additional)
-                && are_optional(our_additional.difference(their_additional), ours) =>
-        {
-            Some("BIND with minimal-responses adds only the glue below the cut")
-        }
-        // This does not apply if Knot synthesized a CNAME for the long name, which would mean that the name
-        // fits.
-        ServerKind::Knot
-            if ours.rcode == YXDOMAIN
-                && ours.answer.is_subset(&theirs.answer)
-                && theirs
-                    .answer
-                    .difference(&ours.answer)
-                    .all(|(owner, ..)| owner.len() < LONG_NAME_BYTES) =>
-        {
-            Some("after a DNAME overflows (RFC 6672, 2.2), Knot goes on to look up the DNAME's target")
-        }
-        ServerKind::Knot
-            if ours.tc
-                && !theirs.tc
-                && ours.rcode == theirs.rcode
-                && theirs.authority.is_empty()
-                && ours.answer.is_subset(&theirs.answer) =>
-        {
-            Some("Knot does not set TC when the SOA alone does not fit")
-        }
-        ServerKind::Bind if is_servfail_for_loop(ours, theirs) => {
-            Some("BIND answers a CNAME loop with SERVFAIL")
-        }
-        ServerKind::Bind if rtype == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) => {
-            Some("BIND does not follow a DNAME for ANY")
-        }
-        _ if theirs.tc
-            && !ours.tc
-            && (ours.rcode == theirs.rcode || is_truncated_mid_chain(ours, theirs))
-            && theirs.answer.is_subset(&ours.answer)
-            && theirs.authority.is_subset(&ours.authority) =>
-        {
-            Some("the other server compresses names less, and so truncates sooner")
-        }
-        _ => None,
+
+    let server_specific = match kind {
+        ServerKind::Nsd => explain_nsd(zone_text, ours, theirs),
+        ServerKind::Knot => explain_knot(zone_text, ours, theirs),
+        ServerKind::Bind => explain_bind(query_type, zone_text, ours, theirs),
+    };
+    if server_specific.is_some() {
+        return server_specific;
     }
+    if is_truncated_sooner(ours, theirs) {
+        return Some("the other server compresses names less, and so truncates sooner");
+    }
+    None
+}
+
+fn explain_nsd(zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
+    if ours.agrees(theirs) && ours.aa && theirs.additional.is_empty() {
+        return Some("NSD with minimal-responses adds addresses to referrals only");
+    }
+    if they_add_wildcard_glue(zone_text, ours, theirs) {
+        return Some(WILDCARD_GLUE_REASON);
+    }
+    None
+}
+
+fn explain_knot(zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
+    if they_add_wildcard_glue(zone_text, ours, theirs) {
+        return Some(WILDCARD_GLUE_REASON);
+    }
+    let they_have_our_answers = ours.answer.is_subset(&theirs.answer);
+
+    // YXDOMAIN means that a DNAME would make the long query name too long. If one of Knot's extra records
+    // is owned by a long name, Knot did rewrite that name, and the difference is a real one.
+    let mut their_extra_answers = theirs.answer.difference(&ours.answer);
+    let they_rewrote_long_name = their_extra_answers.any(|(owner, ..)| owner.len() >= LONG_NAME_BYTES);
+    if ours.rcode == YXDOMAIN && they_have_our_answers && !they_rewrote_long_name {
+        return Some("after a DNAME overflows (RFC 6672, 2.2), Knot goes on to look up the DNAME's target");
+    }
+
+    let only_we_truncate = ours.tc && !theirs.tc;
+    if only_we_truncate && ours.rcode == theirs.rcode && theirs.authority.is_empty() && they_have_our_answers
+    {
+        return Some("Knot does not set TC when the SOA alone does not fit");
+    }
+    None
+}
+
+fn explain_bind(query_type: u16, zone_text: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
+    if ours.agrees(theirs) && theirs.additional.is_subset(&ours.additional) {
+        let our_extra_additional = || ours.additional.difference(&theirs.additional);
+        if are_synthesized(our_extra_additional(), zone_text) {
+            return Some("BIND adds no addresses that are synthesized from a wildcard");
+        }
+        if are_optional(our_extra_additional(), ours) {
+            return Some("BIND with minimal-responses adds only the glue below the cut");
+        }
+    }
+    if is_servfail_for_loop(ours, theirs) {
+        return Some("BIND answers a CNAME loop with SERVFAIL");
+    }
+    if query_type == ANY && ours.answer.iter().any(|(_, rtype, ..)| *rtype == DNAME) {
+        return Some("BIND does not follow a DNAME for ANY");
+    }
+    None
+}
+
+/// Returns whether the replies differ only in additional records that they synthesized from a wildcard.
+fn they_add_wildcard_glue(zone_text: &str, ours: &Reply, theirs: &Reply) -> bool {
+    ours.agrees(theirs)
+        && ours.additional.is_subset(&theirs.additional)
+        && are_synthesized(theirs.additional.difference(&ours.additional), zone_text)
+}
+
+/// Returns whether only their reply is truncated, and has a part of our records.
+fn is_truncated_sooner(ours: &Reply, theirs: &Reply) -> bool {
+    theirs.tc
+        && !ours.tc
+        && (ours.rcode == theirs.rcode || is_truncated_mid_chain(ours, theirs))
+        && theirs.answer.is_subset(&ours.answer)
+        && theirs.authority.is_subset(&ours.authority)
 }
 
 /// Returns whether their reply was truncated before the last alias of the chain, and so lacks the final
@@ -120,7 +139,7 @@ fn is_servfail_for_loop(ours: &Reply, theirs: &Reply) -> bool {
     ours.tc || ours.answer == theirs.answer || is_truncated_loop
 }
 
-/// Returns whether the CNAMEs in the answer form a loop.
+/// Returns whether the CNAMEs in the answer form a loop: the target of each is the owner of a CNAME too.
 fn is_loop(answer: &BTreeSet<Record>) -> bool {
     let aliases = || answer.iter().filter(|(_, rtype, ..)| *rtype == CNAME);
     aliases().next().is_some() && aliases().all(|(.., target)| aliases().any(|(owner, ..)| owner == target))
@@ -135,6 +154,7 @@ fn is_self_referential_dname(record: &Record) -> bool {
 /// Returns whether a record is a DNAME that rewrote more than one name in the chain.
 fn is_revisited_dname<'r>(record: &Record, answers: impl Iterator<Item = &'r Record>) -> bool {
     let (owner, rtype, ..) = record;
+    // For each name that it rewrites, a DNAME synthesizes a CNAME whose owner is below the DNAME's.
     let rewritten: BTreeSet<&Vec<u8>> = answers
         .filter(|(name, rtype, ..)| *rtype == CNAME && name.len() > owner.len() && name.ends_with(owner))
         .map(|(name, ..)| name)
@@ -151,8 +171,9 @@ fn are_optional<'r>(mut records: impl Iterator<Item = &'r Record>, reply: &Reply
 
 /// Returns whether none of the owners appears in the zone file, so that the records can only come from a
 /// wildcard.
-fn are_synthesized<'r>(mut records: impl Iterator<Item = &'r Record>, zone: &str) -> bool {
-    let mut lines = zone.lines();
+fn are_synthesized<'r>(mut records: impl Iterator<Item = &'r Record>, zone_text: &str) -> bool {
+    // A generated file has `$ORIGIN` on its first line. Every other line starts with a relative owner.
+    let mut lines = zone_text.lines();
     let origin = lines
         .next()
         .and_then(|line| line.strip_prefix("$ORIGIN "))

@@ -18,7 +18,7 @@ mod reference_server;
 mod reply;
 pub(crate) mod zones;
 
-use std::{collections::BTreeMap, fmt::Write};
+use std::collections::BTreeMap;
 
 use crate::common::load;
 use flashdns_core::{Catalog, DnsName, Outcome, Rtype, Transport, answer, zonefile::ZoneFile};
@@ -26,7 +26,7 @@ use reference_server::{ReferenceServer, ServerKind};
 use reply::Reply;
 use zones::{Random, random_query, zone_text};
 
-/// Number of zones that `./test` compares: enough to catch every mutant of `cargo xtask mutants`.
+/// Number of zones that `./test` compares: enough to catch every bug that `cargo xtask mutants` injects.
 const ZONE_COUNT: usize = 400;
 const QUERIES_PER_ZONE: usize = 100;
 /// Maximum number of kinds of differences to print, each with its first example.
@@ -34,7 +34,7 @@ const MAX_REPORTED_FAILURES: usize = 20;
 /// This seed generates a DNAME chain that fits in our response but not in Knot's.
 const SEED: u64 = 525_705_148;
 
-/// Parses a zone file, and checks the result against that of an independent parser.
+/// Parses a zone file, and checks the result against that of the `domain` crate's parser, which `load` uses.
 fn parse_and_cross_check(origin: &str, text: &str) -> ZoneFile {
     let mut independent = Catalog::new();
     load(&mut independent, origin, text);
@@ -54,6 +54,7 @@ fn parse_and_cross_check(origin: &str, text: &str) -> ZoneFile {
 fn equal_to_nsd_knot_and_bind() {
     let seed = test_env::seed(SEED);
     let dir = tempfile::tempdir().unwrap();
+    // Knot's configuration puts its database here.
     std::fs::create_dir(dir.path().join("knot")).unwrap();
 
     let mut random = Random(seed);
@@ -62,24 +63,31 @@ fn equal_to_nsd_knot_and_bind() {
         origins,
         texts,
     } = generate_zones(&mut random, dir.path());
-    let snapshot = catalog.snapshot(11);
+    // Every generated zone file has this serial in its SOA.
+    let serial = 11;
+    let snapshot = catalog.snapshot(serial);
 
     let start = |kind| ReferenceServer::start(kind, dir.path(), &origins);
     let servers: Vec<ReferenceServer> = ServerKind::ALL.into_iter().filter_map(start).collect();
     if servers.is_empty() {
+        // No reference server is installed, which `start` has reported.
         return;
     }
 
-    // Send the same queries to every server, and classify the differences.
     let query_count = test_env::size(QUERIES_PER_ZONE, 200);
     let mut compared = 0;
-    let mut reasons: BTreeMap<(ServerKind, &str), usize> = BTreeMap::new();
+    // Our replies, by response code, TC flag and whether the answer section is empty.
     let mut response_counts: BTreeMap<(u16, bool, bool), usize> = BTreeMap::new();
-    let mut failures: Vec<String> = Vec::new();
+    // The known differences, by server and reason.
+    let mut explained: BTreeMap<(ServerKind, &str), usize> = BTreeMap::new();
+    // The other differences, by server and the fields that differ.
     let mut unexplained: BTreeMap<(ServerKind, String), usize> = BTreeMap::new();
-    for (zone, text) in origins.iter().zip(&texts) {
+    let mut failures: Vec<String> = Vec::new();
+
+    // Send the same queries to every server, and classify the differences.
+    for (origin, text) in origins.iter().zip(&texts) {
         let queries: Vec<_> = (0..query_count)
-            .map(|id| random_query(&mut random, zone, id))
+            .map(|id| random_query(&mut random, origin, id))
             .collect();
         let packets: Vec<Vec<u8>> = queries.iter().map(|(_, _, packet)| packet.clone()).collect();
         let replies_by_server: Vec<Vec<Vec<u8>>> =
@@ -100,14 +108,15 @@ fn equal_to_nsd_knot_and_bind() {
                     continue;
                 }
                 let reference = Reply::read(&replies[index], packet);
-                let agrees = ours.agrees(&reference);
-                if agrees && (ours.tc || ours.additional == reference.additional) {
+                // The additional section of a truncated reply is up to the server.
+                let is_additional_accepted = ours.tc || ours.additional == reference.additional;
+                if ours.agrees(&reference) && is_additional_accepted {
                     continue;
                 }
                 if let Some(reason) =
                     known_differences::explain_difference(server.kind, *rtype, text, &ours, &reference)
                 {
-                    *reasons.entry((server.kind, reason)).or_default() += 1;
+                    *explained.entry((server.kind, reason)).or_default() += 1;
                     continue;
                 }
 
@@ -119,15 +128,11 @@ fn equal_to_nsd_knot_and_bind() {
                 if *count > 1 {
                     continue;
                 }
-                let mut report = String::new();
-                write!(
-                    report,
-                    "SEED={seed} {name} type {rtype}\n--- FlashDNS: {ours}--- {:?}: {reference}",
-                    server.kind
-                )
-                .unwrap();
-                write!(report, "--- zone:\n{text}").unwrap();
-                failures.push(report);
+                let kind = server.kind;
+                let replies = format!("--- FlashDNS: {ours}--- {kind:?}: {reference}");
+                failures.push(format!(
+                    "SEED={seed} {name} type {rtype}\n{replies}--- zone:\n{text}"
+                ));
             }
         }
     }
@@ -138,7 +143,7 @@ fn equal_to_nsd_knot_and_bind() {
         servers.len()
     );
     println!("by response code, truncated, no answer: {response_counts:?}");
-    for ((kind, reason), count) in &reasons {
+    for ((kind, reason), count) in &explained {
         println!("{count} times {kind:?} differs: {reason}");
     }
     failures.truncate(MAX_REPORTED_FAILURES);
@@ -169,6 +174,7 @@ fn generate_zones(random: &mut Random, dir: &std::path::Path) -> GeneratedZones 
             format!("z{number}.")
         };
         let text = zone_text(random, &origin);
+        // The origin ends in a dot, so the file is named like `z1.zone`.
         std::fs::write(dir.join(format!("{origin}zone")), &text).unwrap();
         let zone = parse_and_cross_check(&origin, &text);
         zone.add_to(&mut catalog).unwrap();

@@ -71,25 +71,27 @@ impl ReferenceServer {
             return None;
         }
         let address = free_address();
+        // Every server must stay in the foreground. BIND is also limited to IPv4 and one thread.
         let (config, arguments): (String, &[&str]) = match kind {
             ServerKind::Nsd => (nsd_config(dir, address, zones), &["-d"]),
             ServerKind::Knot => (knot_config(dir, address, zones), &[]),
             ServerKind::Bind => (bind_config(dir, address, zones), &["-g", "-4", "-n", "1"]),
         };
-        let file = dir.join(format!("{package}.conf"));
-        std::fs::write(&file, config).unwrap();
+        let config_file = dir.join(format!("{package}.conf"));
+        std::fs::write(&config_file, config).unwrap();
         let log = dir.join(format!("{package}.log"));
         let output = std::fs::File::create(&log).unwrap();
         let child = Command::new(program)
             .args(arguments)
             .arg("-c")
-            .arg(&file)
+            .arg(&config_file)
             .stdin(Stdio::null())
             .stdout(output.try_clone().unwrap())
             .stderr(output)
             .spawn()
             .unwrap();
 
+        // Poll with a short timeout until every zone answers. On failure, the server's log is shown.
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(address).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
@@ -101,9 +103,8 @@ impl ReferenceServer {
             let remaining = deadline.saturating_duration_since(Instant::now());
             wait::until(&format!("{package} serves {zone}"), remaining, || {
                 let reply = server.try_query(&query(zone, SOA, None));
-                wait::require(reply.is_some_and(|reply| has_soa_answer(&reply)), || {
-                    std::fs::read_to_string(&log).unwrap_or_default()
-                })
+                let is_served = reply.is_some_and(|reply| has_soa_answer(&reply));
+                wait::require(is_served, || std::fs::read_to_string(&log).unwrap_or_default())
             });
         }
         server.socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
@@ -143,9 +144,11 @@ impl ReferenceServer {
                 }
                 let mut outstanding = batch.len();
                 while outstanding > 0 {
+                    // After a timeout, the next attempt repeats the queries that are still unanswered.
                     let Some(reply) = self.receive() else { break };
                     let index = usize::from(u16::from_be_bytes([reply[0], reply[1]]));
-                    if replies.get(index).is_some_and(Option::is_none) {
+                    let is_first_reply = replies.get(index).is_some_and(Option::is_none);
+                    if is_first_reply {
                         replies[index] = Some(reply);
                         outstanding -= 1;
                     }

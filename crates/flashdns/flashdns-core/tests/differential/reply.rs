@@ -23,16 +23,28 @@ pub struct Reply {
     pub edns: Option<(u16, u32)>,
 }
 
-fn u16_at(message: &[u8], offset: usize) -> usize {
-    usize::from(u16::from_be_bytes([message[offset], message[offset + 1]]))
+// Bits of the header's flags.
+const QR: u16 = 0x8000;
+const AA: u16 = 0x0400;
+const TC: u16 = 0x0200;
+
+// Offsets in the header.
+const FLAGS_OFFSET: usize = 2;
+const ANSWER_COUNT_OFFSET: usize = 6;
+const AUTHORITY_COUNT_OFFSET: usize = 8;
+const ADDITIONAL_COUNT_OFFSET: usize = 10;
+
+fn u16_at(message: &[u8], offset: usize) -> u16 {
+    u16::from_be_bytes([message[offset], message[offset + 1]])
 }
 
 /// Reads a possibly compressed name. Returns it with the offset of the next field. Pointers must point
 /// backwards.
 fn read_name(message: &[u8], mut offset: usize) -> (Vec<u8>, usize) {
     let mut name = Vec::new();
+    // The next field follows the name's first pointer, if it has one.
     let mut next_offset = None;
-    let mut limit = offset + 1;
+    let mut pointer_limit = offset + 1;
     loop {
         let length = usize::from(message[offset]);
         match length {
@@ -45,11 +57,12 @@ fn read_name(message: &[u8], mut offset: usize) -> (Vec<u8>, usize) {
                 name.extend(message[offset..=offset + length].to_ascii_lowercase());
                 offset += 1 + length;
             }
+            // A compression pointer: two set bits and a 14-bit offset.
             _ => {
                 next_offset.get_or_insert(offset + 2);
-                offset = u16_at(message, offset) & 0x3fff;
-                assert!(offset < limit, "a pointer that does not point backwards");
-                limit = offset;
+                offset = usize::from(u16_at(message, offset) & 0x3fff);
+                assert!(offset < pointer_limit, "a pointer that does not point backwards");
+                pointer_limit = offset;
             }
         }
     }
@@ -79,37 +92,43 @@ fn read_rdata(message: &[u8], rtype: u16, offset: usize, end: usize) -> Vec<u8> 
 impl Reply {
     /// Parses a reply. Panics if it is malformed or does not echo the question of `query`.
     pub fn read(message: &[u8], query: &[u8]) -> Self {
-        let flags = u16_at(message, 2);
-        assert_eq!(flags & 0x8000, 0x8000, "not a reply");
+        let flags = u16_at(message, FLAGS_OFFSET);
+        assert_eq!(flags & QR, QR, "not a reply");
         let (_, qname_end) = read_name(query, HEADER_LEN);
+        // The name is followed by the type and the class.
+        let question_end = qname_end + 4;
         assert_eq!(
-            message[HEADER_LEN..qname_end + 4],
-            query[HEADER_LEN..qname_end + 4],
+            message[HEADER_LEN..question_end],
+            query[HEADER_LEN..question_end],
             "the reply must echo the question"
         );
-        let mut offset = qname_end + 4;
+
+        let mut offset = question_end;
         let mut reply = Self {
             rcode: rcode_of(message),
-            aa: flags & 0x0400 != 0,
-            tc: flags & 0x0200 != 0,
+            aa: flags & AA != 0,
+            tc: flags & TC != 0,
             answer: BTreeSet::new(),
             authority: BTreeSet::new(),
             additional: BTreeSet::new(),
             edns: None,
         };
         for (count_offset, section) in [
-            (6, &mut reply.answer),
-            (8, &mut reply.authority),
-            (10, &mut reply.additional),
+            (ANSWER_COUNT_OFFSET, &mut reply.answer),
+            (AUTHORITY_COUNT_OFFSET, &mut reply.authority),
+            (ADDITIONAL_COUNT_OFFSET, &mut reply.additional),
         ] {
             for _ in 0..u16_at(message, count_offset) {
                 let (owner, fields_offset) = read_name(message, offset);
-                let rtype = u16::from_be_bytes([message[fields_offset], message[fields_offset + 1]]);
-                let class = u16::from_be_bytes([message[fields_offset + 2], message[fields_offset + 3]]);
+                // The owner is followed by the type (2 bytes), class (2), TTL (4) and RDATA length (2).
+                let rtype = u16_at(message, fields_offset);
+                let class = u16_at(message, fields_offset + 2);
                 let ttl =
                     u32::from_be_bytes(message[fields_offset + 4..fields_offset + 8].try_into().unwrap());
-                let end = fields_offset + 10 + u16_at(message, fields_offset + 8);
-                offset = end;
+                let rdata_len = usize::from(u16_at(message, fields_offset + 8));
+                let rdata_start = fields_offset + 10;
+                let rdata_end = rdata_start + rdata_len;
+                offset = rdata_end;
                 if rtype == OPT {
                     reply.edns = Some((class, ttl));
 
@@ -117,15 +136,10 @@ impl Reply {
                     reply.rcode |= u16::try_from(ttl >> 24).unwrap() << 4;
                     continue;
                 }
-                let record = (
-                    owner,
-                    rtype,
-                    ttl,
-                    read_rdata(message, rtype, fields_offset + 10, end),
-                );
+                let rdata = read_rdata(message, rtype, rdata_start, rdata_end);
 
                 // NSD repeats a record that a chain visits twice, so duplicates are ignored.
-                section.insert(record);
+                section.insert((owner, rtype, ttl, rdata));
             }
         }
         assert_eq!(offset, message.len(), "trailing bytes after the last record");
@@ -196,6 +210,7 @@ impl fmt::Display for Reply {
             for (owner, rtype, ttl, data) in section {
                 let data = match *rtype {
                     NS | CNAME | DNAME => format_name(data),
+                    // Only the target is shown, without the numbers before it.
                     MX => format_name(&data[2..]),
                     SRV => format_name(&data[6..]),
                     _ => format!("{data:02x?}"),

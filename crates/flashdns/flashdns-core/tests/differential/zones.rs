@@ -28,7 +28,7 @@ impl Random {
         items[self.below(items.len())]
     }
 
-    /// Returns a random relative name.
+    /// Returns a relative name of one to three labels. There are few labels, so that names often coincide.
     fn name(&mut self) -> String {
         let mut labels = Vec::new();
         for _ in 0..=self.below(3) {
@@ -60,6 +60,7 @@ fn large_txt_set(owner: &str) -> String {
 /// conflicting records, and data below a DNAME. It also omits wildcard NS and DNAME records, whose behaviour
 /// the RFCs leave undefined.
 pub fn zone_text(random: &mut Random, origin: &str) -> String {
+    // The records of each owner, each as its type and data.
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for _ in 0..random.below(25) + 3 {
         let owner = random.name_or_wildcard();
@@ -77,15 +78,17 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
             6 => format!("SRV 0 1 {octet} {target}"),
             7 => "TYPE65280 \\# 2 0a0b".to_owned(),
             8 | 9 => format!("CNAME {target}"),
+            // A wildcard gets an address in place of the remaining kinds, which include DNAME and NS.
             _ if owner.starts_with('*') => format!("A 192.0.2.{octet}"),
             10 => format!("DNAME {target}"),
-            // An RRset too large for a UDP reply.
+            // Rarely, an RRset too large for a UDP reply.
             11 if octet < 40 => large_txt_set(&owner),
             _ => format!("NS {target}"),
         };
 
         let records = names.entry(owner.clone()).or_default();
         if !conflicts(&record, records) && !records.contains(&record) {
+            // One delegation in three gets a DS record.
             let adds_ds = is_cut(&record) && random.below(3) == 0;
             records.push(record);
             if adds_ds {
@@ -141,6 +144,7 @@ fn conflicts(record: &str, existing: &[String]) -> bool {
     })
 }
 
+/// The types to query. A is listed four times to make it more likely.
 const TYPES: [u16; 16] = [
     A,
     A,
@@ -164,14 +168,13 @@ const TYPES: [u16; 16] = [
 pub fn random_query(random: &mut Random, zone: &str, id: usize) -> (String, u16, Vec<u8>) {
     let mut name = match random.below(40) {
         0..=2 => zone.to_owned(),
-        // A name of maximum length, so that any DNAME with a longer target overflows.
+        // A name at or near the maximum length, so that a DNAME with a longer target overflows.
         3 | 4 => {
-            let suffix = format!(
-                "{}.{}.{zone}",
-                ["n".repeat(60).as_str(); 3].join("."),
-                random.name()
-            );
-            format!("{}.{suffix}", "m".repeat((253 - suffix.len()).min(63)))
+            let long_label = "n".repeat(60);
+            let suffix = format!("{long_label}.{long_label}.{long_label}.{}.{zone}", random.name());
+            // The new label and its dot fill the name up to 254 characters, but a label has at most 63.
+            let first_label_len = (253 - suffix.len()).min(63);
+            format!("{}.{suffix}", "m".repeat(first_label_len))
         }
         _ => format!("{}.{zone}", random.name_or_wildcard()),
     };
@@ -179,13 +182,13 @@ pub fn random_query(random: &mut Random, zone: &str, id: usize) -> (String, u16,
         name.make_ascii_uppercase();
     }
     let rtype = random.pick(&TYPES);
-    let edns = match random.below(6) {
+    let edns_size = match random.below(6) {
         0 => None,
         1 => Some(512),
         2 => Some(4096),
         _ => Some(1232),
     };
-    let mut packet = query(&name, rtype, edns.map(|size| Edns { size, version: 0 }));
+    let mut packet = query(&name, rtype, edns_size.map(|size| Edns { size, version: 0 }));
     packet[..2].copy_from_slice(&u16::try_from(id).unwrap().to_be_bytes());
     (name, rtype, packet)
 }
