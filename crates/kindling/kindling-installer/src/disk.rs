@@ -1,5 +1,8 @@
 //! Raw disk access: checks whether a disk is blank, erases it, and saves the installer's secret on it.
 //!
+//! The secret is the random string with which the installer authenticates to Kindling, the provisioning
+//! server.
+//!
 //! The signatures of partition tables, RAID, LVM, ZFS and file systems are stored near the start or the end
 //! of a disk, so checking or erasing both ends is enough to detect or remove them.
 
@@ -49,8 +52,10 @@ pub(crate) fn erase(device: &Path) -> io::Result<()> {
 pub(crate) fn zero(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     let size = i64::try_from(file.seek(SeekFrom::End(0))?).map_err(io::Error::other)?;
-    let fill = |mode| fallocate(&file, mode | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, size);
-    fill(FallocateFlags::FALLOC_FL_PUNCH_HOLE).or_else(|_| fill(FallocateFlags::FALLOC_FL_ZERO_RANGE))?;
+    let zero_with = |mode| fallocate(&file, mode | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, size);
+    if zero_with(FallocateFlags::FALLOC_FL_PUNCH_HOLE).is_err() {
+        zero_with(FallocateFlags::FALLOC_FL_ZERO_RANGE)?;
+    }
     durable::sync_file(&file)
 }
 
@@ -104,12 +109,16 @@ mod tests {
             assert!(is_blank(&device).unwrap());
         }
         assert_eq!(std::fs::metadata(&device).unwrap().len(), size);
+
+        // A saved secret can be read back, and removing it leaves the disk blank.
         assert_eq!(read_secret(&device), None);
         save_secret(&device, "abc").unwrap();
         assert_eq!(read_secret(&device).as_deref(), Some("abc"));
         remove_secret(&device).unwrap();
         assert_eq!(read_secret(&device), None);
         assert!(is_blank(&device).unwrap());
+
+        // Unlike `erase`, `zero` also clears the middle of the disk.
         std::fs::write(&device, vec![1; 3 << 20]).unwrap();
         zero(&device).unwrap();
         assert!(std::fs::read(&device).unwrap() == vec![0; 3 << 20]);
@@ -126,6 +135,8 @@ mod tests {
             .set_len(4 * END_REGION_BYTES)
             .unwrap();
         scenario.assume_durable();
+
+        // The harness checks at each acknowledgement that the preceding write has been synced.
         save_secret(&device, "secret").unwrap();
         scenario.acknowledge("remember");
         remove_secret(&device).unwrap();

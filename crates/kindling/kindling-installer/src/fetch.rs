@@ -1,7 +1,7 @@
 //! Downloads the installation files into memory over plain HTTP, and verifies them against the signed
 //! manifest.
 //!
-//! An [`InstallPlan`] is the installation plan from Kindling. It has the files' URL and the manifest's public key.
+//! The [`InstallPlan`] from Kindling has the base URL of the files and the key that verifies the manifest.
 
 use std::fs::File;
 use std::io::Write;
@@ -26,17 +26,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// every file matches the signed manifest.
 pub(crate) async fn download_all(
     kindling: &KindlingClient,
-    order: &InstallPlan,
+    plan: &InstallPlan,
     dir: &Path,
 ) -> Result<String> {
-    let text = download_small_file(kindling, order, MANIFEST).await?;
-    let signature = String::from_utf8(download_small_file(kindling, order, SIGNATURE).await?)?;
-    let manifest = Manifest::verify_and_parse(&text, &signature, &order.key)?;
+    let manifest_bytes = download_small_file(kindling, plan, MANIFEST).await?;
+    let signature = String::from_utf8(download_small_file(kindling, plan, SIGNATURE).await?)?;
+    let manifest = Manifest::verify_and_parse(&manifest_bytes, &signature, &plan.key)?;
     let mut log = String::new();
     for name in ARTIFACTS {
         let artifact = manifest.artifacts.iter().find(|artifact| artifact.name == name);
         let artifact = artifact.with_context(|| format!("the manifest does not list `{name}`"))?;
-        download_artifact(kindling, order, artifact, &dir.join(name)).await?;
+        download_artifact(kindling, plan, artifact, &dir.join(name)).await?;
         log.push_str(&format!(
             "{name}: {} bytes, sha256 {}\n",
             artifact.size_bytes, artifact.sha256
@@ -46,8 +46,8 @@ pub(crate) async fn download_all(
 }
 
 /// Downloads the manifest or its signature in a single attempt.
-async fn download_small_file(kindling: &KindlingClient, order: &InstallPlan, name: &str) -> Result<Vec<u8>> {
-    let url = format!("{}/{name}", order.artifacts);
+async fn download_small_file(kindling: &KindlingClient, plan: &InstallPlan, name: &str) -> Result<Vec<u8>> {
+    let url = format!("{}/{name}", plan.artifacts);
     let read_body = async {
         let mut download = kindling.download(&url, 0).await?;
         let mut text = vec![];
@@ -71,7 +71,7 @@ struct PartialDownload {
 /// Downloads one file to `path`, resuming after broken connections, and checks its hash.
 async fn download_artifact(
     kindling: &KindlingClient,
-    order: &InstallPlan,
+    plan: &InstallPlan,
     artifact: &Artifact,
     path: &Path,
 ) -> Result<()> {
@@ -85,8 +85,9 @@ async fn download_artifact(
     let mut stalled_attempts = 0;
     while partial.size_bytes < artifact.size_bytes {
         let previous_size = partial.size_bytes;
-        let url = format!("{}/{name}", order.artifacts);
+        let url = format!("{}/{name}", plan.artifacts);
         let outcome = partial.resume(kindling, &url, artifact.size_bytes).await;
+        // An attempt that delivered data counts as progress, even if its connection then broke.
         if partial.size_bytes > previous_size {
             stalled_attempts = 0;
             continue;
@@ -94,6 +95,7 @@ async fn download_artifact(
         stalled_attempts += 1;
         if stalled_attempts >= MAX_STALLED_ATTEMPTS {
             outcome.with_context(|| format!("cannot fetch `{name}`"))?;
+            // The last response ended normally, so the server has no more data.
             bail!("`{name}` is shorter than the signed manifest says");
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -200,7 +202,7 @@ mod tests {
         (files, key.public())
     }
 
-    fn order(artifacts: String, key: String) -> InstallPlan {
+    fn install_plan(artifacts: String, key: String) -> InstallPlan {
         InstallPlan {
             node: "node07".parse().unwrap(),
             disk: "A".into(),
@@ -215,10 +217,13 @@ mod tests {
     async fn downloads_resume_after_broken_connections() {
         let dir = tempfile::tempdir().unwrap();
         let (files, key) = signed_files();
-        let order = order(serve(files.clone(), 2500), key);
-        let log = download_all(&client(dir.path()), &order, dir.path())
+        // Every file is larger than this, so every download has to resume.
+        let bytes_per_connection = 2500;
+        let plan = install_plan(serve(files.clone(), bytes_per_connection), key);
+        let log = download_all(&client(dir.path()), &plan, dir.path())
             .await
             .unwrap();
+        // The test's kernel file is the word `kernel`, repeated 1000 times.
         assert!(log.contains("kernel: 6000 bytes"), "{log}");
         for name in ARTIFACTS {
             assert_eq!(std::fs::read(dir.path().join(name)).unwrap(), files[name]);
@@ -233,8 +238,8 @@ mod tests {
         for name in files.keys() {
             let mut changed = files.clone();
             changed.get_mut(name).unwrap()[40] ^= 1;
-            let order = order(serve(changed, usize::MAX), key.clone());
-            let error = download_all(&client, &order, dir.path()).await.unwrap_err();
+            let plan = install_plan(serve(changed, usize::MAX), key.clone());
+            let error = download_all(&client, &plan, dir.path()).await.unwrap_err();
             assert!(error.to_string().contains("signed"), "{name}: {error:#}");
         }
     }

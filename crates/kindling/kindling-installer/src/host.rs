@@ -44,7 +44,7 @@ fn read_attribute(path: &Path) -> String {
 /// Reads the serial number of the disk whose sysfs directory is `dir`. Its location depends on the type of
 /// disk.
 fn read_serial(dir: &Path) -> String {
-    let page = || {
+    let vpd_serial = || {
         let page = fs::read(dir.join("device/vpd_pg80")).unwrap_or_default();
         let text = page.get(VPD_HEADER_BYTES..).unwrap_or_default();
         String::from_utf8_lossy(text).trim_matches(['\0', ' ']).to_owned()
@@ -53,7 +53,7 @@ fn read_serial(dir: &Path) -> String {
     let candidates = [
         read_attribute(&dir.join("serial")),
         read_attribute(&dir.join("device/serial")),
-        page(),
+        vpd_serial(),
         read_attribute(&dir.join("wwid")),
         read_attribute(&dir.join("device/wwid")),
     ];
@@ -61,6 +61,13 @@ fn read_serial(dir: &Path) -> String {
         .into_iter()
         .find(|text| !text.is_empty())
         .unwrap_or_default()
+}
+
+/// Returns the last [`MAX_ID_CHARS`] characters of `id`, without surrounding spaces.
+fn truncate_id(id: &str) -> String {
+    let excess = id.chars().count().saturating_sub(MAX_ID_CHARS);
+    let tail: String = id.chars().skip(excess).collect();
+    tail.trim().to_owned()
 }
 
 impl Host {
@@ -90,32 +97,30 @@ impl Host {
 
         // The namespaces of an NVMe drive share its serial number, and some disks have none. Identify such
         // disks by their WWID, or failing that, by their bus path.
-        for fallback in [Self::wwid, Self::bus_path] {
-            let serials: Vec<String> = disks
-                .iter()
-                .map(|local_disk| local_disk.disk.serial.clone())
-                .collect();
-            for LocalDisk { disk, .. } in &mut disks {
-                let is_shared = serials.iter().filter(|serial| **serial == disk.serial).count() > 1;
-                if (disk.serial.is_empty() || is_shared)
-                    && let Some(id) = fallback(self, &disk.name)
-                {
-                    disk.serial = id;
-                }
-            }
-        }
+        self.replace_ambiguous_serials(&mut disks, Self::wwid);
+        self.replace_ambiguous_serials(&mut disks, Self::bus_path);
 
         for LocalDisk { disk, .. } in &mut disks {
-            let excess = disk.serial.chars().count().saturating_sub(MAX_ID_CHARS);
-            disk.serial = disk
-                .serial
-                .chars()
-                .skip(excess)
-                .collect::<String>()
-                .trim()
-                .to_owned();
+            disk.serial = truncate_id(&disk.serial);
         }
         disks
+    }
+
+    /// Replaces each empty or shared serial number with the ID that `find_id` returns for the disk's kernel
+    /// name. A disk without such an ID keeps its serial number.
+    fn replace_ambiguous_serials(&self, disks: &mut [LocalDisk], find_id: fn(&Self, &str) -> Option<String>) {
+        let serials: Vec<String> = disks
+            .iter()
+            .map(|local_disk| local_disk.disk.serial.clone())
+            .collect();
+        for LocalDisk { disk, .. } in disks {
+            let is_shared = serials.iter().filter(|serial| **serial == disk.serial).count() > 1;
+            if (disk.serial.is_empty() || is_shared)
+                && let Some(id) = find_id(self, &disk.name)
+            {
+                disk.serial = id;
+            }
+        }
     }
 
     /// Returns the WWIDs and bus paths of `disks`, and the physical network interfaces.
@@ -128,11 +133,19 @@ impl Host {
                 .map(|id| id.split_whitespace().collect::<Vec<_>>().join("_")),
             path: self.bus_path(&disk.name),
         });
-        let entries = fs::read_dir(self.sys.join("class/net"))
-            .into_iter()
-            .flatten()
-            .flatten();
+        Devices {
+            disks: ids.collect(),
+            interfaces: self.physical_interfaces(),
+        }
+    }
+
+    /// Lists the network interfaces that have a device behind them, sorted by name.
+    fn physical_interfaces(&self) -> Vec<Interface> {
+        let Ok(entries) = fs::read_dir(self.sys.join("class/net")) else {
+            return vec![];
+        };
         let mut interfaces: Vec<Interface> = entries
+            .filter_map(Result::ok)
             .filter(|entry| entry.path().join("device").exists())
             .filter_map(|entry| {
                 Some(Interface {
@@ -142,10 +155,7 @@ impl Host {
             })
             .collect();
         interfaces.sort_by(|a, b| a.name.cmp(&b.name));
-        Devices {
-            disks: ids.collect(),
-            interfaces,
-        }
+        interfaces
     }
 
     fn wwid(&self, name: &str) -> Option<String> {
@@ -167,6 +177,7 @@ impl Host {
         let pci = device.ancestors().filter_map(file_name).find(is_pci)?;
         let mut parts = vec![format!("pci-{pci}")];
 
+        // The number of the ATA port on the controller, if the disk is attached to one.
         for path in device.ancestors() {
             if let Some(port) = file_name(path)
                 && port.starts_with("ata")
@@ -175,6 +186,7 @@ impl Host {
                 break;
             }
         }
+
         // A SCSI address is `HOST:CHANNEL:TARGET:LUN`.
         if let Some(address) = file_name(&device)
             && address.matches(':').count() == 3
@@ -182,6 +194,8 @@ impl Host {
         {
             parts.push(rest.to_owned());
         }
+
+        // Only NVMe disks have a namespace ID. For other disks, this part is empty and is dropped.
         parts.push(read_attribute(&dir.join("nsid")));
 
         parts.retain(|part| !part.is_empty());
@@ -192,6 +206,7 @@ impl Host {
         self.sys.join("firmware/efi").exists()
     }
 
+    /// Reads the block device with this kernel name. Returns `None` if it is not a fixed physical disk.
     fn disk(&self, name: &str) -> Option<LocalDisk> {
         let dir = self.sys.join("block").join(name);
         let sectors: u64 = read_attribute(&dir.join("size")).parse().ok()?;
@@ -205,9 +220,10 @@ impl Host {
         }
         let device = self.dev.join(name);
         let mounts = fs::read_to_string(self.proc.join("mounts")).unwrap_or_default();
-        let is_medium = |line: &str| line.starts_with(&format!("/dev/{name} ")) && line.contains(" iso9660 ");
+        let is_iso_mount =
+            |line: &str| line.starts_with(&format!("/dev/{name} ")) && line.contains(" iso9660 ");
         // Exclude the installation medium explicitly, because some USB sticks claim not to be removable.
-        if mounts.lines().any(is_medium) {
+        if mounts.lines().any(is_iso_mount) {
             return None;
         }
         Some(LocalDisk {
@@ -225,10 +241,10 @@ impl Host {
     }
 
     /// Collects the hardware inventory that an administrator sees before approving the machine.
-    pub(crate) fn facts(&self) -> HardwareInventory {
+    pub(crate) fn inventory(&self) -> HardwareInventory {
         let read_dmi = |name: &str| read_attribute(&self.sys.join("class/dmi/id").join(name));
         let memory = fs::read_to_string(self.proc.join("meminfo")).unwrap_or_default();
-        let kib = memory
+        let memory_kib = memory
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:"))
             .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
@@ -244,7 +260,7 @@ impl Host {
             serial: read_dmi("product_serial"),
             firmware: if self.is_uefi() { "uefi" } else { "bios" }.to_owned(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
-            memory_bytes: kib.unwrap_or(0) << 10,
+            memory_bytes: memory_kib.unwrap_or(0) << 10,
             disks: self
                 .disks()
                 .into_iter()
@@ -271,6 +287,9 @@ pub(crate) mod tests {
     #[test]
     fn a_shared_or_missing_serial_number_falls_back_to_the_wwid_or_the_path() {
         let dir = tempfile::tempdir().unwrap();
+
+        // The two NVMe namespaces share a serial number. The SATA disk `sda` has neither a serial number nor
+        // a WWID, and is attached to port 2 of its controller.
         let sata = "sys/devices/pci0000:00/0000:00:1f.2/ata7";
         let host = fake_host(
             dir.path(),
@@ -294,7 +313,7 @@ pub(crate) mod tests {
             .map(|local_disk| local_disk.disk.serial)
             .collect();
         assert_eq!(serials, ["eui.01", "eui.02", "pci-0000:00:1f.2-2-0:0:0"]);
-        let devices = host.devices(&host.facts().disks);
+        let devices = host.devices(&host.inventory().disks);
         assert_eq!(devices.ids_of("nvme0n2"), ["eui.02"]);
         assert_eq!(devices.ids_of("sda"), ["pci-0000:00:1f.2-2-0:0:0"]);
     }
@@ -316,6 +335,8 @@ pub(crate) mod tests {
                 ("sys/block/sda/size", b"8\n"),
                 ("sys/block/sda/device/vpd_pg80", b"\0\x80\0\x06  SATA"),
                 // `sda` has no device file, so it is unreadable and counts as in use.
+                // The remaining devices are not listed: a removable stick, the mounted ISO image, a virtual
+                // device and an empty drive.
                 ("sys/block/sdb/size", b"8\n"),
                 ("sys/block/sdb/removable", b"1\n"),
                 ("sys/block/sdb/device/model", b"Stick"),
@@ -331,8 +352,8 @@ pub(crate) mod tests {
                 ("sys/class/dmi/id/product_name", b"Model\n"),
             ],
         );
-        let facts = host.facts();
-        let disks: Vec<_> = facts
+        let inventory = host.inventory();
+        let disks: Vec<_> = inventory
             .disks
             .iter()
             .map(|disk| (disk.name.as_str(), disk.serial.as_str(), disk.in_use))
@@ -345,10 +366,10 @@ pub(crate) mod tests {
                 ("vda", "VIRT", false)
             ]
         );
-        assert_eq!(facts.cpus, 2);
-        assert_eq!(facts.memory_bytes, 2 << 20);
-        assert_eq!(facts.model, "Maker Model");
-        assert_eq!(facts.firmware, "bios");
+        assert_eq!(inventory.cpus, 2);
+        assert_eq!(inventory.memory_bytes, 2 << 20);
+        assert_eq!(inventory.model, "Maker Model");
+        assert_eq!(inventory.firmware, "bios");
     }
 
     #[test]

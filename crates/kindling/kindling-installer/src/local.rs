@@ -1,4 +1,5 @@
-//! Installation of a cluster's first machine from the ISO image, without Kindling. The console's `hearth-install` runs it.
+//! Installs a cluster's first machine from the ISO image, when there is no Kindling server yet. The operator
+//! starts the installation by typing `hearth-install` at the machine's console.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -100,13 +101,17 @@ impl Install {
     }
 }
 
-pub(crate) fn run(command: Command, command_line: &Path) -> Result<()> {
+pub(crate) fn run(command: Command, command_line_file: &Path) -> Result<()> {
     let host = Host::real();
-    let Command::Install(args) = command else {
-        list_devices(&host);
-        return Ok(());
+    let args = match command {
+        Command::Devices => {
+            list_devices(&host);
+            return Ok(());
+        }
+        Command::Install(args) => args,
     };
-    install(&host, &args, &fs::read_to_string(command_line)?)?;
+    let kernel_command_line = fs::read_to_string(command_line_file)?;
+    install(&host, &args, &kernel_command_line)?;
     println!(
         "hearth: {} is installed; remove the medium and press Enter to reboot",
         args.name
@@ -116,10 +121,10 @@ pub(crate) fn run(command: Command, command_line: &Path) -> Result<()> {
 }
 
 fn list_devices(host: &Host) {
-    let facts = host.facts();
-    let devices = host.devices(&facts.disks);
+    let inventory = host.inventory();
+    let devices = host.devices(&inventory.disks);
     println!("Disks:");
-    for disk in &facts.disks {
+    for disk in &inventory.disks {
         let contents = if disk.in_use { "not empty" } else { "blank" };
         let ids = devices.ids_of(&disk.name).join(", ");
         let gib = disk.size_bytes >> 30;
@@ -131,10 +136,11 @@ fn list_devices(host: &Host) {
     }
 }
 
-fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
-    let facts = host.facts();
-    let devices = host.devices(&facts.disks);
-    let machine = match (&args.interface, devices.interfaces.as_slice()) {
+fn install(host: &Host, args: &Install, kernel_command_line: &str) -> Result<()> {
+    let inventory = host.inventory();
+    let devices = host.devices(&inventory.disks);
+    // The MAC address of the interface that gets the node's IP address.
+    let mac = match (&args.interface, devices.interfaces.as_slice()) {
         (Some(id), _) => interface(id, &devices)?,
         (None, [only]) => &only.mac,
         (None, interfaces) => bail!(
@@ -149,9 +155,9 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     );
 
     // Select the disks and verify the medium before anything is written.
-    let boot = &usable_disk(&args.disk, &facts, &devices)?.serial;
-    let layout = args.layout().resolve(boot, machine, &facts, &devices)?;
-    let storage = Storage::select(host, boot, &layout, args.wipe)?;
+    let boot_serial = &usable_disk(&args.disk, &inventory, &devices)?.serial;
+    let layout = args.layout().resolve(boot_serial, mac, &inventory, &devices)?;
+    let storage = Storage::select(host, boot_serial, &layout, args.wipe)?;
     println!("{}\nhearth: verifying the medium", storage.describe());
     program::run(
         "sh",
@@ -162,7 +168,7 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
 
     let system = System {
         node: &args.name,
-        machine,
+        machine: mac,
         layout: &layout,
         storage: &storage,
         files: Path::new(ISO_MOUNT_POINT),
@@ -170,7 +176,7 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     };
     println!("hearth: partitioning");
     system::unmount_all()?;
-    // Only a network installation saves a secret, to resume its approval after an interruption.
+    // Only a network installation has a secret, with which it authenticates to Kindling.
     let installer_secret = None;
     storage.partition(installer_secret)?;
     storage.format()?;
@@ -182,11 +188,12 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     system.configure(no_dhcp_lease, &format!("BEGIN=yes\nDOMAIN={}\n", args.domain))?;
     copy_artifacts_for_publishing(&system)?;
 
-    let kernel_args = without_iso_arguments(command_line);
+    let kernel_args = without_iso_arguments(kernel_command_line);
     println!("{}", system.make_bootable(&kernel_args, host.is_uefi())?);
     system::unmount_all()
 }
 
+/// Copies the ISO's files into the new system, from where they can be published to install further machines.
 fn copy_artifacts_for_publishing(system: &System<'_>) -> Result<()> {
     let publish_dir = Path::new(system::SLOTS_DIR).join(&system.image).join(PUBLISH_DIR);
     fs::create_dir_all(&publish_dir)?;

@@ -80,11 +80,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let outcome = match cli.local {
         Some(command) => local::run(command, &cli.command_line),
-        None => tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .context("cannot start")
-            .and_then(|runtime| runtime.block_on(run(&cli.command_line))),
+        None => run_network_installer(&cli.command_line),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -95,54 +91,66 @@ fn main() -> ExitCode {
     }
 }
 
+fn run_network_installer(command_line: &Path) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start")?;
+    runtime.block_on(serve_actions(command_line))
+}
+
 /// Generates the random secret that authenticates this installer to Kindling.
 fn new_secret() -> String {
     URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
 }
 
 /// Prints the machine's MAC address and fingerprint on the console, so that an administrator can identify it.
-fn print_identity(claim: &InstallerCredentials) {
+fn print_identity(credentials: &InstallerCredentials) {
     println!(
         "hearth: machine {}, fingerprint {}",
-        claim.machine,
-        fingerprint(&hex::encode(Sha256::digest(&claim.secret)))
+        credentials.machine,
+        fingerprint(&hex::encode(Sha256::digest(&credentials.secret)))
     );
 }
 
-async fn run(command_line: &Path) -> Result<()> {
+/// Polls Kindling and performs its actions, until an action ends with a reboot.
+async fn serve_actions(command_line: &Path) -> Result<()> {
     let text = std::fs::read_to_string(command_line)
         .with_context(|| format!("cannot read `{}`", command_line.display()))?;
     let settings = Settings::parse(&text)?;
     let kindling = connect(&settings).await?;
     let host = Host::real();
-    // An interrupted installation leaves its secret on the disks. Reusing the secret keeps the approval
-    // valid.
-    let mut saved_secret = host
+
+    // An administrator's approval applies only to the holder of one secret. An interrupted installation
+    // leaves that secret on the disks, so that this boot can resume without a new approval.
+    let saved_secret = host
         .disks()
         .iter()
         .find_map(|local_disk| disk::read_secret(&local_disk.device));
-    let claim = InstallerCredentials {
+    let mut uses_saved_secret = saved_secret.is_some();
+    let credentials = InstallerCredentials {
         machine: settings.machine.clone(),
-        secret: saved_secret.clone().unwrap_or_else(new_secret),
+        secret: saved_secret.unwrap_or_else(new_secret),
     };
-    print_identity(&claim);
+    print_identity(&credentials);
     let mut installer = Installer {
         host: &host,
         kindling: &kindling,
         kindling_address: &settings.kindling,
-        claim,
+        credentials,
         download_dir: Path::new(RAM_DIR),
     };
+
     let mut last_status = String::new();
     loop {
         let (status, delay) = match run_next_action(&installer).await {
             Ok(NextStep::Poll { status }) => {
                 // There is no installation to resume. Replace a secret that came from a disk, because a
                 // previous user of the machine may know it.
-                if saved_secret.is_some() {
-                    saved_secret = None;
-                    installer.claim.secret = new_secret();
-                    print_identity(&installer.claim);
+                if uses_saved_secret {
+                    uses_saved_secret = false;
+                    installer.credentials.secret = new_secret();
+                    print_identity(&installer.credentials);
                 }
                 (status, POLL_INTERVAL)
             }
@@ -172,7 +180,7 @@ async fn run_next_action(installer: &Installer<'_>) -> Result<NextStep> {
         Action::Wait => Ok(NextStep::Poll {
             status: format!(
                 "waiting for `hearth metal approve {} --as NODE`",
-                installer.claim.machine
+                installer.credentials.machine
             ),
         }),
         Action::Leave => {
@@ -197,15 +205,16 @@ async fn run_next_action(installer: &Installer<'_>) -> Result<NextStep> {
 }
 
 async fn register(installer: &Installer<'_>) -> Result<Action> {
-    let facts = installer.host.facts();
+    let inventory = installer.host.inventory();
     let registration = Registration {
-        claim: installer.claim.clone(),
-        devices: installer.host.devices(&facts.disks),
-        facts,
+        claim: installer.credentials.clone(),
+        devices: installer.host.devices(&inventory.disks),
+        facts: inventory,
     };
     match installer.kindling.register(&registration).await {
-        // The server is an older one, or the machine has more devices than it can store. Fall back to
-        // a basic registration, which still allows an installation without a layout.
+        // `NotFound` means that the server is an older one. `InvalidArgument` means that the machine has more
+        // devices than the server can store. A basic registration omits the devices, and still allows an
+        // installation with the default disk and network layout.
         Err(error)
             if matches!(
                 error.kind(),
@@ -228,20 +237,20 @@ async fn register(installer: &Installer<'_>) -> Result<Action> {
 async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let url = format!("https://{}", settings.kindling);
     let mut has_printed_error = false;
-    let authority = loop {
-        match kindling_client::fetch_ca_certificate(&url, &settings.authority).await {
-            Ok(authority) => break authority,
-            Err(error) if !has_printed_error => {
-                println!("hearth: {:#}; retrying", anyhow::Error::from(error))
-            }
-            Err(_) => {}
+    let ca_certificate = loop {
+        let error = match kindling_client::fetch_ca_certificate(&url, &settings.ca_sha256).await {
+            Ok(certificate) => break certificate,
+            Err(error) => error,
+        };
+        if !has_printed_error {
+            println!("hearth: {:#}; retrying", anyhow::Error::from(error));
         }
         has_printed_error = true;
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let dir = Path::new(RAM_DIR);
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create `{RAM_DIR}`"))?;
-    let ca = dir.join("ca.crt");
-    write_private(&ca, authority.as_bytes())?;
-    Ok(KindlingClient::new(&url, &ca, None)?)
+    let ca_path = dir.join("ca.crt");
+    write_private(&ca_path, ca_certificate.as_bytes())?;
+    Ok(KindlingClient::new(&url, &ca_path, None)?)
 }

@@ -9,7 +9,7 @@ pub(crate) struct Settings {
     /// `ADDRESS:PORT` of the Kindling server.
     pub(crate) kindling: String,
     /// SHA-256 of the cluster's CA certificate.
-    pub(crate) authority: [u8; 32],
+    pub(crate) ca_sha256: [u8; 32],
     /// MAC address of the interface that this machine booted from.
     pub(crate) machine: Mac,
 }
@@ -24,12 +24,12 @@ impl Settings {
                 format!("`{name}=` is missing from the kernel command line; boot with Kindling's iPXE script")
             })
         };
-        let mut authority = [0; 32];
-        hex::decode_to_slice(value("hearth.authority")?, &mut authority)
+        let mut ca_sha256 = [0; 32];
+        hex::decode_to_slice(value("hearth.authority")?, &mut ca_sha256)
             .context("`hearth.authority` is not a SHA-256 in hex")?;
         Ok(Self {
             kindling: value("hearth.kindling")?.to_owned(),
-            authority,
+            ca_sha256,
             machine: value("hearth.machine")?.parse()?,
         })
     }
@@ -47,10 +47,12 @@ mod tests {
         );
         let expected = Settings {
             kindling: "10.0.0.1:8445".into(),
-            authority: [0xab; 32],
+            ca_sha256: [0xab; 32],
             machine: "525400000007".parse().unwrap(),
         };
         assert_eq!(Settings::parse(&text).unwrap(), expected);
+
+        // A short hash, a missing argument and a short MAC address are each rejected.
         for (from, to) in [(hash.as_str(), "ab"), ("hearth.machine", "x"), ("52-54-00", "52")] {
             assert!(Settings::parse(&text.replace(from, to)).is_err(), "{from}");
         }

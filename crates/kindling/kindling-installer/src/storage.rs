@@ -72,8 +72,9 @@ impl SlotPartition {
 pub(crate) struct Volume {
     kind: VolumeKind,
     pub(crate) disks: Vec<LocalDisk>,
-    level: Option<RaidLevel>,
-    /// The file system is mounted by UUID, because the disks of an older installation have the same labels.
+    /// `None` if the file system is on a single disk, without an array.
+    raid_level: Option<RaidLevel>,
+    /// UUID of the file system. It is mounted by UUID, because an older installation has the same labels.
     pub(crate) uuid: String,
     raid_uuid: String,
     pub(crate) slots: Option<SlotPartition>,
@@ -88,10 +89,10 @@ pub(crate) struct Storage {
 
 impl Storage {
     /// Finds the approved disks and checks that they may be overwritten. Writes nothing.
-    pub(crate) fn select(host: &Host, boot: &str, layout: &Layout, wipe: bool) -> Result<Self> {
+    pub(crate) fn select(host: &Host, boot_serial: &str, layout: &Layout, wipe: bool) -> Result<Self> {
         let local_disks = host.disks();
         let mut disks = vec![];
-        for serial in layout.disks(boot) {
+        for serial in layout.disks(boot_serial) {
             let local_disk = find_by_serial(local_disks.clone(), &serial)?;
             ensure!(
                 wipe || !local_disk.disk.in_use,
@@ -100,26 +101,26 @@ impl Storage {
             disks.push(local_disk);
         }
 
-        // The layout lists the data disks last.
-        let data = disks.split_off(disks.len() - layout.data_disks.len());
-        if let Some(local_disk) = disks
-            .iter()
-            .find(|local_disk| !local_disk.is_bios_bootable && !host.is_uefi())
-        {
-            bail!(
+        // The layout lists the boot disks first and the data disks last.
+        let data_disks = disks.split_off(disks.len() - layout.data_disks.len());
+        let boot_disks = disks;
+        for local_disk in &boot_disks {
+            ensure!(
+                local_disk.is_bios_bootable || host.is_uefi(),
                 "a BIOS cannot boot from disk `{}`, which has 4 KiB sectors; nothing was written; switch the machine to UEFI",
                 local_disk.disk.serial
             );
         }
-        let mirror = layout.mirror.as_ref().map(|_| RaidLevel::Raid1);
-        Ok(Self {
-            root: Volume::new(VolumeKind::Root, disks, mirror),
-            data: if data.is_empty() {
-                None
-            } else {
-                Some(Volume::new(VolumeKind::Data, data, layout.data_level()))
-            },
-        })
+
+        let is_mirrored = layout.mirror.is_some();
+        let root_raid_level = is_mirrored.then_some(RaidLevel::Raid1);
+        let root = Volume::new(VolumeKind::Root, boot_disks, root_raid_level);
+        let data = if data_disks.is_empty() {
+            None
+        } else {
+            Some(Volume::new(VolumeKind::Data, data_disks, layout.data_level()))
+        };
+        Ok(Self { root, data })
     }
 
     fn volumes(&self) -> impl Iterator<Item = &Volume> {
@@ -128,16 +129,17 @@ impl Storage {
 
     /// Describes the selected disks, one on each line.
     pub(crate) fn describe(&self) -> String {
-        let lines = self.volumes().flat_map(|volume| {
-            volume.disks.iter().map(|LocalDisk { disk, .. }| {
-                let label = volume.label();
-                format!(
+        let mut lines = vec![];
+        for volume in self.volumes() {
+            let label = volume.label();
+            for LocalDisk { disk, .. } in &volume.disks {
+                lines.push(format!(
                     "{} ({}, {} bytes): {label}",
                     disk.serial, disk.name, disk.size_bytes
-                )
-            })
-        });
-        lines.collect::<Vec<_>>().join("\n")
+                ));
+            }
+        }
+        lines.join("\n")
     }
 
     /// Replaces the partition tables. Saves the installer's `secret` on each disk, where it stays until
@@ -172,7 +174,7 @@ impl Storage {
 }
 
 impl Volume {
-    fn new(kind: VolumeKind, disks: Vec<LocalDisk>, level: Option<RaidLevel>) -> Self {
+    fn new(kind: VolumeKind, disks: Vec<LocalDisk>, raid_level: Option<RaidLevel>) -> Self {
         Self {
             slots: match kind {
                 VolumeKind::Root => SlotPartition::for_disks(&disks),
@@ -180,7 +182,7 @@ impl Volume {
             },
             kind,
             disks,
-            level,
+            raid_level,
             uuid: new_uuid(),
             raid_uuid: new_uuid(),
         }
@@ -195,7 +197,8 @@ impl Volume {
 
     /// Returns the UUID of the volume's RAID array, if it has one.
     pub(crate) fn array_uuid(&self) -> Option<&str> {
-        self.level.map(|_| self.raid_uuid.as_str())
+        let has_array = self.raid_level.is_some();
+        has_array.then_some(self.raid_uuid.as_str())
     }
 
     /// Returns the partition of `disk` that belongs to this volume.
@@ -216,7 +219,7 @@ impl Volume {
 
     /// The block device of the file system. The installed system gives its arrays the same names.
     pub(crate) fn device(&self) -> String {
-        match (self.level, self.kind) {
+        match (self.raid_level, self.kind) {
             // Without an array there is exactly one member.
             (None, _) => self.members().concat(),
             (Some(_), VolumeKind::Root) => "/dev/md0".to_owned(),
@@ -226,7 +229,7 @@ impl Volume {
 
     /// Returns the `sfdisk` script for each disk of this volume. The last partition takes the remaining space.
     fn partition_table(&self) -> String {
-        let partition_type = match (self.level, self.kind) {
+        let partition_type = match (self.raid_level, self.kind) {
             (Some(_), _) => RAID_TYPE,
             (None, VolumeKind::Root) => ROOT_TYPE,
             (None, VolumeKind::Data) => DATA_TYPE,
@@ -243,6 +246,8 @@ impl Volume {
         table + "\n"
     }
 
+    /// Writes the partition table to `device` and waits for the new partition. Returns the output of
+    /// `sfdisk`.
     fn partition(&self, device: &Path) -> Result<String> {
         let table = self.partition_table();
         let log = run(
@@ -274,28 +279,35 @@ impl Volume {
     fn format(&self) -> Result<String> {
         let device = self.device();
         let mut log = String::new();
-        if let Some(level) = self.level {
-            run("modprobe", &[&level.to_string()], "")?;
-            let members = self.members();
-            let options = [
-                format!("--level={level}"),
-                format!("--raid-devices={}", members.len()),
-                format!("--name={}", self.label()),
-                format!("--uuid={}", self.raid_uuid),
-            ];
-            let mut arguments = vec!["--create", &device, "--run", "--metadata=1.2", "--homehost=any"];
-            if level != RaidLevel::Raid0 {
-                // Without parity, blocks that were never written need no initial resync.
-                arguments.extend(["--assume-clean", "--bitmap=internal"]);
-            }
-            arguments.extend(options.iter().chain(&members).map(String::as_str));
-            log = run("mdadm", &arguments, "")?;
+        if let Some(level) = self.raid_level {
+            log = self.create_array(&device, level)?;
         }
         if let Some(slots) = &self.slots {
             disk::erase(&slots.device)?;
             log += &make_ext4(&path_arg(&slots.device), "hearth-system", &slots.uuid)?;
         }
         Ok(log + &make_ext4(&device, self.label(), &self.uuid)?)
+    }
+
+    /// Creates the RAID array `device` from the volume's partitions. Returns the output of `mdadm`.
+    fn create_array(&self, device: &str, level: RaidLevel) -> Result<String> {
+        // The kernel module has the name of the RAID level.
+        run("modprobe", &[&level.to_string()], "")?;
+        let members = self.members();
+        let options = [
+            format!("--level={level}"),
+            format!("--raid-devices={}", members.len()),
+            format!("--name={}", self.label()),
+            format!("--uuid={}", self.raid_uuid),
+        ];
+        let mut arguments = vec!["--create", device, "--run", "--metadata=1.2", "--homehost=any"];
+        let is_mirrored = level != RaidLevel::Raid0;
+        if is_mirrored {
+            // Skip the initial resync. Mirrors have no parity, so blocks that were never written may differ.
+            arguments.extend(["--assume-clean", "--bitmap=internal"]);
+        }
+        arguments.extend(options.iter().chain(&members).map(String::as_str));
+        run("mdadm", &arguments, "")
     }
 }
 
@@ -386,23 +398,24 @@ mod tests {
             ],
         );
         // Selects a boot disk by serial number, with or without `--wipe`, and returns its kernel name.
-        let name = |serial, wipe| {
+        let select = |serial, wipe| {
             Storage::select(&host, serial, &Layout::default(), wipe)
                 .map(|storage| storage.root.disks[0].disk.name.clone())
                 .map_err(|error| error.to_string())
         };
-        assert_eq!(name("BLANK", false).unwrap(), "sda");
-        assert_eq!(name("FULL", true).unwrap(), "sdb");
-        assert!(name("FULL", false).unwrap_err().contains("is not empty"));
-        assert!(name("TWIN", true).unwrap_err().contains("several disks"));
-        assert!(name("OTHER", true).unwrap_err().contains("`BLANK` (sda)"));
-        assert!(name("", true).is_err());
+        assert_eq!(select("BLANK", false).unwrap(), "sda");
+        assert_eq!(select("FULL", true).unwrap(), "sdb");
+        assert!(select("FULL", false).unwrap_err().contains("is not empty"));
+        assert!(select("TWIN", true).unwrap_err().contains("several disks"));
+        assert!(select("OTHER", true).unwrap_err().contains("`BLANK` (sda)"));
+        assert!(select("", true).is_err());
         assert!(
-            name("4KN", false)
+            select("4KN", false)
                 .unwrap_err()
                 .contains("switch the machine to UEFI")
         );
 
+        // Mirrors and data disks must be blank too. A data disk may have 4 KiB sectors, as it is not booted.
         let mut layout = Layout::default();
         layout.mirror = Some("FULL".into());
         layout.data_disks = vec!["4KN".into()];

@@ -1,6 +1,7 @@
 //! The installed system: its files, the settings that its boot scripts read, and its kernel arguments.
 //!
-//! The OS image is unpacked into a *slot*: a directory beside which a later update can stage another image.
+//! The OS image is unpacked into a directory called a *slot*. A later update stages its image in another
+//! slot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -57,34 +58,40 @@ impl System<'_> {
             fs::create_dir_all(SLOTS_DIR)?;
             run("mount", &["-t", "ext4", &path_arg(&slots.device), SLOTS_DIR], "")?;
         }
-        let root = format!("HEARTH_OS_ROOT={ROOT_MOUNT_POINT}");
+        // `env` runs `hearth-os` with the variable that points it at the new root file system.
+        let root_variable = format!("HEARTH_OS_ROOT={ROOT_MOUNT_POINT}");
         let archive = path_arg(&self.files.join(SYSTEM));
-        run("env", &[&root, "hearth-os", "unpack", &self.image, &archive], "")
+        run(
+            "env",
+            &[&root_variable, "hearth-os", "unpack", &self.image, &archive],
+            "",
+        )
     }
 
-    /// Writes the node's settings and returns their directory. `lease` holds the shell variables of the DHCP
-    /// lease, and `cluster` those that say how to join or create the cluster.
-    pub(crate) fn configure(&self, lease: &str, cluster: &str) -> Result<PathBuf> {
-        // This directory holds the node's own layer of `/etc`.
-        let root = Path::new(ROOT_MOUNT_POINT).join("var/lib/hearth-os");
-        let config_dir = root.join("etc/hearth");
+    /// Writes the node's settings as files of shell variables, and returns their directory.
+    ///
+    /// Both arguments are lines of shell assignments. `dhcp_variables` describes the DHCP lease, and
+    /// `cluster_variables` says how to join or create the cluster.
+    pub(crate) fn configure(&self, dhcp_variables: &str, cluster_variables: &str) -> Result<PathBuf> {
+        // At boot, the `etc` in this directory is laid over the image's `/etc`, so it survives updates.
+        let state_dir = Path::new(ROOT_MOUNT_POINT).join("var/lib/hearth-os");
+        let config_dir = state_dir.join("etc/hearth");
         fs::create_dir_all(&config_dir)?;
-        fs::write(root.join("etc/hostname"), format!("{}\n", self.node))?;
-        let data = self.storage.data.as_ref();
-        let machine = shell_variables([
+        fs::write(state_dir.join("etc/hostname"), format!("{}\n", self.node))?;
+
+        let data_volume = self.storage.data.as_ref();
+        let data_array_uuid = data_volume.and_then(|volume| volume.array_uuid());
+        let machine_variables = shell_variables([
             ("NODE", Some(self.node.to_string())),
             ("MAC", Some(self.machine.with_colons())),
-            ("DATA_UUID", data.map(|data| data.uuid.clone())),
-            (
-                "DATA_RAID",
-                data.and_then(|data| data.array_uuid()).map(str::to_owned),
-            ),
+            ("DATA_UUID", data_volume.map(|volume| volume.uuid.clone())),
+            ("DATA_RAID", data_array_uuid.map(str::to_owned)),
         ]);
-        fs::write(config_dir.join("machine"), machine + cluster)?;
-        fs::write(
-            config_dir.join("network"),
-            lease.to_owned() + &network_overrides(self.layout),
-        )?;
+        fs::write(config_dir.join("machine"), machine_variables + cluster_variables)?;
+
+        // The layout's assignments come last, so they override those of the lease.
+        let network_variables = dhcp_variables.to_owned() + &network_overrides(self.layout);
+        fs::write(config_dir.join("network"), network_variables)?;
         Ok(config_dir)
     }
 
@@ -130,15 +137,18 @@ pub(crate) fn unmount_all() -> Result<()> {
 
 /// Formats shell variable assignments, omitting variables without a value.
 fn shell_variables<const N: usize>(entries: [(&str, Option<String>); N]) -> String {
-    let assignments = entries
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("{name}='{}'\n", value?)));
-    assignments.collect()
+    let mut assignments = String::new();
+    for (name, value) in entries {
+        if let Some(value) = value {
+            assignments += &format!("{name}='{value}'\n");
+        }
+    }
+    assignments
 }
 
 /// Returns the shell variables with which the layout overrides the DHCP lease.
 fn network_overrides(layout: &Layout) -> String {
-    let list = |items: &[String]| (!items.is_empty()).then(|| items.join(" "));
+    let join_if_any = |items: &[String]| (!items.is_empty()).then(|| items.join(" "));
     let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
     let gateway = match layout.gateway {
         Some(gateway) => Some(gateway.to_string()),
@@ -146,13 +156,14 @@ fn network_overrides(layout: &Layout) -> String {
         None if layout.vlan.is_some() => Some(String::new()),
         None => None,
     };
-    let mode = layout.bond_mode.unwrap_or_default();
+    let is_bonded = !layout.bond.is_empty();
+    let bond_mode = layout.bond_mode.unwrap_or_default();
     shell_variables([
         ("ADDRESS", layout.address.clone()),
         ("GATEWAY", gateway),
-        ("DNS", list(&dns)),
-        ("BOND", list(&layout.bond)),
-        ("BOND_MODE", (!layout.bond.is_empty()).then(|| mode.to_string())),
+        ("DNS", join_if_any(&dns)),
+        ("BOND", join_if_any(&layout.bond)),
+        ("BOND_MODE", is_bonded.then(|| bond_mode.to_string())),
         ("VLAN", layout.vlan.map(|id| id.to_string())),
     ])
 }
@@ -166,7 +177,7 @@ fn kernel_arguments(base_args: &str, layout: &Layout) -> Vec<String> {
     let retained = base_args.split_whitespace().filter(|word| !is_replaced(word));
     let mut words: Vec<String> = retained.map(str::to_owned).collect();
     if let Some(console) = &layout.console {
-        // The last `console=` argument becomes `/dev/console`.
+        // The kernel logs to every console. The last one becomes `/dev/console`, so the screen comes first.
         words.push("console=tty0".to_owned());
         if console != "tty0" {
             words.push(format!("console={console}"));

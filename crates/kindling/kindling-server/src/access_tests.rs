@@ -32,11 +32,13 @@ use crate::roles::Roles;
 use crate::store::{ABSENT_REVISION, REQUESTS_PREFIX, Store};
 
 const IDENTITY: &str = "service/kindling";
+/// The seal keys that Kindling hands to the Aegis and the FlashDNS of a new machine.
 const AEGIS_KEY: [u8; 32] = [7; 32];
 const DNS_KEY: [u8; 32] = [8; 32];
 
+/// Builds a Kindling server's state without starting the server.
 pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
-    // Nothing listens on this port, so calls to Aegis fail.
+    // Nothing listens on this port. Aegis, which signs certificates, is therefore unreachable at `sign_at`.
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, test_env::reserve_port().unwrap()));
     let config = Kindling {
         node: "node01".parse().unwrap(),
@@ -52,7 +54,7 @@ pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
     std::fs::write(&config.seal_key_file, AEGIS_KEY).unwrap();
     std::fs::write(&config.dns_seal_key_file, DNS_KEY).unwrap();
     let client = chainfire.client(IDENTITY);
-    let is_drill = false;
+    let is_restore_drill = false;
     App::new(Inner {
         store: Store::new(&client),
         authorizer: iam.authorizer(),
@@ -64,7 +66,12 @@ pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
             .join(kindling_client::release::RELEASES_DIR),
         address,
         registration_limiter: RegistrationLimiter::default(),
-        bmcs: Bmcs::new(&client, Sealer::new(AEGIS_KEY), &chainfire.tasks, is_drill),
+        bmcs: Bmcs::new(
+            &client,
+            Sealer::new(AEGIS_KEY),
+            &chainfire.tasks,
+            is_restore_drill,
+        ),
     })
 }
 
@@ -108,14 +115,10 @@ async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission
         .authenticate(&iam.token(creator).unwrap(), SystemTime::now());
     let context = OpContext::new(actor.unwrap(), "test", Instant::now(), iam.authorizer());
     let request = serde_json::from_value(json!({})).unwrap();
-    let token: Token = app
-        .create_token(&context, &request)
-        .await
-        .unwrap()
-        .token
-        .parse()
-        .unwrap();
+    let created = app.create_token(&context, &request).await.unwrap();
+    let token: Token = created.token.parse().unwrap();
 
+    // Presents the token with `secret`, without using it up. Returns `None` if the token is accepted.
     let error_kind = async |secret: &str| {
         let request = serde_json::from_value(json!({"node": token.node, "secret": secret})).unwrap();
         app.join_plan(&request).await.err().map(|error| error.kind)
@@ -135,12 +138,12 @@ async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission
     // An expired token is refused.
     let stored = app.store.machine(&token.node).await.unwrap().unwrap();
     let expired = stored.value.with_stage(Stage::Invited { expires_s: 1 });
-    assert!(
-        app.store
-            .put(&token.node, stored.revision, &expired)
-            .await
-            .unwrap()
-    );
+    let is_stored = app
+        .store
+        .put(&token.node, stored.revision, &expired)
+        .await
+        .unwrap();
+    assert!(is_stored);
     assert_eq!(error_kind(&token.secret).await, Some(ErrorKind::PermissionDenied));
 }
 
@@ -148,10 +151,13 @@ async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission
 async fn a_certificate_is_reissued_only_to_its_machine() {
     const MACHINE: &str = "node02-1";
     const HOUR_S: u64 = 3600;
+    const LEAF_AGE_S: u64 = 60;
     let recorded_address = SocketAddr::from(([127, 0, 0, 2], 1));
     let other_address = SocketAddr::from(([127, 0, 0, 3], 1));
     let chainfire = Chainfire::start().await;
     let app = app(&chainfire, &TestWorld::new().unwrap());
+
+    // The compute node `node02` has joined from `recorded_address`. Its certificates name it `MACHINE`.
     let record = MachineRecord {
         v: VERSION,
         creator: None,
@@ -164,13 +170,10 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
             certificates: Vec::new(),
         },
     };
-    assert!(
-        app.store
-            .put(&"node02".parse().unwrap(), ABSENT_REVISION, &record)
-            .await
-            .unwrap()
-    );
+    let node = "node02".parse().unwrap();
+    assert!(app.store.put(&node, ABSENT_REVISION, &record).await.unwrap());
 
+    // All certificates below are for the key of `csr`, and were issued `LEAF_AGE_S` seconds ago.
     let (_, csr) = signing_request("node/node02").unwrap();
     let (_, other_csr) = signing_request("node/node02").unwrap();
     let sign = |authority: &Authority, path: &str, machine: &str, lifetime_s| {
@@ -181,13 +184,13 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
             ips: Vec::new(),
             lifetime: Duration::from_secs(lifetime_s),
         };
-        let minute_ago = SystemTime::now() - Duration::from_secs(60);
-        authority.sign_csr(&csr, &request, minute_ago).unwrap()
+        let issued_at = SystemTime::now() - Duration::from_secs(LEAF_AGE_S);
+        authority.sign_csr(&csr, &request, issued_at).unwrap()
     };
     let cluster_ca = &chainfire.pki.authority;
     let foreign_ca = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let valid = sign(cluster_ca, "node/node02", MACHINE, HOUR_S);
-    let expired = sign(cluster_ca, "node/node02", MACHINE, 30);
+    let expired = sign(cluster_ca, "node/node02", MACHINE, LEAF_AGE_S / 2);
 
     // Each request fails a different check, whose message contains `reason`. From a new address, the
     // certificate must be unexpired, and must also be the TLS client certificate.
@@ -214,10 +217,11 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
         (expired, &csr, other_address, "the machine's address"),
         (valid, &csr, other_address, "client certificate"),
     ] {
-        let request = json!({"certificate": certificate, "valid_at": now_s() - 60, "csr": csr});
+        let request = json!({"certificate": certificate, "valid_at": now_s() - LEAF_AGE_S, "csr": csr});
         let request = Json(serde_json::from_value(request).unwrap());
-        let client = Some(Extension(PeerNames::default()));
-        let response = reissue_certificate(State(app.clone()), ConnectInfo(source), client, request).await;
+        let anonymous_client = Some(Extension(PeerNames::default()));
+        let response =
+            reissue_certificate(State(app.clone()), ConnectInfo(source), anonymous_client, request).await;
         let error = response.err().unwrap();
         assert!(error.message.contains(reason), "{reason}: {error}");
     }

@@ -39,7 +39,7 @@ pub(crate) struct Inner {
 
 pub(crate) struct CaCertificates {
     pub(crate) pem: String,
-    /// The bytes whose hash join tokens pin.
+    /// The concatenated DER of the certificates. A join token contains the hash of these bytes.
     pub(crate) pinned: Vec<u8>,
 }
 
@@ -83,25 +83,28 @@ impl App {
 
     /// Returns the currently trusted CA certificates.
     pub(crate) fn ca_certificates(&self) -> Result<CaCertificates, ApiError> {
-        let result = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
-            let pinned = kindling_client::pinned_der(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
-            Ok(CaCertificates { pem, pinned })
-        });
-        result.map_err(|error| ApiError::internal("reading the CA certificate", error))
+        let read_error = |error: std::io::Error| ApiError::internal("reading the CA certificate", error);
+        let pem = std::fs::read_to_string(&self.identity.files().ca).map_err(read_error)?;
+        let Some(pinned) = kindling_client::pinned_der(&pem) else {
+            return Err(read_error(std::io::ErrorKind::InvalidData.into()));
+        };
+        Ok(CaCertificates { pem, pinned })
     }
 
     /// The nodes that have joined and run the control plane.
     pub(crate) async fn control_plane(&self) -> Result<Vec<ControlPlaneNode>, ApiError> {
-        let machines = self.store.machines().await?.into_iter();
-        let nodes = machines.filter_map(|(node, stored)| match stored.value.stage {
-            Stage::Joined { address, .. } if stored.value.roles.has_control_plane() => {
-                Some(ControlPlaneNode { node, address })
+        let mut nodes = vec![];
+        for (node, stored) in self.store.machines().await? {
+            if let Stage::Joined { address, .. } = stored.value.stage
+                && stored.value.roles.has_control_plane()
+            {
+                nodes.push(ControlPlaneNode { node, address });
             }
-            _ => None,
-        });
-        Ok(nodes.collect())
+        }
+        Ok(nodes)
     }
 
+    /// Returns the control-plane nodes and the revoked machines. Only nodes may ask.
     pub(crate) async fn membership(&self, ctx: &OpContext) -> Result<Membership, ApiError> {
         if ctx.actor().node().is_none() {
             return Err(ApiError::new(
@@ -116,8 +119,8 @@ impl App {
         })
     }
 
-    /// Returns the calling service's seal key. All replicas of a service must share one key, so a replica on
-    /// a new machine fetches it here.
+    /// Returns the calling service's seal key, which encrypts its stored secrets. All replicas of a service
+    /// must share one key, so a replica on a new machine fetches it here.
     pub(crate) async fn seal_key(&self, ctx: &OpContext) -> Result<SealKey, ApiError> {
         let path = if ctx.actor().is_service("aegis") {
             &self.config.seal_key_file

@@ -1,5 +1,8 @@
 //! Drains a control-plane machine before it is removed: waits until the other machines hold its FlareDB
 //! replicas and its image files.
+//!
+//! FlareDB is the cluster's database. It splits its data into replicated *regions*, each machine runs one
+//! *store*, and its placement driver (PD) moves regions between stores. PlasmaVMC holds the VM image files.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +42,9 @@ struct ImageReport {
 /// The two steps in which a FlareDB store is retired.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RetireStep {
+    /// Move the store's regions to other stores.
     Drain,
+    /// Remove the empty store from the cluster.
     Remove,
 }
 
@@ -57,29 +62,40 @@ pub(crate) struct Evacuation {
 
 impl Evacuation {
     pub(crate) async fn new(app: &App, node: &Name, address: IpAddr) -> Result<Self, ApiError> {
+        // The node spec can override the standard ports.
         let layout = app.config.node_dir.as_deref().map(Layout::load).transpose();
         let layout = layout.map_err(|error| ApiError::internal("reading the node spec", error))?;
-        let port = |port: roles::Port| layout.as_ref().map_or(port.standard, |layout| layout.port(port));
+        let port_of = |role_port: roles::Port| match &layout {
+            Some(layout) => layout.port(role_port),
+            None => role_port.standard,
+        };
+
         let mut others = Vec::from_iter(app.control_plane().await?.iter().map(|other| other.address));
         others.retain(|other| *other != address);
+        // `false` sorts first, so this server's own address moves to the front.
         others.sort_by_key(|other| *other != app.address.ip());
-        let drivers = others
+
+        // The departing machine's placement driver is listed last.
+        let pd_addresses: Vec<String> = others
             .iter()
             .chain([&address])
-            .map(|host| SocketAddr::new(*host, port(roles::FLAREDB_PD)).to_string());
+            .map(|host| SocketAddr::new(*host, port_of(roles::FLAREDB_PD)).to_string())
+            .collect();
         Ok(Self {
-            pd: Pd::with_deadline(&Vec::from_iter(drivers), Some(app.identity.clone()), PD_TIMEOUT)?,
+            pd: Pd::with_deadline(&pd_addresses, Some(app.identity.clone()), PD_TIMEOUT)?,
             node: node.clone(),
             address,
             others,
             identity: app.identity.clone(),
-            plasmavmc_port: port(roles::PLASMAVMC),
+            plasmavmc_port: port_of(roles::PLASMAVMC),
             kindling_port: app.address.port(),
         })
     }
 
-    /// Waits until the other machines hold all of the machine's data. After `DRAIN_TIMEOUT` it fails, usually with a
-    /// conflict; the data keeps moving, and the caller can repeat the request.
+    /// Waits until the other machines hold all of the machine's data. After `DRAIN_TIMEOUT` it fails, usually
+    /// with a conflict. The data keeps moving, and the caller can repeat the request.
+    ///
+    /// `has_images` is false for a machine whose roles store no images.
     pub(crate) async fn drain(&self, has_images: bool) -> Result<(), ApiError> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.retire_store(RetireStep::Drain, deadline).await?;
@@ -135,27 +151,15 @@ impl Evacuation {
     /// Fails while the machine may hold the only copy of an image. Succeeds if the machine is down, because
     /// nothing can be copied from it.
     async fn check_images(&self) -> Result<(), ApiError> {
-        let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
-        // The images that none of the responding machines has, or `None` if no machine responded.
-        let missing = reports
-            .into_iter()
-            .flatten()
-            .reduce(|common, report| common.intersection(&report).cloned().collect());
-        if missing.as_ref().is_some_and(BTreeSet::is_empty) {
-            return Ok(());
-        }
-        let connect = timeout(
-            REPORT_TIMEOUT,
-            TcpStream::connect((self.address, self.kindling_port)),
-        );
-        let is_up = matches!(connect.await, Ok(Ok(_)));
-        if !is_up {
+        let missing_on_others = self.images_missing_on_others().await;
+        let others_have_all_images = missing_on_others.as_ref().is_some_and(BTreeSet::is_empty);
+        if others_have_all_images || !self.is_machine_up().await {
             return Ok(());
         }
 
         // Images that the departing machine lacks too are already lost, and must not block the removal.
         let already_lost = self.missing_images(self.address).await;
-        let (Some(missing), Some(already_lost)) = (missing, already_lost) else {
+        let (Some(missing_on_others), Some(already_lost)) = (missing_on_others, already_lost) else {
             let message = format!(
                 "cannot check that other nodes have the images of `{}`: PlasmaVMC does not respond",
                 self.node
@@ -163,10 +167,26 @@ impl Evacuation {
             return Err(ApiError::new(ErrorKind::Unavailable, message)
                 .hint("`hearth status` shows why; then try again"));
         };
-        match missing.difference(&already_lost).next() {
+        match missing_on_others.difference(&already_lost).next() {
             Some(image) => Err(self.still_draining_error(&format!("the only copy of the image {image}"))),
             None => Ok(()),
         }
+    }
+
+    /// Asks the remaining machines, and returns the images that none of those that respond has. Returns
+    /// `None` if no machine responds.
+    async fn images_missing_on_others(&self) -> Option<BTreeSet<String>> {
+        let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
+        reports
+            .into_iter()
+            .flatten()
+            .reduce(|common, report| common.intersection(&report).cloned().collect())
+    }
+
+    /// Returns whether the departing machine accepts connections on Kindling's port.
+    async fn is_machine_up(&self) -> bool {
+        let connect = TcpStream::connect((self.address, self.kindling_port));
+        matches!(timeout(REPORT_TIMEOUT, connect).await, Ok(Ok(_)))
     }
 
     /// Returns the images that `host` lacks, or `None` if its PlasmaVMC does not respond.
@@ -177,9 +197,13 @@ impl Evacuation {
         let report = client
             .strict_json::<ImageReport>(client.request(reqwest::Method::GET, "/internal/health"))
             .await;
-        let report = report
-            .inspect_err(|error| tracing::warn!(%host, %error, "cannot check which images a machine has"));
-        Some(report.ok()?.missing_images)
+        match report {
+            Ok(report) => Some(report.missing_images),
+            Err(error) => {
+                tracing::warn!(%host, %error, "cannot check which images a machine has");
+                None
+            }
+        }
     }
 }
 

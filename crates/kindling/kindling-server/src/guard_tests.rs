@@ -1,4 +1,7 @@
 //! Tests of the checks that keep stale or corrupt data from overwriting a machine record or a release.
+//!
+//! A record is keyed by a node name, which can be reused. It holds a machine name, which is unique. The
+//! store's writes are compare-and-swap, and return whether they were applied.
 
 use kindling_client::release::Release;
 use serde_json::json;
@@ -9,6 +12,7 @@ use crate::release::store_release;
 use crate::restore::remove_lost_machines;
 use crate::store::{ABSENT_REVISION, Store};
 
+/// Returns the record of a machine whose join token has been accepted.
 fn admitted_record(machine: &str) -> MachineRecord {
     let stage = json!({"admitted": {"keys": "", "address": "192.0.2.1"}});
     serde_json::from_value(json!({"v": VERSION, "machine": machine, "stage": stage})).unwrap()
@@ -20,6 +24,8 @@ async fn stale_writes_fail_and_a_removed_machine_cannot_be_stored_again() {
     let store = Store::new(&chainfire.client("service/kindling"));
     let node = "node02".parse().unwrap();
     let record = admitted_record("node02-1");
+
+    // A record can be created only once.
     assert!(store.put(&node, ABSENT_REVISION, &record).await.unwrap());
     assert!(!store.put(&node, ABSENT_REVISION, &record).await.unwrap());
 
@@ -50,7 +56,8 @@ async fn a_restore_removes_the_other_machines_once() {
     };
     let chainfire = access_test::Chainfire::start().await;
     let store = Store::new(&chainfire.client("service/kindling"));
-    // A restore leaves this file. `own` is the restored machine.
+    // Restoring a cluster from a backup leaves this marker file. The backup lists two machines: `own`, on
+    // which the cluster was restored, and `lost`, which is gone.
     let marker = scenario.dir().join("restored");
     std::fs::write(&marker, "").unwrap();
     scenario.assume_durable();
@@ -84,6 +91,7 @@ async fn a_restore_removes_the_other_machines_once() {
 async fn a_release_is_stored_only_if_its_checksum_matches() {
     let directory = tempfile::tempdir().unwrap();
     let release = Release::from_sha256(Sha256::digest("program").into());
+    // A truncated upload leaves no file behind. The complete upload is stored.
     for (upload, is_stored, file_count) in [("progra", false, 0), ("program", true, 1)] {
         let result = store_release(directory.path(), &release, upload.into()).await;
         assert_eq!(result.is_ok(), is_stored);

@@ -48,7 +48,8 @@ fn api() -> Api<App> {
         .merge(crate::metal::http::routes())
         .merge(crate::release::http::routes());
     Api::new("Kindling", DESCRIPTION, routes)
-        // Every operation may use Chainfire's reserved space, and so works when it is nearly full.
+        // `/` matches every operation. They may all use Chainfire's reserved space, and so keep working when
+        // Chainfire is nearly full.
         .essential(&["/"])
         .body_limit_of(
             &["put_release", "put_node_release"],
@@ -59,9 +60,11 @@ fn api() -> Api<App> {
             &["hello", "register_installer", "report"],
             "an installer's periodic status report",
         )
+        // These paths need no bearer token, because a machine calls them before it has joined.
         .public("/v1/authority")
         .public("/v1/join")
         .public("/v1/installer/")
+        // Responses repeat each of these Unix times as an RFC 3339 field.
         .timestamp("expires_s", TimeUnit::Seconds, "expires_at")
         .timestamp("seen_s", TimeUnit::Seconds, "seen_at")
         .timestamp("at_s", TimeUnit::Seconds, "created_at")

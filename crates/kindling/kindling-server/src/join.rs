@@ -49,12 +49,10 @@ pub(crate) fn already_joined(node: &Name) -> ApiError {
     ))
 }
 
+/// Generates a machine name: the truncated node name and a random suffix.
 fn machine_name(node: &Name) -> String {
-    format!(
-        "{:.MAX_MACHINE_PREFIX_CHARS$}-{:08x}",
-        node.as_str(),
-        rand::random::<u32>()
-    )
+    let prefix: String = node.as_str().chars().take(MAX_MACHINE_PREFIX_CHARS).collect();
+    format!("{prefix}-{:08x}", rand::random::<u32>())
 }
 
 /// Returns a machine name without its random suffix.
@@ -63,20 +61,28 @@ fn node_of_machine(machine: &str) -> Option<&str> {
     Some(node)
 }
 
+/// Returns the first of `node01`, `node02` and so on that is not taken.
+fn first_free_node_name(is_taken: impl Fn(&Name) -> bool) -> Result<Name, ApiError> {
+    (1..=MAX_NODE_NUMBER)
+        .filter_map(|number| format!("node{number:02}").parse::<Name>().ok())
+        .find(|name| !is_taken(name))
+        .ok_or_else(|| invalid("all numbered node names are taken; choose one with --name"))
+}
+
 /// Returns the settings that a joining node inherits from this one.
 fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
     let layout =
         Layout::load(node_dir).map_err(|error| ApiError::internal("reading the node spec", error))?;
+    // This node's Chainfire process, if it runs one, provides the Raft timing. Its configuration file is
+    // preferred, because it may have been edited. The node spec is used if the file is unreadable.
     let chainfire = layout.processes_of("chainfire").into_iter().next();
-    // Prefer the Chainfire member's configuration file, which may have been edited. Fall back to the node
-    // spec if this process cannot read the file.
-    let config = chainfire.map(|member| {
+    let chainfire_config = chainfire.map(|process| {
         layout
-            .config(&member)
-            .unwrap_or_else(|_| layout.config_from_spec(&member))
+            .config(&process)
+            .unwrap_or_else(|_| layout.config_from_spec(&process))
     });
     let timing = |key: &str| {
-        let value = config.as_ref()?.get("chainfire")?.get(key)?;
+        let value = chainfire_config.as_ref()?.get("chainfire")?.get(key)?;
         u32::try_from(value.as_integer()?).ok()
     };
     Ok(ClusterSettings {
@@ -93,7 +99,7 @@ fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
 }
 
 impl App {
-    /// Creates a token for one machine. It replaces an unused one for the same node.
+    /// Creates a token for one machine. It replaces an unused token for the same node.
     pub(crate) async fn create_token(
         &self,
         ctx: &OpContext,
@@ -117,15 +123,19 @@ impl App {
         .await
     }
 
-    /// Like [`Self::create_token`], for a caller that is already authorized. `actor_name` is only logged.
+    /// Like [`Self::create_token`], for a caller that is already authorized.
+    ///
+    /// Without `requested_name`, a node name is generated. `actor_name` is only logged. If `creator` is
+    /// given, the token works only while that creator may add nodes.
     pub(crate) async fn invite(
         &self,
-        name: Option<&Name>,
+        requested_name: Option<&Name>,
         roles: &Roles,
         ttl_s: u64,
         actor_name: &str,
         creator: Option<Creator>,
     ) -> Result<CreatedJoinToken, ApiError> {
+        // The loop repeats if another request changes the node's record between the read and the write.
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
@@ -138,12 +148,9 @@ impl App {
                     .iter()
                     .any(|machine| node_of_machine(machine) == Some(name.as_str()))
             };
-            let node = match name {
+            let node = match requested_name {
                 Some(node) => node.clone(),
-                None => (1..=MAX_NODE_NUMBER)
-                    .filter_map(|number| format!("node{number:02}").parse().ok())
-                    .find(|name| !machines.contains_key(name) && !was_used(name))
-                    .ok_or_else(|| invalid("all numbered node names are taken; choose one with --name"))?,
+                None => first_free_node_name(|name| machines.contains_key(name) || was_used(name))?,
             };
             let existing = machines.get(&node);
             let has_joined =
@@ -179,12 +186,12 @@ impl App {
     /// add nodes.
     fn check_token(&self, record: &MachineRecord, secret: &str) -> Result<(), ApiError> {
         record.authenticate(secret, now_s()).map_err(token_error)?;
-        match &record.creator {
-            Some(creator) if !self.authorizer.creator_may(creator, "vmc.node.update")? => {
-                Err(token_error(TokenRejection::Revoked))
-            }
-            _ => Ok(()),
+        if let Some(creator) = &record.creator
+            && !self.authorizer.creator_may(creator, "vmc.node.update")?
+        {
+            return Err(token_error(TokenRejection::Revoked));
         }
+        Ok(())
     }
 
     /// Returns the roles and certificates that a token grants, without consuming the token.
@@ -200,24 +207,23 @@ impl App {
                 process: role.join_name(),
                 identity: role.identity_on(request.node.as_str()),
             });
+        let settings = match &self.config.node_dir {
+            Some(node_dir) => Some(cluster_settings(node_dir)?),
+            None => None,
+        };
         Ok(JoinPlan {
             roles: record.roles.names(),
             processes: processes.collect(),
-            settings: self
-                .config
-                .node_dir
-                .as_deref()
-                .map(cluster_settings)
-                .transpose()?,
+            settings,
         })
     }
 
     /// Admits a machine with a valid token and returns its certificates. `source` is the address that the
     /// request came from.
     ///
-    /// Each pass of the loop advances the stored record by one stage. The record is bound to the machine's
-    /// keys before any certificate is signed, so a token never yields certificates for two sets of keys.
-    /// After a crash, the same request continues from the stored stage.
+    /// Each pass of the loop advances the stored record by one stage: invited, admitted, joined. Admission
+    /// binds the record to the machine's keys before any certificate is signed, so a token never yields
+    /// certificates for two sets of keys. After a crash, the same request continues from the stored stage.
     pub(crate) async fn join(&self, request: &JoinRequest, source: IpAddr) -> Result<JoinResponse, ApiError> {
         let node = &request.node;
         if request.address != source {
@@ -245,7 +251,7 @@ impl App {
                 keys: &requested.keys,
                 address: source,
             };
-            let next = match record.next_step(attempt, now_s()).map_err(token_error)? {
+            let next_record = match record.next_step(attempt, now_s()).map_err(token_error)? {
                 JoinStep::Respond(certificates) => {
                     return self.join_response(node, record.machine, certificates).await;
                 }
@@ -266,9 +272,9 @@ impl App {
             };
             // The write is conditional on the revision that was read. If a concurrent request wins, the next
             // pass sees its record.
-            let is_stored = self.store.put(node, stored.revision, &next).await?;
+            let is_stored = self.store.put(node, stored.revision, &next_record).await?;
             if is_stored {
-                tracing::info!(%node, %source, state = ?next.state(), "machine is joining");
+                tracing::info!(%node, %source, state = ?next_record.state(), "machine is joining");
             }
         }
     }
@@ -290,6 +296,7 @@ impl App {
         )))
     }
 
+    /// Has Aegis, the cluster's identity service, sign each of the requests.
     pub(crate) async fn issue_certificates(
         &self,
         machine: &str,
@@ -313,13 +320,10 @@ impl App {
                 address,
                 csr: request.csr.clone(),
             };
+            let issued = aegis.issue_certificate(&issue).await.map_err(aegis_error)?;
             certificates.push(Certificate {
                 process: request.process.clone(),
-                certificate: aegis
-                    .issue_certificate(&issue)
-                    .await
-                    .map_err(aegis_error)?
-                    .certificate,
+                certificate: issued.certificate,
             });
         }
         Ok(certificates)
@@ -349,6 +353,7 @@ mod tests {
 
     #[test]
     fn every_node_name_gives_a_valid_machine_name() {
+        // The shortest name, the longest name, and a name that is cut right after a hyphen.
         for node in [
             "a".to_owned(),
             "x".repeat(63),

@@ -10,8 +10,9 @@
 //! 4. `hearth node remove` removes the machine's Chainfire member, deletes the record, and revokes the
 //!    certificates in `/kindling/v1/refused/MACHINE`.
 //!
-//! If network boot is enabled (`metal`), bare-metal machines boot from Kindling and register. After an
-//! administrator approves one, `kindling-installer` installs it, and it joins as above.
+//! The `metal` module provisions bare-metal machines, if network boot is enabled. They boot from Kindling and
+//! register. After an administrator approves a machine, `kindling-installer` installs it, and it joins as
+//! above.
 //!
 //! Kindling does not know how processes are configured (it reads only their identities from the role table),
 //! where VMs are placed, or how certificates are signed.

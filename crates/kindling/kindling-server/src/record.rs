@@ -94,8 +94,10 @@ pub(crate) fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
 
-/// Returns the stored form of a token's secret. Release 0.1.0 ignores `roles` and would grant all of them, so
-/// a token with fewer roles gets a digest that this older release cannot match.
+/// Returns the stored form of a token's secret.
+///
+/// A server of release 0.1.0 ignores a record's `roles`, and would grant all of them. For a token with fewer
+/// roles, the role names are therefore put before the digest, so that such a server rejects the token.
 pub(crate) fn token_digest(secret: &str, roles: &Roles) -> String {
     if roles.is_all() {
         return digest(secret);
@@ -125,8 +127,8 @@ impl MachineRecord {
                 keys: attempt.keys.to_owned(),
                 address: attempt.address,
             }))),
-            // A machine with the same keys may repeat its request even after the token's expiry, because it
-            // gains nothing new. Other keys are refused.
+            // The token is now bound to one set of keys and one address. A request with both may be repeated
+            // even after the token's expiry, because it gains nothing new.
             Stage::Admitted { keys, .. } | Stage::Joined { keys, .. } if keys != attempt.keys => {
                 Err(TokenRejection::Used)
             }
@@ -191,6 +193,8 @@ mod tests {
             secret: Some(digest("right")),
             stage: Stage::Invited { expires_s: 100 },
         };
+
+        // An unused token needs the right secret, and works until its expiry.
         assert_eq!(
             invited.next_step(attempt("wrong", "k"), 1),
             Err(TokenRejection::Unknown)
@@ -202,6 +206,8 @@ mod tests {
         let Ok(JoinStep::Admit(admitted)) = invited.next_step(attempt("right", "k"), 99) else {
             panic!("the machine was not admitted");
         };
+
+        // Once admitted, the same request succeeds even after the expiry.
         assert_eq!(
             admitted.next_step(attempt("right", "k"), 1000),
             Ok(JoinStep::Sign)
@@ -219,6 +225,8 @@ mod tests {
             joined.next_step(attempt("right", "k"), 1000),
             Ok(JoinStep::Respond(certificates))
         );
+
+        // A used token is refused with other keys, with another secret, or from another address.
         for record in [&admitted, &joined] {
             assert_eq!(
                 record.next_step(attempt("right", "other"), 1),
@@ -269,6 +277,8 @@ mod tests {
         };
         assert_eq!(record.authenticate("right", 1), Ok(()));
         assert_eq!(record.authenticate("wrong", 1), Err(TokenRejection::Unknown));
+
+        // A server that ignores the stored roles sees the default, which is all roles.
         record.roles = Roles::default();
         for secret in ["right", "compute:right"] {
             assert_eq!(record.authenticate(secret, 1), Err(TokenRejection::Unknown));

@@ -46,13 +46,14 @@ fn reissue_denied(reason: &str) -> ApiError {
 pub(crate) async fn reissue_certificate(
     State(app): State<App>,
     ConnectInfo(source): ConnectInfo<SocketAddr>,
-    client: Option<Extension<PeerNames>>,
+    tls_client: Option<Extension<PeerNames>>,
     Json(request): Json<ReissueRequest>,
 ) -> Result<Json<ReissuedCertificate>, ApiError> {
+    let source = source.ip().to_canonical();
+    // Without a client certificate, the names are empty.
+    let tls_client = tls_client.unwrap_or_default();
     let mut reissued = ReissuedCertificate::default();
-    reissued.certificate = app
-        .reissue(request, source.ip().to_canonical(), &client.unwrap_or_default())
-        .await?;
+    reissued.certificate = app.reissue(request, source, &tls_client).await?;
     Ok(Json(reissued))
 }
 
@@ -60,16 +61,20 @@ impl App {
     /// Returns whether `certificate` was issued by the cluster's CA and is valid at `time`.
     fn is_valid_at(&self, certificate: &CertificateDer<'_>, time: UnixTime) -> bool {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let verifier = roots(&self.identity.files().ca).ok().and_then(|roots| {
-            WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
-                .build()
-                .ok()
-        });
-        verifier.is_some_and(|verifier| verifier.verify_client_cert(certificate, &[], time).is_ok())
+        let Ok(trusted_roots) = roots(&self.identity.files().ca) else {
+            return false;
+        };
+        let Ok(verifier) =
+            WebPkiClientVerifier::builder_with_provider(trusted_roots.into(), provider).build()
+        else {
+            return false;
+        };
+        verifier.verify_client_cert(certificate, &[], time).is_ok()
     }
 
     /// Returns the request's certificate, if the cluster's CA issued it for the key in the signing request.
     fn verify_old_certificate(&self, request: &ReissueRequest) -> Result<CertificateDer<'static>, ApiError> {
+        // The certificate may have expired, so it is verified at a time that the requester names.
         let valid_at = UnixTime::since_unix_epoch(Duration::from_secs(request.valid_at));
         let old = match CertificateDer::from_pem_slice(request.certificate.as_bytes()) {
             Ok(old) if self.is_valid_at(&old, valid_at) => old,
@@ -86,11 +91,13 @@ impl App {
         Ok(old)
     }
 
+    /// Checks the request and returns the new certificate. `tls_client` holds the names in the client
+    /// certificate of the TLS handshake.
     async fn reissue(
         &self,
         request: ReissueRequest,
         source: IpAddr,
-        client: &PeerNames,
+        tls_client: &PeerNames,
     ) -> Result<String, ApiError> {
         let old = self.verify_old_certificate(&request)?;
 
@@ -103,15 +110,16 @@ impl App {
             .find(|(_, stored)| names.machine() == Some(stored.value.machine.as_str()));
         let (node, stored) =
             member.ok_or_else(|| reissue_denied("its machine was removed from the cluster"))?;
-        let mut record = stored.value.clone();
-        let path =
-            path.filter(|path| *path == format!("node/{node}"))
-                .ok_or_else(|| {
-                    reissue_denied("it is not this machine's node certificate")
-                .hint("a control-plane node signs its own; copy pki/ca.key from another one if it is missing")
-                })?;
+        let node_path = format!("node/{node}");
+        if path.as_ref() != Some(&node_path) {
+            return Err(reissue_denied("it is not this machine's node certificate").hint(
+                "a control-plane node signs its own; copy pki/ca.key from another one if it is missing",
+            ));
+        }
 
-        // Only a compute-only machine with a currently valid certificate may change its address.
+        // A request from another address asks for a change of address. Only a compute-only machine with a
+        // currently valid certificate may do that.
+        let mut record = stored.value.clone();
         if record.address() != Some(source) {
             let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
             match &mut record.stage {
@@ -122,7 +130,7 @@ impl App {
                     ));
                 }
             }
-            if client.machine() != Some(record.machine.as_str()) {
+            if tls_client.machine() != Some(record.machine.as_str()) {
                 return Err(reissue_denied("a change of address requires the node's client certificate")
                     .hint("install the cluster's version of Hearth on the node; see docs/runbooks/address-change.md"));
             }
@@ -135,19 +143,21 @@ impl App {
             }
         }
 
-        // Issue exactly one certificate. The process name and the key digest matter only for a join.
+        // Sign as for a join, but with a single request. Only a join needs the process name and the key
+        // digest.
         let signing = SigningRequest {
             process: String::new(),
             csr: request.csr,
         };
         let requested = GrantedRequests {
-            certificates: vec![(&signing, path)],
+            certificates: vec![(&signing, node_path)],
             keys: String::new(),
         };
         let issued = self
             .issue_certificates(&record.machine, source, &requested)
             .await?;
         tracing::info!(%node, %source, "reissued a certificate");
-        Ok(issued.into_iter().map(|issued| issued.certificate).collect())
+        let only_certificate = issued.into_iter().next().map(|issued| issued.certificate);
+        Ok(only_certificate.unwrap_or_default())
     }
 }

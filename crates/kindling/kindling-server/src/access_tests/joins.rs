@@ -1,5 +1,5 @@
-//! Joins and address changes that fail exactly one check. No Aegis runs in these tests, so a request that
-//! passes all checks fails with `Unavailable`.
+//! Joins and address changes that fail exactly one check. Aegis, which signs the certificates, does not run
+//! in these tests. A request that passes all checks therefore fails with `Unavailable`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime};
@@ -24,13 +24,14 @@ use crate::reissue::reissue_certificate;
 use crate::roles::Roles;
 use crate::store::ABSENT_REVISION;
 
+/// An empty list of roles grants all of them, including the control plane.
 const ALL_ROLES: &[String] = &[];
 
 fn address(last_octet: u8) -> IpAddr {
     [127, 0, 0, last_octet].into()
 }
 
-/// Stores a node that has joined as the machine `NODE-1`. Empty `roles` mean all roles.
+/// Stores a node that has joined. Its machine name, which certificates carry, is `{node}-1`.
 async fn add_member(app: &App, node: &str, roles: &[String], address: IpAddr) {
     let record = MachineRecord {
         v: VERSION,
@@ -70,7 +71,7 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
             .unwrap(),
     );
 
-    // A member's name cannot get a token.
+    // No token is created for the name of a node that has already joined.
     let create_token = async |node: &str| {
         let request = serde_json::from_value(json!({"node": node, "roles": ["compute"]})).unwrap();
         app.create_token(&ada_context, &request).await
@@ -81,22 +82,19 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     );
     let token: Token = create_token("new").await.unwrap().token.parse().unwrap();
 
-    let processes = Roles::parse(&["compute".to_owned()])
-        .unwrap()
-        .processes(&token.node);
-    let requests = processes.iter().map(|role| {
+    // A join needs one certificate signing request for each process that the node will run.
+    let compute_role = Roles::parse(&["compute".to_owned()]).unwrap();
+    let mut signing_requests = vec![];
+    for process in compute_role.processes(&token.node) {
         let (_key, csr) = signing_request("node/new").unwrap();
-        json!({"process": role.join_name(), "csr": csr})
-    });
-    let requests: Vec<_> = requests.collect();
+        signing_requests.push(json!({"process": process.join_name(), "csr": csr}));
+    }
     let join_error = async |claimed: IpAddr, source: IpAddr| {
-        let request =
-            json!({"node": token.node, "secret": token.secret, "address": claimed, "requests": requests});
-        app.join(&serde_json::from_value(request).unwrap(), source)
-            .await
-            .err()
-            .unwrap()
-            .kind
+        let request = json!({
+            "node": token.node, "secret": token.secret, "address": claimed, "requests": signing_requests,
+        });
+        let result = app.join(&serde_json::from_value(request).unwrap(), source).await;
+        result.err().unwrap().kind
     };
 
     // The claimed address must be the request's source, and must be free.
@@ -128,7 +126,8 @@ async fn only_a_compute_node_can_change_its_address_and_only_to_a_free_one() {
     add_member(&app, "control", ALL_ROLES, control_address).await;
     add_member(&app, "compute", &["compute".to_owned()], address(3)).await;
 
-    // Asks for the certificate of `node` from `new_address`. `client` is the machine in the TLS handshake.
+    // Asks from `new_address` to reissue the valid certificate of `node`. `client` is the machine name in the
+    // client certificate of the TLS handshake.
     let move_error = async |node: &str, client: &str, new_address: IpAddr| {
         let leaf = LeafRequest {
             trust_domain: DOMAIN.to_owned(),

@@ -8,7 +8,8 @@ use super::*;
 async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
     let chainfire = access_test::Chainfire::start().await;
     let sealer = hearth_seal::Sealer::new([7; 32]);
-    // In a restore drill, a request that passes every other check is refused before it connects.
+    // A restore drill is a trial copy of a cluster, and never contacts a BMC. The test uses that mode, so the
+    // error "restore drill" means that a request has passed every other check.
     let is_drill = true;
     let bmcs = Bmcs::new(
         &chainfire.client("service/kindling"),
@@ -16,6 +17,8 @@ async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
         &chainfire.tasks,
         is_drill,
     );
+
+    // Store the machine's BMC directly, because registering it would need a login.
     let unused_address = || format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap());
     let address = unused_address();
     let other_address = unused_address();

@@ -1,4 +1,4 @@
-//! The REST API of BMCs.
+//! The REST API of baseboard management controllers (BMCs), which switch machines on and off.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -134,7 +134,7 @@ async fn get_machine_power(
     Path(BmcPath { machine }): Path<BmcPath>,
 ) -> Result<Json<MachinePower>, ApiError> {
     ctx.check(PERMISSION, &ResourceRef::Root)?;
-    let read = |bmc: Connection, system: String| async move { bmc.status(&system).await };
+    let read = |bmc: Connection, system_path: String| async move { bmc.status(&system_path).await };
     app.bmcs.control(&machine, read).await.map(Json)
 }
 
@@ -154,11 +154,10 @@ async fn set_machine_power(
     ctx.check(PERMISSION, &ResourceRef::Root)?;
     // Log before acting, because the action may cut the power of the node that serves this request.
     tracing::info!(%machine, ?action, by = ctx.actor().name(), "power action requested");
-    let reset = move |bmc: Connection, system: String| async move { bmc.set_power(&system, action).await };
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(app.bmcs.control(&machine, reset).await?),
-    ))
+    let reset =
+        move |bmc: Connection, system_path: String| async move { bmc.set_power(&system_path, action).await };
+    let result = app.bmcs.control(&machine, reset).await?;
+    Ok((StatusCode::ACCEPTED, Json(result)))
 }
 
 /// Set next boot device
@@ -175,6 +174,7 @@ async fn set_machine_boot(
 ) -> Result<Json<MachinePower>, ApiError> {
     ctx.check(PERMISSION, &ResourceRef::Root)?;
     tracing::info!(%machine, ?device, by = ctx.actor().name(), "boot override requested");
-    let set = move |bmc: Connection, system: String| async move { bmc.set_boot(&system, device).await };
+    let set =
+        move |bmc: Connection, system_path: String| async move { bmc.set_boot(&system_path, device).await };
     app.bmcs.control(&machine, set).await.map(Json)
 }

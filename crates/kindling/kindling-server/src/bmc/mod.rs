@@ -1,7 +1,9 @@
-//! Registered BMCs, and power and boot control through them.
+//! Registered baseboard management controllers (BMCs), and power and boot control through them.
 //!
-//! A BMC is keyed by its machine's MAC address, but is independent of the machine's provisioning record: it powers the
-//! machine on before the first network boot, and again after `hearth metal forget`.
+//! A BMC is keyed by its machine's MAC address. It is independent of the machine's provisioning record,
+//! because it must power the machine on before the first network boot, and again after `hearth metal forget`.
+//!
+//! A *system* is the Redfish resource for one computer. A BMC can manage several, so each record names one.
 
 #[cfg(test)]
 mod guard_tests;
@@ -23,7 +25,8 @@ use redfish::{Connection, RedfishError, Target, Trust};
 use seal::PasswordSealer;
 
 const PREFIX: &str = "/kindling/v1/bmcs/";
-/// Small enough for the list to fit into one response. Concurrent registrations can exceed it by a few.
+/// Small enough for the list to fit into one response. Concurrent registrations can exceed the limit by a
+/// few.
 const MAX_BMCS: usize = 2000;
 
 /// The registry of BMCs.
@@ -79,6 +82,7 @@ impl Bmcs {
         Ok(bmcs)
     }
 
+    /// Registers a BMC, if a login with the given settings succeeds.
     async fn create(&self, request: BmcCreate) -> Result<Bmc, ApiError> {
         let machine = request.machine;
         let target = Target {
@@ -98,7 +102,10 @@ impl Bmcs {
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                 .hint("delete some with `hearth metal bmc delete`"));
         }
+
         let record = self.verify(&machine, target, request.system).await?;
+
+        // Another request may have registered a BMC for this machine during the login.
         let create = |existing: Option<BmcRecord>| match existing {
             None => Ok((Update::Put(record.clone()), ())),
             Some(existing) if existing == record => Ok((Update::Keep, ())),
@@ -108,16 +115,18 @@ impl Bmcs {
         Ok(record.into_view(machine))
     }
 
+    /// Changes the settings that `update` gives, if a login with the resulting settings succeeds.
     async fn update(&self, machine: Mac, update: BmcUpdate) -> Result<Bmc, ApiError> {
         let old = self.record(&machine).await?;
         let address = record::parse_address(update.address.as_deref().unwrap_or(&old.address))?;
         let trust = record::parse_trust(update.ca_pem, update.fingerprint)?;
         let trust = trust.unwrap_or_else(|| old.trust.clone());
+        let is_same_server = address == old.address && trust == old.trust;
         let password = match update.password {
             Some(password) => record::check_password(password)?,
-            None if address == old.address && trust == old.trust => self.password(&machine, &old)?,
-            // Otherwise a caller could obtain the stored password by pointing the record at a server that
-            // they control.
+            None if is_same_server => self.password(&machine, &old)?,
+            // The stored password is never sent to a different server. A caller could otherwise steal it by
+            // pointing the record at a server that they control.
             None => {
                 return Err(invalid("a new address, CA or fingerprint requires the password")
                     .hint("give it again, with `--password-stdin`"));
@@ -133,7 +142,7 @@ impl Bmcs {
         let system = update.system.unwrap_or_else(|| old.system.clone());
         let record = self.verify(&machine, target, Some(system)).await?;
 
-        // The login took time, so write only if no other request has changed the record since.
+        // The login took time. Refuse the write if another request has stored different settings since.
         let replace = |existing: Option<BmcRecord>| match existing {
             None => Err(not_found(&machine)),
             Some(existing) if existing == old || existing == record => Ok((Update::Put(record.clone()), ())),
@@ -154,15 +163,18 @@ impl Bmcs {
         self.table.update(&machine.to_string(), delete).await.map(drop)
     }
 
-    /// Logs in, finds the system, and returns the record to store.
+    /// Logs in, finds the requested system, and returns the record to store. If no system is requested, the
+    /// BMC must manage exactly one.
     async fn verify(
         &self,
         machine: &Mac,
         target: Target,
-        system: Option<String>,
+        requested_system: Option<String>,
     ) -> Result<BmcRecord, ApiError> {
-        let system = system.map(|id| record::check_text("system", id)).transpose()?;
-        let find = move |bmc: Connection| async move { bmc.find_system(system.as_deref()).await };
+        let requested_system = requested_system
+            .map(|id| record::check_text("system", id))
+            .transpose()?;
+        let find = move |bmc: Connection| async move { bmc.find_system(requested_system.as_deref()).await };
         let system_info = self.connect(target.clone(), find).await?;
         let Target {
             address,
@@ -171,11 +183,12 @@ impl Bmcs {
             password,
             auth,
         } = target;
+
         // Reject a system that is registered for another machine. This catches a copied command line, which
         // would later power off the wrong machine.
-        let is_same =
+        let is_duplicate =
             |bmc: &Bmc| bmc.machine != *machine && bmc.address == address && bmc.system == system_info.path;
-        if let Some(other) = self.list().await?.into_iter().find(is_same) {
+        if let Some(other) = self.list().await?.into_iter().find(is_duplicate) {
             let message = format!(
                 "system `{}` of this BMC is already registered for machine `{}`",
                 system_info.path, other.machine
@@ -183,15 +196,18 @@ impl Bmcs {
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("check the address and the system, or delete that machine's BMC first"));
         }
+
         let trust: Trust = trust.ok_or_else(|| invalid("a CA certificate or a fingerprint is required"))?;
-        let sealed = self.sealer.seal(&seal_context(machine, &address), &password.0);
+        let sealed_password = self
+            .sealer
+            .seal(&seal_context(machine, &address), &password.0)
+            .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the password"))?;
         Ok(BmcRecord {
             v: VERSION,
             address,
             trust,
             username,
-            sealed_password: sealed
-                .ok_or_else(|| ApiError::new(ErrorKind::Internal, "cannot encrypt the password"))?,
+            sealed_password,
             auth,
             system: system_info.path,
             model: system_info.model,
@@ -199,6 +215,7 @@ impl Bmcs {
         })
     }
 
+    /// Decrypts the record's password.
     fn password(&self, machine: &Mac, record: &BmcRecord) -> Result<Password, ApiError> {
         let context = seal_context(machine, &record.address);
         let password = self.sealer.open(&context, &record.sealed_password);

@@ -14,6 +14,7 @@ pub(super) const VERSION: u32 = 1;
 pub(super) const FORMAT: Format = Format::new("the BMC record", VERSION);
 const MAX_TEXT_CHARS: usize = 256;
 const MAX_CA_BYTES: usize = 16 << 10;
+const SHA256_BYTES: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BmcRecord {
@@ -99,6 +100,7 @@ pub(super) fn parse_address(text: &str) -> Result<String, ApiError> {
     Ok(url.origin().ascii_serialization())
 }
 
+/// Parses the two alternative ways to trust a BMC's certificate. Returns `None` if neither is given.
 pub(super) fn parse_trust(
     ca_pem: Option<String>,
     fingerprint: Option<String>,
@@ -106,23 +108,31 @@ pub(super) fn parse_trust(
     match (ca_pem, fingerprint) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(invalid("give either a CA certificate or a fingerprint, not both")),
-        (Some(pem), None) if pem.len() > MAX_CA_BYTES => {
-            Err(invalid("the CA certificates are larger than 16 KiB")
-                .hint("give only the CA that issued the BMC's certificate"))
-        }
-        // The PEM text is stored unencrypted and returned by the API, so it must not contain a private key.
-        (Some(pem), None) if pem.contains("PRIVATE KEY") => {
-            Err(invalid("the CA file contains a private key").hint("give only the certificate"))
-        }
-        (Some(pem), None) => match parse_roots(&pem) {
-            Some(_) => Ok(Some(Trust::Ca(pem))),
-            None => Err(invalid("the CA file is not a list of certificates in PEM format")),
-        },
-        (None, Some(text)) => match hex::decode(text.replace(':', "")) {
-            Ok(digest) if digest.len() == 32 => Ok(Some(Trust::Fingerprint(hex::encode(digest)))),
-            _ => Err(invalid("the fingerprint is not a SHA-256 digest")
-                .hint("give 64 hexadecimal digits, with or without colons")),
-        },
+        (Some(pem), None) => parse_ca(pem).map(Some),
+        (None, Some(text)) => parse_fingerprint(&text).map(Some),
+    }
+}
+
+fn parse_ca(pem: String) -> Result<Trust, ApiError> {
+    if pem.len() > MAX_CA_BYTES {
+        return Err(invalid("the CA certificates are larger than 16 KiB")
+            .hint("give only the CA that issued the BMC's certificate"));
+    }
+    // The PEM text is stored unencrypted and returned by the API, so it must not contain a private key.
+    if pem.contains("PRIVATE KEY") {
+        return Err(invalid("the CA file contains a private key").hint("give only the certificate"));
+    }
+    if parse_roots(&pem).is_none() {
+        return Err(invalid("the CA file is not a list of certificates in PEM format"));
+    }
+    Ok(Trust::Ca(pem))
+}
+
+fn parse_fingerprint(text: &str) -> Result<Trust, ApiError> {
+    match hex::decode(text.replace(':', "")) {
+        Ok(digest) if digest.len() == SHA256_BYTES => Ok(Trust::Fingerprint(hex::encode(digest))),
+        _ => Err(invalid("the fingerprint is not a SHA-256 digest")
+            .hint("give 64 hexadecimal digits, with or without colons")),
     }
 }
 
@@ -157,14 +167,15 @@ mod tests {
 
     #[test]
     fn trust_is_one_valid_ca_or_fingerprint() {
-        let parse =
-            |ca: Option<&str>, pin: Option<&str>| parse_trust(ca.map(Into::into), pin.map(Into::into));
+        let parse = |ca: Option<&str>, fingerprint: Option<&str>| {
+            parse_trust(ca.map(Into::into), fingerprint.map(Into::into))
+        };
         let colon_separated = ["AB"; 32].join(":");
         assert_eq!(
             parse(None, Some(&colon_separated)).unwrap(),
             Some(Trust::Fingerprint("ab".repeat(32)))
         );
-        for (ca, pin, expected) in [
+        for (ca, fingerprint, expected) in [
             (None, Some("ab".repeat(20)), "SHA-256"),
             (Some("text".to_owned()), None, "PEM"),
             (
@@ -175,7 +186,7 @@ mod tests {
             (Some("a".repeat(MAX_CA_BYTES + 1)), None, "16 KiB"),
             (Some(String::new()), Some(colon_separated), "not both"),
         ] {
-            let error = parse(ca.as_deref(), pin.as_deref()).unwrap_err().message;
+            let error = parse(ca.as_deref(), fingerprint.as_deref()).unwrap_err().message;
             assert!(error.contains(expected), "{error}");
         }
     }

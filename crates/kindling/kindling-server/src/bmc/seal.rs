@@ -4,7 +4,7 @@ use hearth_seal::{Sealer, hmac_sha256};
 
 pub(super) struct PasswordSealer(Sealer);
 
-/// Derives a key that is used only for BMC passwords from a seal key.
+/// Derives a key from one of the cluster's encryption keys. The derived key is used only for BMC passwords.
 fn derive(seal_key: &[u8]) -> Sealer {
     Sealer::new(hmac_sha256(seal_key, b"kindling bmc passwords"))
 }
@@ -40,6 +40,7 @@ mod tests {
     #[test]
     fn decrypts_passwords_in_the_released_format() {
         let sealer = PasswordSealer::new(Sealer::new([7; 32]));
+        // The password `secret` with the context `a`, in the format that released builds have stored.
         let released = "000102030405060708090a0b1531128886572d9552704f458d6e414656b0fa7b2e8b";
         for sealed in [released, &sealer.seal("a", "secret").unwrap()] {
             assert_eq!(sealer.open("a", sealed).unwrap(), "secret");

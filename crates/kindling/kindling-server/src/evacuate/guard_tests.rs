@@ -69,12 +69,14 @@ async fn every_image_of_a_running_node_must_exist_on_another_node() {
     let directory = tempfile::tempdir().unwrap();
     let identity = identity(directory.path());
     let tasks = Tasks::new();
+    // Each case lists the images that are missing on the two remaining nodes and on the departing node, in
+    // that order. `null` stands for an unreadable report.
     for (missing, expected_error) in [
         // Each image is on at least one of the two remaining nodes.
         (json!([[], ["a"], []]), None),
         (json!([["a"], ["b"], []]), None),
         (json!([[], null, null]), None),
-        // The image is already lost.
+        // No node has the image, so keeping the departing node would not save it.
         (json!([["a"], ["a"], ["a"]]), None),
         // The departing node has the only known copy of an image.
         (json!([["a"], ["a"], []]), Some(ErrorKind::Conflict)),

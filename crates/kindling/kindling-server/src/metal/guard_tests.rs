@@ -9,7 +9,10 @@ use serde_json::json;
 
 use super::record::{MetalRecord, Stage, TransitionError};
 use crate::roles::Roles;
-use crate::store::Store;
+use crate::store::{ABSENT_REVISION, Store};
+
+/// The records in these tests store no secret, so they accept any digest.
+const ANY_SECRET_DIGEST: &str = "key";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
@@ -21,9 +24,10 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
         .with_stage(serde_json::from_value(erasing).unwrap());
     let own_cluster = store.cluster_id().await.unwrap();
 
-    // A restore changes Chainfire's cluster ID, so a wipe with another ID predates a restore.
+    // A wipe stores the ID of the Chainfire cluster in which it was ordered. Restoring a backup changes that
+    // ID. A wipe with another ID therefore comes from a backup, and is dropped when the record is read.
     let other_cluster = own_cluster ^ 1;
-    let mut revision = 0;
+    let mut revision = ABSENT_REVISION;
     for (decision_cluster_id, expected) in [
         (own_cluster, record.stage.clone()),
         (other_cluster, Stage::Discovered),
@@ -34,6 +38,7 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
         // That write made `revision` stale.
         assert!(!store.put_metal(&machine, revision, &record).await.unwrap());
         assert!(!store.forget_metal(&machine, revision).await.unwrap());
+
         let stored = store.metal(&machine).await.unwrap().unwrap();
         assert_eq!(stored.value.stage, expected);
         assert_eq!(store.all_metal().await.unwrap()[&machine].value.stage, expected);
@@ -43,7 +48,7 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
 }
 
 /// Returns a record in `stage` for a machine with data on disks `A` and `B`, whose installer has started to
-/// write to `A`. The record stores no secret, so it accepts any.
+/// write to `A`.
 fn partly_written_record(stage: &str) -> MetalRecord {
     let disk = |serial: &str| Disk {
         name: "sda".into(),
@@ -85,13 +90,18 @@ fn stage_determines_token_access_and_whether_a_join_is_possible() {
         ("erasing", false, false),
     ] {
         let record = partly_written_record(stage);
-        assert_eq!(record.claimable_plan("key").is_some(), gets_token, "{stage}");
+        assert_eq!(
+            record.claimable_plan(ANY_SECRET_DIGEST).is_some(),
+            gets_token,
+            "{stage}"
+        );
         assert_eq!(record.joinable_plan().is_some(), may_have_joined, "{stage}");
     }
 }
 
 #[test]
 fn a_stage_ends_only_when_its_final_step_succeeds() {
+    // Returns the stage after a progress report, or `None` if the report is refused.
     let stage_after = |stage: &str, step: Step, outcome: Outcome| {
         let entry = LogEntry {
             number: 0,
@@ -101,7 +111,7 @@ fn a_stage_ends_only_when_its_final_step_succeeds() {
             log: String::new(),
         };
         partly_written_record(stage)
-            .report("key", entry)
+            .report(ANY_SECRET_DIGEST, entry)
             .map(|record| record.stage)
     };
     for outcome in [Outcome::Begun, Outcome::Failed] {
@@ -114,8 +124,11 @@ fn a_stage_ends_only_when_its_final_step_succeeds() {
             Some(partly_written_record("installing").stage)
         );
     }
+
+    // Only a machine that is being installed may report that the installation has finished.
     assert_eq!(stage_after("erasing", Step::Finish, Outcome::Done), None);
     assert_eq!(stage_after("doubted", Step::Finish, Outcome::Done), None);
+
     assert_eq!(
         stage_after("erasing", Step::Erase, Outcome::Done),
         Some(Stage::Discovered)

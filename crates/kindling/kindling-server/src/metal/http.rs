@@ -1,4 +1,5 @@
-//! The REST API of bare-metal provisioning.
+//! The REST API of bare-metal provisioning. The installer on a network-booted machine calls `/v1/installer`,
+//! and administrators call `/v1/metal`.
 
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
@@ -73,9 +74,9 @@ async fn report(State(app): State<App>, Json(report): Json<Report>) -> Result<St
     responses((status = 200, body = CreatedJoinToken), (status = 403, description = "The machine is not being installed")))]
 async fn claim_token(
     State(app): State<App>,
-    Json(claim): Json<InstallerCredentials>,
+    Json(credentials): Json<InstallerCredentials>,
 ) -> Result<Json<CreatedJoinToken>, ApiError> {
-    app.claim_token(&claim).await.map(Json)
+    app.claim_token(&credentials).await.map(Json)
 }
 
 /// List bare-metal machines
@@ -165,7 +166,8 @@ async fn metal_log(
     Path(path): Path<MachinePath>,
     query: ListQuery<LogFilter>,
 ) -> Result<Json<MetalLogPage>, ApiError> {
-    app.metal_log(&ctx, &path.machine, query.filter.after.unwrap_or(0), &query.page)
+    let after = query.filter.after.unwrap_or(0);
+    app.metal_log(&ctx, &path.machine, after, &query.page)
         .await
         .map(Json)
 }

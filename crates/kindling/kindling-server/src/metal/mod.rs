@@ -5,6 +5,9 @@
 //! A machine is identified by its MAC address, which any host on the same link can spoof. The installer
 //! therefore generates a secret at boot, and an approval applies only to the caller that presents the same
 //! secret again.
+//!
+//! A machine has up to two records in Chainfire. Its [`MetalRecord`], keyed by MAC address, tracks the
+//! installation. Its *node record*, keyed by node name, is created with its join token and tracks the join.
 
 #[cfg(test)]
 mod guard_tests;
@@ -50,8 +53,8 @@ const MAX_INVENTORY_BYTES: usize = 16 << 10;
 /// Maximum number of records that registrations may write per second.
 ///
 /// Registration is unauthenticated, and Chainfire keeps each revision for an hour. At this rate, records of
-/// the maximum size use less than a third of its quota. `MAX_MACHINES` waiting machines need 34 writes per
-/// second.
+/// the maximum size use less than a third of Chainfire's quota. A waiting machine rewrites its record once a
+/// minute, so `MAX_MACHINES` of them need 34 writes per second.
 const MAX_REGISTRATION_WRITES_PER_S: u32 = 40;
 /// Maximum length of the log in one report. A longer log is truncated at the start.
 const MAX_LOG_CHARS: usize = 8000;
@@ -106,7 +109,7 @@ fn sanitize_field(text: &str) -> String {
 }
 
 /// Returns the inventory with its text sanitized, or an error if it exceeds the size limits.
-fn sanitize_facts(facts: &HardwareInventory) -> Result<HardwareInventory, ApiError> {
+fn sanitize_inventory(facts: &HardwareInventory) -> Result<HardwareInventory, ApiError> {
     if facts.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
     }
@@ -173,9 +176,9 @@ impl App {
         Ok(stored.is_some_and(|stored| !matches!(stored.value.stage, NodeStage::Invited { .. })))
     }
 
-    /// Reads a machine's record. A machine that has joined counts as installed, even if its final report was
-    /// lost.
-    async fn metal_record(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
+    /// Reads a machine's record, and corrects its stage: a machine that has joined counts as installed, even
+    /// if its final report was lost.
+    async fn corrected_metal_record(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
         let Some(mut stored) = self.store.metal(machine).await? else {
             return Ok(None);
         };
@@ -189,35 +192,34 @@ impl App {
 
     /// Whether the machine's next network boot starts the installer instead of the system on its disk.
     pub(crate) async fn starts_installer(&self, machine: &Mac) -> Result<bool, ApiError> {
-        let stored = self.metal_record(machine).await?;
+        let stored = self.corrected_metal_record(machine).await?;
         Ok(stored.is_none_or(|stored| stored.value.starts_installer()))
     }
 
-    /// Registers a machine or refreshes its record, and returns the installer's next action.
+    /// Registers a machine or refreshes its record, and returns the installer's next action. `devices` is
+    /// `None` for an installer that cannot apply a disk and network layout.
     async fn register(
         &self,
-        hello: &BasicRegistration,
+        registration: &BasicRegistration,
         devices: Option<&Devices>,
     ) -> Result<Action, ApiError> {
         let netboot = self.netboot()?;
-        if !SECRET_LEN_RANGE.contains(&hello.secret.len()) {
+        if !SECRET_LEN_RANGE.contains(&registration.secret.len()) {
             return Err(invalid("the secret must be 20 to 100 bytes long"));
         }
-        let machine = &hello.machine;
-        let secret_digest = digest(&hello.secret);
-        let facts = sanitize_facts(&hello.facts)?;
+        let machine = &registration.machine;
+        let secret_digest = digest(&registration.secret);
+        let facts = sanitize_inventory(&registration.facts)?;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
-            let stored = self.metal_record(machine).await?;
+            let stored = self.corrected_metal_record(machine).await?;
             let revision = stored.as_ref().map_or(ABSENT_REVISION, |stored| stored.revision);
             let previous = stored.map(|stored| stored.value);
-            let new_record = || MetalRecord::new(facts.clone(), now_s());
-            let (mut next, next_action) =
-                previous
-                    .clone()
-                    .unwrap_or_else(new_record)
-                    .register(&secret_digest, facts.clone(), now_s());
+            let current = previous
+                .clone()
+                .unwrap_or_else(|| MetalRecord::new(facts.clone(), now_s()));
+            let (mut next, next_action) = current.register(&secret_digest, facts.clone(), now_s());
             next.devices = devices.cloned();
 
             // Most polls change nothing, and need neither a write nor a share of the rate limit.
@@ -225,7 +227,8 @@ impl App {
             if changed && !self.registration_limiter.try_acquire(now_s()) {
                 return Err(rate_limited());
             }
-            if previous.is_none() && self.store.all_metal().await?.len() >= MAX_MACHINES {
+            let is_new_machine = previous.is_none();
+            if is_new_machine && self.store.all_metal().await?.len() >= MAX_MACHINES {
                 let message = format!("the limit of {MAX_MACHINES} registered machines is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("remove some with `hearth metal forget`"));
@@ -236,6 +239,7 @@ impl App {
                     continue;
                 }
             }
+
             let previous_stage = previous.as_ref().map(|previous| &previous.stage);
             if previous_stage != Some(&next.stage) {
                 tracing::info!(%machine, stage = ?next.stage, "machine registered");
@@ -259,7 +263,10 @@ impl App {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
-            let stored = self.metal_record(machine).await?.ok_or_else(not_approved)?;
+            let stored = self
+                .corrected_metal_record(machine)
+                .await?
+                .ok_or_else(not_approved)?;
             let next = stored
                 .value
                 .report(&secret_digest, entry.clone())
@@ -278,23 +285,25 @@ impl App {
     /// Issues the join token for a machine that is being installed. This revokes any earlier, unused token.
     pub(crate) async fn claim_token(
         &self,
-        claim: &InstallerCredentials,
+        credentials: &InstallerCredentials,
     ) -> Result<CreatedJoinToken, ApiError> {
         let stored = self
-            .metal_record(&claim.machine)
+            .corrected_metal_record(&credentials.machine)
             .await?
             .ok_or_else(not_approved)?;
         let plan = stored
             .value
-            .claimable_plan(&digest(&claim.secret))
+            .claimable_plan(&digest(&credentials.secret))
             .ok_or_else(not_approved)?;
-        let actor_name = format!("machine {}", claim.machine);
-        // The approval authorizes this token, so it does not depend on a creator's permissions.
+        let actor_name = format!("machine {}", credentials.machine);
+        // The approval authorizes this token. Unlike a user's token, it does not end with a user's
+        // permissions.
         let creator = None;
         self.invite(Some(&plan.node), &plan.roles, TOKEN_TTL_S, &actor_name, creator)
             .await
     }
 
+    /// Converts a record for the API, which also shows whether the machine has joined.
     async fn metal_view(&self, machine: Mac, record: MetalRecord) -> Result<MetalMachine, ApiError> {
         let joined = match record.joinable_plan() {
             Some(plan) => self.has_joined(&plan.node).await?,
@@ -319,7 +328,7 @@ impl App {
 
     pub(crate) async fn show_metal(&self, ctx: &OpContext, machine: Mac) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
-        let stored = self.metal_record(&machine).await?;
+        let stored = self.corrected_metal_record(&machine).await?;
         let stored = stored.ok_or_else(|| machine_not_found(&machine))?;
         self.metal_view(machine, stored.value).await
     }
@@ -418,12 +427,13 @@ impl App {
             let Some(node_record) = self.store.machine(&plan.node).await? else {
                 return Ok(());
             };
-            // The removal is conditional on the record's revision. A concurrent join changes the record, so
-            // the removal fails and the next attempt sees that the machine has joined.
-            let unused = matches!(node_record.value.stage, NodeStage::Invited { .. });
-            if !unused {
+            let is_token_unused = matches!(node_record.value.stage, NodeStage::Invited { .. });
+            if !is_token_unused {
+                // The machine has joined since the check above, which will fail on the next attempt.
                 continue;
             }
+            // The removal is conditional on the node record's revision. A concurrent join changes that
+            // record, so the removal fails and the next attempt sees that the machine has joined.
             let is_removed = self.store.remove(&plan.node, &node_record).await?;
             if is_removed {
                 return Ok(());
@@ -431,8 +441,11 @@ impl App {
         }
     }
 
-    /// Applies `change` to the machine's record with compare-and-swap, retrying on conflict. The current
-    /// cluster ID is stored with the change, so that it can be withdrawn after a restore of Chainfire.
+    /// Applies an administrator's decision, `change`, to the machine's record. Retries on a conflicting
+    /// write.
+    ///
+    /// Chainfire's cluster ID is stored with the decision. Restoring a backup changes that ID, so a decision
+    /// that comes back from a backup is recognized and ignored, instead of overwriting disks again.
     async fn change_metal(
         &self,
         machine: Mac,
@@ -497,13 +510,14 @@ mod tests {
             model: " Maker\n\u{1b}c Model ".into(),
             ..HardwareInventory::default()
         };
-        assert_eq!(sanitize_facts(&facts).unwrap().model, "Maker c Model");
+        assert_eq!(sanitize_inventory(&facts).unwrap().model, "Maker c Model");
     }
 
     #[test]
     fn registration_writes_are_limited_per_second() {
         let limiter = RegistrationLimiter::default();
         let allowed = |now_s| (0..1000).filter(|_| limiter.try_acquire(now_s)).count();
+        // Of 1000 attempts in each of two seconds, `MAX_REGISTRATION_WRITES_PER_S` succeed.
         assert_eq!([allowed(1), allowed(2)], [40, 40]);
     }
 }

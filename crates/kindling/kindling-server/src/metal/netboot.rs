@@ -54,16 +54,17 @@ impl NetbootListener {
     /// Serves until `tasks` is stopped. Transfers in progress are then aborted, and clients request the
     /// remaining range.
     pub(crate) async fn serve(self, app: App, tasks: Tasks) {
-        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let router = router(app);
         loop {
-            let accepted = async {
-                let slot = slots.clone().acquire_owned().await;
-                (slot, self.0.accept().await)
+            // A connection is accepted only when a permit is free.
+            let next_connection = async {
+                let permit = permits.clone().acquire_owned().await;
+                (permit, self.0.accept().await)
             };
-            let (slot, accepted) = tokio::select! {
-                accepted = accepted => accepted,
-                () = tasks.stopping() => return,
+            let (permit, accepted) = tokio::select! {
+            connection = next_connection => connection,
+            () = tasks.stopping() => return,
             };
             let stream = match accepted {
                 Ok((stream, _)) => stream,
@@ -76,7 +77,8 @@ impl NetbootListener {
             let router = router.clone();
             let stop = tasks.clone();
             tasks.spawn("netboot connection", Kind::Background, async move {
-                let _slot = slot;
+                // The permit is released when this task ends.
+                let _permit = permit;
                 tokio::select! {
                     () = serve_connection(stream, router) => {}
                     () = stop.stopping() => {}
@@ -111,6 +113,7 @@ fn base_url(app: &App) -> Result<String, ApiError> {
     Ok(format!("http://{}", app.netboot()?.listen))
 }
 
+/// Returns the script that every machine loads first. It requests [`boot_script`] with the MAC address.
 async fn chain_script(State(app): State<App>) -> Result<String, ApiError> {
     Ok(script::chain(&base_url(&app)?))
 }
@@ -166,8 +169,11 @@ async fn artifact(
         file => file.map_err(read_error)?,
     };
     let size = file.metadata().await.map_err(read_error)?.len();
+
+    // Select the bytes to send.
     let range_header = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
-    let (status, part) = match range_header.map_or(RangeSelection::All, |range| parse_range(range, size)) {
+    let selection = range_header.map_or(RangeSelection::All, |range| parse_range(range, size));
+    let (status, part) = match selection {
         RangeSelection::All => (StatusCode::OK, 0..size),
         RangeSelection::Part(part) => (StatusCode::PARTIAL_CONTENT, part),
         RangeSelection::Unsatisfiable => {
@@ -175,15 +181,17 @@ async fn artifact(
             return Ok((StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response());
         }
     };
+
+    // Stream them from the file.
     file.seek(SeekFrom::Start(part.start)).await.map_err(read_error)?;
     let length = part.end.saturating_sub(part.start);
     let body = Body::from_stream(ReaderStream::with_capacity(file.take(length), READ_BUFFER_BYTES));
-    let headers = [
+    let response_headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),
         (header::ACCEPT_RANGES, "bytes".to_owned()),
     ];
-    let mut response = (status, headers, body).into_response();
+    let mut response = (status, response_headers, body).into_response();
     if status == StatusCode::PARTIAL_CONTENT {
         let range = format!("bytes {}-{}/{size}", part.start, part.end.saturating_sub(1));
         if let Ok(range) = range.parse() {
@@ -210,10 +218,15 @@ fn parse_range(range: &str, size: u64) -> RangeSelection {
     else {
         return RangeSelection::All;
     };
-    let part = match (first.trim().parse::<u64>(), last.trim().parse::<u64>()) {
+    let first = first.trim();
+    let last = last.trim();
+    let part = match (first.parse::<u64>(), last.parse::<u64>()) {
+        // `FIRST-LAST`, where `LAST` is inclusive.
         (Ok(first), Ok(last)) if first <= last => first..last.saturating_add(1).min(size),
-        (Ok(first), Err(_)) if last.trim().is_empty() => first..size,
-        (Err(_), Ok(last)) if first.trim().is_empty() => size.saturating_sub(last)..size,
+        // `FIRST-` selects the rest of the file.
+        (Ok(first), Err(_)) if last.is_empty() => first..size,
+        // `-LENGTH` selects the end of the file.
+        (Err(_), Ok(length)) if first.is_empty() => size.saturating_sub(length)..size,
         _ => return RangeSelection::All,
     };
     if part.is_empty() {

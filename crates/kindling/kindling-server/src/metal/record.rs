@@ -1,5 +1,9 @@
 //! The stored record of a bare-metal machine, and its provisioning state machine. This module does no I/O.
 //!
+//! A machine is known only by its MAC address, which can be spoofed. Its installer therefore generates a
+//! secret at boot, and an approval holds only for that secret. A *wipe* withdraws an approval, and erases any
+//! disks that the installation has written to.
+//!
 //! ```text
 //!                        ┌── another secret ──> doubted
 //!             approve    │                         │ approve
@@ -187,18 +191,21 @@ impl MetalRecord {
         }
     }
 
-    /// Withdraws an approval or wipe that a restore of Chainfire has brought back. It may have been carried
-    /// out after the backup, and would now overwrite a node that is in use.
+    /// Withdraws an approval or wipe that came back when Chainfire was restored from a backup. The decision
+    /// may already have been carried out after the backup was taken. Repeating it would overwrite a node in
+    /// use.
     pub(crate) fn withdraw_stale_decision(&mut self, cluster_id: u64) {
-        if self.decision_cluster_id.is_some_and(|id| id != cluster_id) {
-            // A machine in `Erasing` becomes `Discovered` and does not get its node name back, because
-            // another machine may have that name by now.
-            let stage = match self.joinable_plan() {
-                Some(plan) => Stage::Installed(plan.clone()),
-                None => Stage::Discovered,
-            };
-            *self = self.with_stage(stage);
+        let predates_restore = self.decision_cluster_id.is_some_and(|id| id != cluster_id);
+        if !predates_restore {
+            return;
         }
+        // A machine that may have joined counts as installed. Any other becomes `Discovered`. That includes a
+        // machine that was being erased, because another machine may have taken its node name by now.
+        let stage = match self.joinable_plan() {
+            Some(plan) => Stage::Installed(plan.clone()),
+            None => Stage::Discovered,
+        };
+        *self = self.with_stage(stage);
     }
 
     /// Handles a registration from this MAC address. Returns the updated record and the machine's next
@@ -225,12 +232,13 @@ impl MetalRecord {
             Stage::Installed(_) => NextAction::Leave,
             Stage::Erasing(plan) => NextAction::Erase(plan.disks()),
         };
+        // A machine that exits the installer loses its secret, so there is no digest to compare with later.
+        let stays_in_installer = action != NextAction::Leave;
+        let is_last_seen_recent = now_s < self.last_seen_s.saturating_add(LAST_SEEN_INTERVAL_S);
         let next = Self {
-            // A machine that exits the installer loses its secret, so there is no digest to compare with
-            // later.
-            secret_digest: (action != NextAction::Leave).then(|| secret_digest.to_owned()),
+            secret_digest: stays_in_installer.then(|| secret_digest.to_owned()),
             facts,
-            last_seen_s: if now_s < self.last_seen_s.saturating_add(LAST_SEEN_INTERVAL_S) {
+            last_seen_s: if is_last_seen_recent {
                 self.last_seen_s
             } else {
                 now_s
@@ -265,6 +273,8 @@ impl MetalRecord {
         approval: &InstallRequest,
         roles: &Roles,
     ) -> Result<Self, TransitionError> {
+        // An approval can name the fingerprint that the machine's console shows, which is derived from its
+        // secret.
         let waiting_fingerprint = self.secret_digest.as_deref().map(fingerprint);
         if approval.fingerprint.is_some() && approval.fingerprint != waiting_fingerprint {
             return Err(TransitionError::Fingerprint);
@@ -279,16 +289,20 @@ impl MetalRecord {
             Stage::Erasing(_) => return Err(TransitionError::Erasing),
         };
 
-        let devices = match &self.devices {
-            None if !approval.layout.is_default() => return Err(TransitionError::NoLayouts),
-            devices => devices.clone().unwrap_or_default(),
-        };
+        // Resolve the request's disks and interfaces against the machine's hardware.
+        let supports_layouts = self.devices.is_some();
+        if !supports_layouts && !approval.layout.is_default() {
+            return Err(TransitionError::NoLayouts);
+        }
+        let devices = self.devices.clone().unwrap_or_default();
         let requested_disk = approval.disk.as_deref();
-        let disk = self.select_disk(requested_disk.map(|id| devices.serial_of(id, &self.facts)))?;
+        let requested_serial = requested_disk.map(|id| devices.serial_of(id, &self.facts));
+        let disk = self.select_disk(requested_serial)?;
         let layout = approval
             .layout
             .resolve(&disk.serial, machine, &self.facts, &devices)?;
 
+        // Refuse to overwrite data without permission.
         let serials = layout.disks(&disk.serial);
         let has_written_disks = previous_plan.is_some_and(|plan| plan.begun && plan.disks() == serials);
         let holds_data = |disk: &&Disk| disk.in_use && serials.contains(&disk.serial);
@@ -318,27 +332,29 @@ impl MetalRecord {
             (None, []) => return Err(TransitionError::NoDisk),
             (None, _) => return Err(TransitionError::SeveralDisks(describe_disks(&usable))),
         };
-        let candidate = self
+        let selected = self
             .facts
             .disks
             .iter()
             .find(|disk| disk.serial == selected_serial);
-        candidate
-            .filter(|disk| usable.contains(disk))
-            .ok_or_else(|| TransitionError::UnknownDisk {
+        match selected {
+            Some(disk) if usable.contains(disk) => Ok(disk),
+            _ => Err(TransitionError::UnknownDisk {
                 requested: selected_serial.to_owned(),
                 available: describe_disks(&usable),
-            })
+            }),
+        }
     }
 
     /// Withdraws the approval, and schedules an erase if the installer has written to the disks.
     pub(crate) fn wipe(&self) -> Result<Self, TransitionError> {
         let plan = self.plan().ok_or(TransitionError::Discovered)?;
-        Ok(self.with_stage(if plan.begun {
+        let stage = if plan.begun {
             Stage::Erasing(plan.clone())
         } else {
             Stage::Discovered
-        }))
+        };
+        Ok(self.with_stage(stage))
     }
 
     /// Returns the plan if the caller with this secret may claim a join token, which is allowed only after
@@ -356,23 +372,30 @@ impl MetalRecord {
         if !self.accepts_secret(secret_digest) {
             return None;
         }
-        let stage = match (&self.stage, entry.step, entry.outcome) {
-            (Stage::Approved(plan) | Stage::Installing(plan), Step::Finish, Outcome::Done) => {
-                Stage::Installed(plan.clone())
+        let is_step_done = entry.outcome == Outcome::Done;
+        let stage = match &self.stage {
+            Stage::Approved(plan) | Stage::Installing(plan) => {
+                if entry.step == Step::Finish && is_step_done {
+                    Stage::Installed(plan.clone())
+                } else {
+                    // Partitioning is the first step that writes to the disks.
+                    Stage::Installing(Plan {
+                        begun: plan.begun || entry.step == Step::Partition,
+                        ..plan.clone()
+                    })
+                }
             }
-            (Stage::Approved(plan) | Stage::Installing(plan), step, _) => Stage::Installing(Plan {
-                begun: plan.begun || step == Step::Partition,
-                ..plan.clone()
-            }),
-            (Stage::Erasing(_), Step::Erase, Outcome::Done) => Stage::Discovered,
-            (Stage::Erasing(plan), Step::Erase, _) => Stage::Erasing(plan.clone()),
+            Stage::Erasing(plan) if entry.step == Step::Erase => {
+                if is_step_done {
+                    Stage::Discovered
+                } else {
+                    Stage::Erasing(plan.clone())
+                }
+            }
             _ => return None,
         };
-        entry.number = self
-            .last_report
-            .as_ref()
-            .map_or(0, |last| last.number)
-            .saturating_add(1);
+        let previous_number = self.last_report.as_ref().map_or(0, |last| last.number);
+        entry.number = previous_number.saturating_add(1);
         Some(Self {
             last_report: Some(entry),
             ..self.with_stage(stage)
@@ -409,6 +432,7 @@ impl MetalRecord {
         self.active_plan()?.layout.ip()
     }
 
+    /// Returns the machine's devices and its approved layout, for the API.
     pub(crate) fn setup(&self) -> MetalSetup {
         let mut setup = MetalSetup::default();
         setup.devices.clone_from(&self.devices);
@@ -473,6 +497,9 @@ mod tests {
 
     use super::*;
 
+    /// The digest of the secret of the installer that an approval is meant for.
+    const DIGEST: &str = "k";
+
     fn mac() -> Mac {
         "525400000007".parse().unwrap()
     }
@@ -521,9 +548,9 @@ mod tests {
         }
     }
 
-    /// Returns the record of a machine that waits for approval with the secret digest `k`.
+    /// Returns the record of a machine that registered with [`DIGEST`] at second 1 and waits for approval.
     fn waiting_record(disks: &[Disk]) -> MetalRecord {
-        let (record, action) = MetalRecord::new(facts(disks), 1).register("k", facts(disks), 1);
+        let (record, action) = MetalRecord::new(facts(disks), 1).register(DIGEST, facts(disks), 1);
         assert_eq!(action, NextAction::Wait);
         record
     }
@@ -532,53 +559,61 @@ mod tests {
     fn a_blank_machine_waits_is_approved_and_installs_once() {
         let disks = [blank_disk("A", 100)];
         let discovered = waiting_record(&disks);
-        assert!(discovered.starts_installer() && discovered.claimable_plan("k").is_none());
+        assert!(discovered.starts_installer() && discovered.claimable_plan(DIGEST).is_none());
+
+        // After the approval, the installer gets its plan, but no join token yet.
         let approved = discovered
             .approve(&mac(), &approval(None), &Roles::default())
             .unwrap();
-        let (approved, action) = approved.register("k", facts(&disks), 2);
+        let (approved, action) = approved.register(DIGEST, facts(&disks), 2);
         let NextAction::Install(plan) = action else {
             panic!("{action:?}")
         };
         assert!(plan.disk == "A" && !plan.may_wipe());
         assert!(
-            approved.claimable_plan("k").is_none(),
+            approved.claimable_plan(DIGEST).is_none(),
             "no token before the installation starts"
         );
 
-        let checked = approved.report("k", entry(Step::Disk, Outcome::Failed)).unwrap();
+        // The token is available once partitioning, the first write to the disk, has begun.
+        let checked = approved
+            .report(DIGEST, entry(Step::Disk, Outcome::Failed))
+            .unwrap();
         assert!(matches!(&checked.stage, Stage::Installing(plan) if !plan.may_wipe()));
         assert!(
-            checked.claimable_plan("k").is_none(),
+            checked.claimable_plan(DIGEST).is_none(),
             "no token before the first disk write"
         );
         let partitioning = checked
-            .report("k", entry(Step::Partition, Outcome::Begun))
+            .report(DIGEST, entry(Step::Partition, Outcome::Begun))
             .unwrap();
         assert_eq!(
-            partitioning.claimable_plan("k").map(|plan| &plan.node),
+            partitioning.claimable_plan(DIGEST).map(|plan| &plan.node),
             Some(&plan.node)
         );
         assert_eq!(partitioning.claimable_plan("other"), None);
+
         // After a power cut the disk holds a partial installation, which may be overwritten.
         let partly_written = [used_disk("A", 100)];
-        let (partitioning, action) = partitioning.register("k", facts(&partly_written), 3);
+        let (partitioning, action) = partitioning.register(DIGEST, facts(&partly_written), 3);
         assert!(matches!(action, NextAction::Install(plan) if plan.may_wipe()));
         assert!(partitioning.starts_installer());
 
+        // The third report ends the installation. After it, the machine boots from its disk.
         let installed = partitioning
-            .report("k", entry(Step::Finish, Outcome::Done))
+            .report(DIGEST, entry(Step::Finish, Outcome::Done))
             .unwrap();
-        assert!(!installed.starts_installer() && installed.claimable_plan("k").is_none());
+        assert!(!installed.starts_installer() && installed.claimable_plan(DIGEST).is_none());
         assert_eq!(installed.last_report().unwrap().number, 3);
-        assert_eq!(installed.report("k", entry(Step::Finish, Outcome::Done)), None);
-        let (_, action) = installed.register("k", facts(&partly_written), 4);
+        assert_eq!(installed.report(DIGEST, entry(Step::Finish, Outcome::Done)), None);
+        let (_, action) = installed.register(DIGEST, facts(&partly_written), 4);
         assert_eq!(action, NextAction::Leave);
         assert_eq!(
             installed.approve(&mac(), &approval_with_wipe(None), &Roles::default()),
             Err(TransitionError::Installed)
         );
 
+        // A wipe erases the disk at the next network boot, and the machine is discovered again.
         let erasing = installed.wipe().unwrap();
         let (erasing, action) = erasing.register("new", facts(&partly_written), 5);
         assert_eq!(action, NextAction::Erase(vec!["A".into()]));
@@ -589,7 +624,7 @@ mod tests {
     #[test]
     fn a_machine_with_data_is_recorded_but_boots_its_own_system() {
         let disks = [used_disk("A", 100), blank_disk("B", 100)];
-        let (discovered, action) = MetalRecord::new(facts(&disks), 1).register("k", facts(&disks), 1);
+        let (discovered, action) = MetalRecord::new(facts(&disks), 1).register(DIGEST, facts(&disks), 1);
         assert_eq!(action, NextAction::Leave);
         assert!(!discovered.starts_installer());
         assert_eq!(
@@ -626,8 +661,9 @@ mod tests {
         let (_, action) = reapproved.register("other", facts(&disks), 3);
         assert!(matches!(action, NextAction::Install(_)));
 
+        // The first installer had written to the disk. That does not let a new approval overwrite it.
         let partitioning = approved
-            .report("k", entry(Step::Partition, Outcome::Begun))
+            .report(DIGEST, entry(Step::Partition, Outcome::Begun))
             .unwrap();
         let (doubted, _) = partitioning.register("other", facts(&[used_disk("A", 100)]), 4);
         assert_eq!(
@@ -642,22 +678,26 @@ mod tests {
             .approve(&mac(), &approval_with_wipe(None), &Roles::default())
             .unwrap();
         let installing = approved
-            .report("k", entry(Step::Partition, Outcome::Begun))
+            .report(DIGEST, entry(Step::Partition, Outcome::Begun))
             .unwrap();
         let erasing = installing.wipe().unwrap();
         let (doubted, _) = approved.register("other", facts(&[]), 2);
         for record in [approved, doubted, installing, erasing] {
-            // The current cluster ID is 1, so only the decision made under 2 predates a restore.
-            let leaves = [None, Some(1), Some(2)].map(|cluster_id| {
+            // Reads the record in the current cluster, and returns whether the machine leaves its disk alone.
+            let current_cluster = 1;
+            let cluster_before_restore = 2;
+            let leaves_disk_alone = |decision_cluster_id: Option<u64>| {
                 let mut record = MetalRecord {
-                    decision_cluster_id: cluster_id,
+                    decision_cluster_id,
                     ..record.clone()
                 };
-                record.withdraw_stale_decision(1);
-                let (_, action) = record.register("k", facts(&[used_disk("A", 100)]), 2);
+                record.withdraw_stale_decision(current_cluster);
+                let (_, action) = record.register(DIGEST, facts(&[used_disk("A", 100)]), 2);
                 action == NextAction::Leave
-            });
-            assert_eq!(leaves, [false, false, true], "{record:?}");
+            };
+            assert!(!leaves_disk_alone(None), "{record:?}");
+            assert!(!leaves_disk_alone(Some(current_cluster)), "{record:?}");
+            assert!(leaves_disk_alone(Some(cluster_before_restore)), "{record:?}");
         }
     }
 
@@ -668,9 +708,9 @@ mod tests {
             .approve(&mac(), &approval(None), &roles)
             .unwrap();
         let partitioning = approved
-            .report("k", entry(Step::Partition, Outcome::Begun))
+            .report(DIGEST, entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        assert_eq!(partitioning.claimable_plan("k").unwrap().roles, roles);
+        assert_eq!(partitioning.claimable_plan(DIGEST).unwrap().roles, roles);
     }
 
     #[test]
@@ -681,7 +721,7 @@ mod tests {
             request.fingerprint = Some(fingerprint(secret_digest));
             discovered.approve(&mac(), &request, &Roles::default())
         };
-        assert!(approve_with("k").is_ok());
+        assert!(approve_with(DIGEST).is_ok());
         assert_eq!(approve_with("other"), Err(TransitionError::Fingerprint));
     }
 
@@ -689,14 +729,19 @@ mod tests {
     fn every_disk_of_a_layout_is_protected_and_erased() {
         let disks = [blank_disk("A", 100), blank_disk("B", 100), used_disk("C", 100)];
         let mut discovered = MetalRecord::new(facts(&disks), 1);
+        // The request names the boot disk `A` by its WWID, `B` as its mirror and `C` as the data disk.
         let mut request = approval(Some("naa.5a"));
         request.layout.mirror = Some("B".into());
         request.layout.data_disks = vec!["C".into()];
         let roles = Roles::default();
+
+        // An installer that reports no devices cannot apply a layout.
         assert_eq!(
             discovered.approve(&mac(), &request, &roles),
             Err(TransitionError::NoLayouts)
         );
+
+        // With devices, the data on `C` still requires permission to wipe.
         discovered.devices = Some(Devices {
             disks: vec![DiskIds {
                 name: "sda".into(),
@@ -709,17 +754,21 @@ mod tests {
             discovered.approve(&mac(), &request, &roles),
             Err(TransitionError::InUse("C".into()))
         );
+
+        // Withdrawing the approval after partitioning has begun erases all three disks.
         request.wipe = true;
         let approved = discovered.approve(&mac(), &request, &roles).unwrap();
         let partitioning = approved
-            .report("k", entry(Step::Partition, Outcome::Begun))
+            .report(DIGEST, entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        let (erasing, action) = partitioning.wipe().unwrap().register("k", facts(&disks), 2);
+        let (erasing, action) = partitioning.wipe().unwrap().register(DIGEST, facts(&disks), 2);
         assert_eq!(
             action,
             NextAction::Erase(["A", "B", "C"].map(String::from).into())
         );
-        let erased = erasing.report("k", entry(Step::Erase, Outcome::Done)).unwrap();
+        let erased = erasing.report(DIGEST, entry(Step::Erase, Outcome::Done)).unwrap();
+
+        // Every stage is written in format version 3.
         assert_eq!(
             [
                 discovered.version,
@@ -774,9 +823,9 @@ mod tests {
     fn a_waiting_machine_changes_its_record_once_a_minute() {
         let disks = [blank_disk("A", 100)];
         let discovered = waiting_record(&disks);
-        let (after_59_s, _) = discovered.register("k", facts(&disks), 60);
+        let (after_59_s, _) = discovered.register(DIGEST, facts(&disks), 60);
         assert_eq!(after_59_s, discovered);
-        let (after_60_s, _) = discovered.register("k", facts(&disks), 61);
+        let (after_60_s, _) = discovered.register(DIGEST, facts(&disks), 61);
         assert_ne!(after_60_s, discovered);
     }
 

@@ -12,9 +12,11 @@ pub(crate) fn chain(base_url: &str) -> String {
     format!("#!ipxe\nchain {base_url}/boot/${{netX/mac:hexhyp}} || exit 1\n")
 }
 
-/// Script that boots from the local disk. It uses `sanboot` under BIOS, because some BIOSes halt on `exit`.
-/// Under UEFI it exits with a failure, because the firmware tries the next boot entry only after a failure
-/// and opens its menu after a success.
+/// Script that boots from the local disk.
+///
+/// Under BIOS (`pcbios`), it boots the first disk (0x80) with `sanboot`, because some BIOSes halt on `exit`.
+/// Under UEFI, it exits with a failure: the firmware then tries the next boot entry, whereas after a success
+/// it would open its menu.
 pub(crate) const LOCAL_BOOT: &str =
     "#!ipxe\niseq ${platform} pcbios && sanboot --no-describe --drive 0x80 || exit 1\n";
 

@@ -1,4 +1,6 @@
-//! Disk and network layouts: registration of the installers that apply them, and their REST API.
+//! Bare-metal installations with a *layout*: extra disks, RAID, bonds, a VLAN or a static address.
+//!
+//! An installer that can apply a layout registers here, and also reports its disk IDs and network interfaces.
 
 use axum::extract::State;
 use hearth_api::routes;
@@ -30,12 +32,12 @@ async fn register_installer(
     Json(registration): Json<Registration>,
 ) -> Result<Json<Action>, ApiError> {
     let devices = sanitize_devices(registration.devices, &registration.facts)?;
-    let hello = BasicRegistration {
+    let basic = BasicRegistration {
         machine: registration.claim.machine,
         secret: registration.claim.secret,
         facts: registration.facts,
     };
-    app.register(&hello, Some(&devices)).await.map(Json)
+    app.register(&basic, Some(&devices)).await.map(Json)
 }
 
 /// Get devices and layout
@@ -75,8 +77,10 @@ fn sanitize_devices(mut devices: Devices, facts: &HardwareInventory) -> Result<D
 impl App {
     /// Registers an installer that does not support layouts. If the approval has a layout, this fails,
     /// because the installer would silently ignore it.
-    pub(crate) async fn hello(&self, hello: &BasicRegistration) -> Result<Instruction, ApiError> {
-        self.register(hello, None).await?.without_layout().ok_or_else(|| {
+    pub(crate) async fn hello(&self, registration: &BasicRegistration) -> Result<Instruction, ApiError> {
+        let devices = None;
+        let action = self.register(registration, devices).await?;
+        action.without_layout().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "this machine has a disk or network layout, which its installer cannot apply",

@@ -32,7 +32,8 @@ impl Store {
         Table::new(self.client(), &format!("{LOG_PREFIX}{machine}/")).versioned(FORMAT, "v")
     }
 
-    /// Returns Chainfire's cluster ID, which a restore changes. The header of any response has it.
+    /// Returns Chainfire's cluster ID, which changes when a backup is restored. Every response header has the
+    /// ID, so this reads an arbitrary key.
     pub(super) async fn cluster_id(&self) -> Result<u64, ApiError> {
         let request = RangeRequest {
             key: METAL_PREFIX.into(),
@@ -43,7 +44,8 @@ impl Store {
         Ok(response.header.map_or(0, |header| header.cluster_id))
     }
 
-    /// Reads a machine's record, without any approval or wipe from before a restore of Chainfire.
+    /// Reads a machine's record. An approval or wipe that came back with a restored backup is dropped, so
+    /// that it does not overwrite the disks a second time.
     pub(crate) async fn metal(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
         let mut record = self.metal_table().get(&machine.to_string()).await?;
         if let Some(stored) = &mut record
@@ -54,22 +56,19 @@ impl Store {
         Ok(record)
     }
 
+    /// Reads the records of all machines, and drops restored decisions as [`Self::metal`] does.
     pub(crate) async fn all_metal(&self) -> Result<BTreeMap<Mac, Stored<MetalRecord>>, ApiError> {
         let cluster_id = self.cluster_id().await?;
-        let to_entry = |mut stored: Stored<MetalRecord>| {
+        let mut records = BTreeMap::new();
+        for mut stored in self.metal_table().list().await? {
             stored.value.withdraw_stale_decision(cluster_id);
-            let machine = stored.name.parse();
-            Ok((
-                machine.map_err(|error| ApiError::internal("reading the address of a machine", error))?,
-                stored,
-            ))
-        };
-        self.metal_table()
-            .list()
-            .await?
-            .into_iter()
-            .map(to_entry)
-            .collect()
+            let machine = stored
+                .name
+                .parse::<Mac>()
+                .map_err(|error| ApiError::internal("reading the address of a machine", error))?;
+            records.insert(machine, stored);
+        }
+        Ok(records)
     }
 
     /// Writes a record if it is still at `revision`, and returns false otherwise.

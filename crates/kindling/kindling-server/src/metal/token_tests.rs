@@ -1,4 +1,5 @@
-//! Tests the life cycle of the join token of a machine that is being installed.
+//! Tests the life cycle of the join token of a machine that is being installed. The installer claims the
+//! token with its secret. A *wipe* withdraws the machine's approval.
 
 use access_test::Chainfire;
 use iam_client::testing::TestWorld;
@@ -11,7 +12,7 @@ use crate::access_tests::{admin_context, app};
 
 const SECRET: &str = "the installer's own secret";
 
-/// Stores a machine that was approved and has begun to write its disk.
+/// Stores a machine that was approved as `node07` and has begun to write its disk.
 async fn begin_installation(app: &App, machine: &Mac) {
     let facts = HardwareInventory {
         disks: vec![Disk {
@@ -33,7 +34,7 @@ async fn begin_installation(app: &App, machine: &Mac) {
             .unwrap()
     );
     let report = Report {
-        claim: claim(machine, SECRET),
+        claim: credentials(machine, SECRET),
         step: Step::Partition,
         outcome: Outcome::Done,
         log: String::new(),
@@ -41,7 +42,7 @@ async fn begin_installation(app: &App, machine: &Mac) {
     app.report(&report).await.unwrap();
 }
 
-fn claim(machine: &Mac, secret: &str) -> InstallerCredentials {
+fn credentials(machine: &Mac, secret: &str) -> InstallerCredentials {
     InstallerCredentials {
         machine: machine.clone(),
         secret: secret.to_owned(),
@@ -56,7 +57,7 @@ async fn a_token_requires_the_secret_and_is_revoked_by_a_new_token_or_a_wipe() {
     let machine: Mac = "525400000007".parse().unwrap();
     begin_installation(&app, &machine).await;
     let claim_token = async |secret: &str| -> Result<Token, ErrorKind> {
-        let issued = app.claim_token(&claim(&machine, secret)).await;
+        let issued = app.claim_token(&credentials(&machine, secret)).await;
         Ok(issued.map_err(|error| error.kind)?.token.parse().unwrap())
     };
     let is_valid = async |token: &Token| {
@@ -92,6 +93,8 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     let ctx = admin_context(&app, &world);
     let machine: Mac = "525400000007".parse().unwrap();
     begin_installation(&app, &machine).await;
+
+    // A second machine cannot be approved under the name that the first has reserved.
     let other: Mac = "525400000008".parse().unwrap();
     let discovered = MetalRecord::new(HardwareInventory::default(), 1);
     assert!(
@@ -114,8 +117,12 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
             .contains("already approved as")
     );
 
-    // Simulate the machine's join.
-    let node = app.claim_token(&claim(&machine, SECRET)).await.unwrap().node;
+    // Simulate the machine's join: its token is accepted, which moves the node's record to `Admitted`.
+    let node = app
+        .claim_token(&credentials(&machine, SECRET))
+        .await
+        .unwrap()
+        .node;
     assert!(app.starts_installer(&machine).await.unwrap());
     let invited = app.store.machine(&node).await.unwrap().unwrap();
     let admitted = invited.value.with_stage(NodeStage::Admitted {
@@ -124,7 +131,9 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     });
     assert!(app.store.put(&node, invited.revision, &admitted).await.unwrap());
 
-    // The final report never arrived, so the stored stage is still `Installing`.
+    // The installer's final report never arrived, so the machine's stored stage is still `Installing`. It
+    // must nevertheless boot from its disk, keep its name, and be safe from a new approval, a wipe and
+    // `forget`.
     assert!(!app.starts_installer(&machine).await.unwrap());
     assert!(
         approval_error(&other, "node07")
@@ -138,5 +147,7 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     ] {
         assert!(message.contains("is in the cluster as node"), "{message}");
     }
+
+    // A machine that has not joined can still be forgotten.
     app.forget_metal(&ctx, &other).await.unwrap();
 }

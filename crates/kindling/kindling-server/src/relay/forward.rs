@@ -22,6 +22,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub(super) struct ControlPlane {
     addresses: Mutex<Vec<IpAddr>>,
+    /// Number of connections made so far, which determines the first address to try.
     connections: AtomicUsize,
 }
 
@@ -39,11 +40,13 @@ impl ControlPlane {
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
         let connection_count = self.connections.fetch_add(1, Ordering::Relaxed);
+        // The remainder is undefined if there are no addresses.
         let first = connection_count.checked_rem(addresses.len()).unwrap_or(0);
         addresses.rotate_left(first);
         addresses
     }
 
+    /// Races staggered connection attempts to all nodes, and returns the first that succeeds.
     async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let addresses = self.rotated_addresses();
         if addresses.is_empty() {
@@ -76,6 +79,7 @@ impl ControlPlane {
 /// Forwards the listener's connections to `port` until the future is dropped.
 pub(super) async fn serve(listener: TcpListener, port: u16, control_plane: Arc<ControlPlane>) {
     let mut open = FuturesUnordered::new();
+    // Accept new connections and drive the open ones, all in this task.
     loop {
         tokio::select! {
             accepted = listener.accept(), if open.len() < MAX_CONNECTIONS => match accepted {
@@ -101,11 +105,14 @@ mod tests {
     #[tokio::test]
     async fn every_connection_reaches_the_one_live_node() {
         let live = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let relay_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = live.local_addr().unwrap().port();
-        let relay_address = local.local_addr().unwrap();
+        let relay_address = relay_listener.local_addr().unwrap();
         let control_plane = Arc::new(ControlPlane::default());
+        // No node is known yet.
         assert!(control_plane.connect(port).await.is_err());
+
+        // Nothing listens on 127.0.0.2. The order rotates, so the two connections start with different nodes.
         control_plane.set(vec![[127, 0, 0, 2].into(), [127, 0, 0, 1].into()]);
         let clients = async {
             for number in 0..2 {
@@ -119,7 +126,7 @@ mod tests {
         };
         tokio::select! {
             () = clients => {}
-            () = serve(local, port, control_plane) => unreachable!(),
+            () = serve(relay_listener, port, control_plane) => unreachable!(),
         }
     }
 }

@@ -1,12 +1,11 @@
 //! `hearthd relay`: connects a compute-only node to the control plane, using only the node's own certificate.
 //!
-//! ```text
-//!   agent, guard, CLI ──127.0.0.1:PORT──> any live control-plane node, same port
-//!   Kindling ──membership──> the list of control-plane nodes, the file of revoked machines
-//!   Kindling ──releases──> the supervisor
-//! ```
+//! The relay has three jobs:
 //!
-//! The node's other processes are therefore configured as on a control-plane node, and need no restart when the control plane changes.
+//! * It forwards `127.0.0.1:PORT` to the same port on any live control-plane node. The node's other processes
+//!   are therefore configured as on a control-plane node, and need no restart when the control plane changes.
+//! * It polls Kindling for the list of control-plane nodes and of revoked machines.
+//! * It accepts upgrades from Kindling and passes them to the supervisor, which runs the node's processes.
 
 mod forward;
 mod releases;
@@ -90,6 +89,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
         let listener = Listener::bind_with(relay.listen, service.address).await?;
         let identity = Identity::load(&tls)?;
 
+        // Forward to the configured nodes and to those known at the last run, until Kindling sends a new
+        // list.
         let cache_file = service.data_dir.join(CONTROL_PLANE_FILE);
         let mut addresses = read_cached_addresses(&cache_file)?;
         addresses.extend(relay.control_plane);
@@ -109,8 +110,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
             );
         }
 
+        // Keep the membership current. The relay is ready once a poll has succeeded.
         let health = Health::new(&service.name);
-        let router = releases::router(relay.releases).merge(health::router(health.clone()));
         let poller = MembershipPoller {
             url: format!(
                 "https://{}",
@@ -120,8 +121,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
             control_plane,
             cache_file,
         };
-        spawn(&tasks, "membership", poller.run(health));
+        spawn(&tasks, "membership", poller.run(health.clone()));
 
+        // Serve upgrades and health checks.
+        let router = releases::router(relay.releases).merge(health::router(health));
         tracing::info!(address = %listener.local_addr(), "listening");
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
         let stop = tasks.clone();
@@ -164,6 +167,7 @@ struct MembershipPoller {
 impl MembershipPoller {
     async fn run(self, health: Health) {
         loop {
+            // `poll` returns only when it fails. A repeated error is logged once.
             let Err(error) = self.poll(&health).await;
             let reason = error.to_string();
             if health.reason().as_ref() != Some(&reason) {
@@ -190,7 +194,9 @@ impl MembershipPoller {
                 }
                 self.control_plane.set(addresses);
             }
-            revocations::extend(&refused_file(&self.identity.files().ca), membership.revoked)?;
+            // Local processes read the revoked machines from a file beside the CA certificate.
+            let revoked_file = refused_file(&self.identity.files().ca);
+            revocations::extend(&revoked_file, membership.revoked)?;
             health.set_ready();
             tokio::time::sleep(SYNC_PERIOD).await;
         }

@@ -1,5 +1,6 @@
 //! The upgrade API of a compute-only node. Only Kindling may call it, and Kindling has already checked the
-//! user's permissions.
+//! user's permissions. A *release* is a build of `hearthd`; the node's supervisor process switches between
+//! them.
 
 use std::path::PathBuf;
 
@@ -42,15 +43,16 @@ async fn require_kindling(request: Request, next: Next) -> Result<Response, ApiE
 }
 
 async fn show(State(directory): State<PathBuf>) -> Result<Json<UpgradeStatus>, ApiError> {
+    // Without a request, the supervisor only reports its status.
     call_supervisor(&directory, None).await.map(Json)
 }
 
 async fn upgrade(
     State(directory): State<PathBuf>,
-    Json(trial): Json<UpgradeRequest>,
+    Json(request): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
-    tracing::info!(release = %trial.release, "upgrade requested");
-    call_supervisor(&directory, Some(trial)).await?;
+    tracing::info!(release = %request.release, "upgrade requested");
+    call_supervisor(&directory, Some(request)).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
@@ -65,9 +67,10 @@ async fn upload(
 
 async fn update_os(
     State(directory): State<PathBuf>,
-    Json(step): Json<OsUpdate>,
+    Json(update): Json<OsUpdate>,
 ) -> Result<StatusCode, ApiError> {
-    os::update(&directory, &step).await.map(|()| StatusCode::ACCEPTED)
+    os::update(&directory, &update).await?;
+    Ok(StatusCode::ACCEPTED)
 }
 
 #[cfg(test)]

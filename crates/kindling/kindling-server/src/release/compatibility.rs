@@ -1,7 +1,8 @@
 //! Checks whether the cluster can roll back to another build.
 //!
-//! A *feature level* numbers the stored formats that a build can read. A rollback is blocked by each feature
-//! of the cluster's level that the build's level lacks.
+//! A *feature level* numbers the stored formats that a build can read. The cluster has a level too, which
+//! says which formats its data may use. Each feature that the cluster has and the build lacks blocks a
+//! rollback.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,9 @@ use crate::app::App;
 
 const RESTORE_HINT: &str = "restore a cluster backup that this release has made";
 
+/// Lists the stored data that `release` could not read.
 pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility, ApiError> {
+    // An uploaded release is a file in the releases directory. The installed release has no such file.
     let program = match release.file_name() {
         Some(name) => app.releases_dir.join(name),
         None => installed_program(&app.releases_dir)
@@ -32,6 +35,7 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
         .hint("`hearth cluster releases` shows the releases that each machine has")
     })?;
     let cluster_level = iam_client::feature_level::read(app.store.client()).await?;
+
     let blocks_rollback = true;
     let blocker =
         |id, description: &str| UnreadableRecords::new(id, description, RESTORE_HINT, blocks_rollback);
@@ -50,23 +54,23 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
     Ok(compatibility)
 }
 
-/// Returns the path of the installed `hearthd`. The supervisor always runs that binary, so its executable
-/// link gives the path.
+/// Returns the path of the installed `hearthd`. The supervisor process always runs that binary, so this gets
+/// the supervisor's PID from its socket and reads `/proc/PID/exe`.
 async fn installed_program(releases: &Path) -> io::Result<PathBuf> {
     let supervisor = socket::connect(&releases.join(SOCKET)).await?;
     let pid = supervisor.peer_cred()?.pid().ok_or(io::ErrorKind::NotFound)?;
     let path = std::fs::read_link(format!("/proc/{pid}/exe"))?;
     // If a package upgrade replaced the binary, the link ends in " (deleted)". The supervisor would start the
     // new file at the same path.
-    let replaced = path
+    let original_path = path
         .to_str()
         .and_then(|path| path.strip_suffix(" (deleted)"))
         .map(PathBuf::from);
-    Ok(replaced.unwrap_or(path))
+    Ok(original_path.unwrap_or(path))
 }
 
-/// Runs `hearthd formats` to get a binary's feature level. Releases older than the previous one reject that
-/// command.
+/// Runs `hearthd formats` to get a binary's feature level. A binary that rejects the command is too old to be
+/// supported.
 async fn feature_level_of(program: &Path) -> io::Result<FeatureLevel> {
     let mut command = tokio::process::Command::new(program);
     command.arg("formats").stdin(Stdio::null()).kill_on_drop(true);

@@ -2,7 +2,8 @@
 
 use feature_tables::FeatureLevel;
 
-/// Release 42771329 has no feature levels. It switches to this build only if the output has each of these names.
+/// The previous release (commit 42771329) predates feature levels, and compares format names instead. It
+/// upgrades to this build only if the output has each of these names.
 const FORMATS_OF_PREVIOUS_RELEASE: &str = "vm-settings vm-nics network-options ova-images private-images rbd-volumes rbd-nodes backup-operations backup-jobs \
     snapshot-and-database-schedules backup-limits released-claims resized-usage bridged-networks overlay-settings \
     external-addresses primary-zones dns-options database-gc oauth-restrictions provider-mappings required-mfa \

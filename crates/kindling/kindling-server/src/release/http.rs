@@ -1,6 +1,7 @@
 //! The REST API for upgrading this node, and for forwarding upgrade requests to other nodes.
 //!
-//! A [`UpgradeRequest`] is an upgrade that the node's supervisor rolls back unless all processes become ready.
+//! A *release* is a build of `hearthd`. The node's *supervisor* process restarts the other processes with the
+//! release in an [`UpgradeRequest`], and rolls back unless all of them become ready.
 
 use std::net::SocketAddr;
 
@@ -55,6 +56,7 @@ struct ReleasePath {
     responses((status = 200, body = UpgradeStatus), (status = 503, description = "An upgrade is in progress")))]
 async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<UpgradeStatus>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    // Without a request, the supervisor only reports its status.
     call_supervisor(&app.releases_dir, None).await.map(Json)
 }
 
@@ -66,18 +68,19 @@ async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<Up
 async fn try_release(
     ctx: OpContext,
     State(app): State<App>,
-    Json(trial): Json<UpgradeRequest>,
+    Json(request): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
-    require_leases(&app).await?;
-    tracing::info!(release = %trial.release, by = ctx.actor().name(), "upgrade requested");
-    call_supervisor(&app.releases_dir, Some(trial)).await?;
+    ensure_chainfire_grants_leases(&app).await?;
+    tracing::info!(release = %request.release, by = ctx.actor().name(), "upgrade requested");
+    call_supervisor(&app.releases_dir, Some(request)).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
 /// Fails unless Chainfire can grant a lease. A full Chainfire renews leases but grants no new ones, so a
-/// restarted agent could not register, and an older build's guard would kill its HA guests.
-async fn require_leases(app: &App) -> Result<(), ApiError> {
+/// restarted VM agent could not register. In older builds, the node's fencing process would then kill its
+/// high-availability guests.
+async fn ensure_chainfire_grants_leases(app: &App) -> Result<(), ApiError> {
     let ttl_s = 1;
     match app.store.client().lease_grant(ttl_s).await {
         // The lease expires by itself.
@@ -151,14 +154,14 @@ async fn try_node_release(
     State(app): State<App>,
     Path(NodePath { node }): Path<NodePath>,
     headers: HeaderMap,
-    Json(trial): Json<UpgradeRequest>,
+    Json(request): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     let client = client_for(&app, &node, &headers).await?;
-    require_leases(&app).await?;
-    tracing::info!(%node, release = %trial.release, by = ctx.actor().name(), "upgrade requested");
+    ensure_chainfire_grants_leases(&app).await?;
+    tracing::info!(%node, release = %request.release, by = ctx.actor().name(), "upgrade requested");
     client
-        .start_upgrade(&trial)
+        .start_upgrade(&request)
         .await
         .map_err(|error| forwarding_error(&node, error))?;
     Ok(StatusCode::ACCEPTED)
@@ -209,15 +212,13 @@ pub(super) async fn client_for(
         .ok_or_else(|| failed_precondition(format!("`{node}` has not joined")))?;
     let url = |port| format!("https://{}", SocketAddr::new(address, port));
     let client = if record.roles.has_control_plane() {
-        let (_, token) = headers
-            .get(AUTHORIZATION)
-            .and_then(|header| header.to_str().ok()?.split_once(' '))
-            .ok_or_else(|| {
-                failed_precondition(format!(
-                    "a request for control-plane node `{node}` needs a token to be forwarded"
-                ))
-                .hint("with a client certificate, use /v1/releases on that node")
-            })?;
+        let authorization = headers.get(AUTHORIZATION).and_then(|header| header.to_str().ok());
+        let Some((_scheme, token)) = authorization.and_then(|value| value.split_once(' ')) else {
+            let message = format!("a request for control-plane node `{node}` needs a token to be forwarded");
+            return Err(
+                failed_precondition(message).hint("with a client certificate, use /v1/releases on that node")
+            );
+        };
         KindlingClient::on_behalf_of(&url(KINDLING.standard), &app.identity, token)
     } else {
         KindlingClient::with_identity(&url(RELAY.standard), &app.identity)

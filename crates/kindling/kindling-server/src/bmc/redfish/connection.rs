@@ -1,4 +1,4 @@
-//! HTTP requests to one BMC, with session or Basic authentication.
+//! HTTP requests to the Redfish API of one BMC, with session or Basic authentication.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ const REDIRECT_STATUSES: [StatusCode; 4] = [
 pub(crate) struct Target {
     /// An origin: `https://HOST[:PORT]`.
     pub(crate) address: String,
-    /// With `None`, the connection fails with an error that shows the certificate's fingerprint.
+    /// How to verify the BMC's certificate. With `None`, the connection fails with an error that shows the
+    /// certificate's fingerprint, which the user can then pin.
     pub(crate) trust: Option<Trust>,
     pub(crate) username: String,
     pub(crate) password: Password,
@@ -56,6 +57,7 @@ pub(crate) struct Connection {
     target: Target,
     origin: Url,
     credential: Credential,
+    /// The time by which all requests of the current operation must be done.
     pub(super) deadline: Instant,
 }
 
@@ -76,11 +78,11 @@ where
     F: Future<Output = Result<T, RedfishError>>,
 {
     let mut connection = Connection::new(target)?;
-    let session = connection.log_in().await?;
+    let session_link = connection.log_in().await?;
     let result = operation(connection.clone()).await;
-    if let Some(session) = session {
+    if let Some(session_link) = session_link {
         connection.deadline = Instant::now() + LOGOUT_TIMEOUT;
-        if let Err(error) = connection.send(Method::DELETE, &session, None, None).await {
+        if let Err(error) = connection.send(Method::DELETE, &session_link, None, None).await {
             tracing::warn!(address = %target.address, %error, "cannot close the BMC session");
         }
     }
@@ -98,13 +100,24 @@ fn location(headers: &HeaderMap) -> Option<&str> {
     headers.get(LOCATION)?.to_str().ok()
 }
 
+/// Returns whether Basic authentication is worth trying after a session could not be created, as when
+/// sessions are disabled or exhausted. A wrong password is not tried again, because each attempt counts
+/// towards a lockout.
+fn may_fall_back_to_basic(error: &RedfishError) -> bool {
+    match error {
+        RedfishError::Refused { status, .. } => *status != StatusCode::UNAUTHORIZED,
+        RedfishError::Invalid(_) => true,
+        _ => false,
+    }
+}
+
 impl Connection {
     fn new(target: &Target) -> Result<Self, RedfishError> {
         let setup_error = |error: &(dyn Error + 'static)| RedfishError::Unreachable(root_cause(error));
         let verifier = Verifier::new(target.trust.clone());
         let tls = verifier.client_config().map_err(|error| setup_error(&error))?;
-        // `send` follows redirects itself, because reqwest would turn a redirected POST into a GET, and send
-        // the session token to another host.
+        // This client follows no redirects; `Self::send` does. Otherwise reqwest would turn a redirected POST
+        // into a GET, and could send the session token to another host.
         let http = hearth_service::http_client::direct_with_tls(&tls)
             .connect_timeout(CONNECT_TIMEOUT)
             // Some BMCs mishandle persistent connections or lower-case header names.
@@ -122,26 +135,22 @@ impl Connection {
         })
     }
 
-    /// Returns the link of the session, if one was created.
+    /// Sets the credential for later requests. Returns the link to delete at logout, or `None` if Basic
+    /// authentication is used or the BMC gave no link.
     async fn log_in(&mut self) -> Result<Option<String>, RedfishError> {
         let auth = self.target.auth;
-        let sessions = match auth {
+        let session_collection = match auth {
             BmcAuth::Basic => None,
-            BmcAuth::Auto => self.sessions_link().await?,
-            BmcAuth::Session => Some(
-                self.sessions_link()
-                    .await?
-                    .unwrap_or_else(|| DEFAULT_SESSIONS.into()),
-            ),
+            BmcAuth::Auto => self.find_session_collection().await?,
+            BmcAuth::Session => {
+                let advertised = self.find_session_collection().await?;
+                Some(advertised.unwrap_or_else(|| DEFAULT_SESSIONS.into()))
+            }
         };
-        if let Some(sessions) = sessions {
-            match self.create_session(&sessions).await {
-                Ok(session) => return Ok(session),
-                Err(error) if auth == BmcAuth::Session => return Err(error),
-                // Sessions are disabled or exhausted, so fall back to Basic. A wrong password is not tried
-                // again, because each attempt counts towards a lockout.
-                Err(RedfishError::Refused { status, .. }) if status != StatusCode::UNAUTHORIZED => {}
-                Err(RedfishError::Invalid(_)) => {}
+        if let Some(collection) = session_collection {
+            match self.create_session(&collection).await {
+                Ok(session_link) => return Ok(session_link),
+                Err(error) if auth == BmcAuth::Auto && may_fall_back_to_basic(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -149,7 +158,8 @@ impl Connection {
         Ok(None)
     }
 
-    async fn sessions_link(&self) -> Result<Option<String>, RedfishError> {
+    /// Returns the link of the sessions collection, if the service root shows it without a login.
+    async fn find_session_collection(&self) -> Result<Option<String>, RedfishError> {
         match self.get(SERVICE_ROOT).await {
             Ok(root) => Ok(root.body["Links"]["Sessions"]["@odata.id"]
                 .as_str()
@@ -160,9 +170,10 @@ impl Connection {
         }
     }
 
-    async fn create_session(&mut self, sessions: &str) -> Result<Option<String>, RedfishError> {
+    /// Creates a session and uses its token from now on. Returns the session's link, if the BMC gives it.
+    async fn create_session(&mut self, collection: &str) -> Result<Option<String>, RedfishError> {
         let login = json!({"UserName": self.target.username, "Password": self.target.password.0});
-        let reply = self.send(Method::POST, sessions, Some(&login), None).await?;
+        let reply = self.send(Method::POST, collection, Some(&login), None).await?;
         let token = reply.headers.get(AUTH_TOKEN).cloned();
         let mut token = token.ok_or_else(|| RedfishError::Invalid("the session has no token".into()))?;
         token.set_sensitive(true);
@@ -216,13 +227,13 @@ impl Connection {
             let Some(redirect) = location(&reply.headers) else {
                 return Err(self.refusal(&method, &url, &reply));
             };
-            let next = url
-                .join(redirect)
-                .ok()
-                .filter(|next| next.origin() == url.origin());
-            url = next.ok_or_else(|| {
-                RedfishError::Invalid(format!("it redirects to another address, `{redirect}`"))
-            })?;
+            url = match url.join(redirect) {
+                Ok(next) if next.origin() == url.origin() => next,
+                _ => {
+                    let reason = format!("it redirects to another address, `{redirect}`");
+                    return Err(RedfishError::Invalid(reason));
+                }
+            };
         }
         Err(RedfishError::Invalid("too many redirects".into()))
     }
@@ -273,7 +284,7 @@ impl Connection {
     }
 
     fn refusal(&self, method: &Method, url: &Url, reply: &Reply) -> RedfishError {
-        // Redfish messages quote the values that they reject.
+        // Redfish messages quote the values that they reject, so the password must be masked.
         let text = messages(&reply.body).replace(&self.target.password.0, "***");
         RedfishError::Refused {
             request: format!("{method} {}", url.path()),
@@ -286,6 +297,7 @@ impl Connection {
         }
     }
 
+    /// Classifies a failed request. If the certificate was the cause, the TLS verifier has recorded why.
     fn transport_error(&self, error: &reqwest::Error) -> RedfishError {
         match self.verifier.take_rejection() {
             Some(rejection) => RedfishError::Untrusted(rejection),

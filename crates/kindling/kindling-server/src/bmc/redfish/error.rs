@@ -30,6 +30,7 @@ pub(crate) enum RedfishError {
     },
     #[error("sent an invalid response: {0}")]
     Invalid(String),
+    /// The requested system does not exist, or none was requested and the BMC manages several.
     #[error("{0}")]
     SystemNotChosen(String),
     /// The BMC cannot perform the action. Holds the message and a hint for the user.
@@ -93,11 +94,14 @@ pub(super) fn messages(body: &Value) -> String {
         single => std::slice::from_ref(single),
     };
     let mut parts = vec![];
-    if !entries.iter().any(|entry| entry["Message"].is_string()) {
-        parts.extend(error["message"].as_str());
+    let has_detailed_message = entries.iter().any(|entry| entry["Message"].is_string());
+    if !has_detailed_message && let Some(summary) = error["message"].as_str() {
+        parts.push(summary);
     }
     for entry in entries {
-        parts.extend(entry["Message"].as_str().or_else(|| entry["MessageId"].as_str()));
+        if let Some(message) = entry["Message"].as_str().or_else(|| entry["MessageId"].as_str()) {
+            parts.push(message);
+        }
         // Redfish writes "None." where there is no resolution.
         if let Some(resolution) = entry["Resolution"].as_str()
             && !resolution.starts_with("None")

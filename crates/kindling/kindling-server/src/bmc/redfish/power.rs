@@ -9,13 +9,15 @@ use tokio::time::Instant;
 
 use super::connection::Connection;
 use super::error::RedfishError;
-use super::system::allowable;
+use super::system::allowable_values;
 
 /// The reset types to assume if a BMC lists none.
 const COMMON_RESET_TYPES: [&str; 4] = ["On", "ForceOff", "GracefulShutdown", "ForceRestart"];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a two-step power cycle reserves for powering the machine on again.
 const POWER_ON_RESERVE: Duration = Duration::from_secs(10);
+/// The only candidate for a machine that is already in the requested state: an empty sequence of resets.
+const NO_RESET_NEEDED: &[&[&str]] = &[&[]];
 
 pub(super) fn power_state(system: &Value) -> State {
     let state = system["PowerState"].as_str().unwrap_or_default();
@@ -31,13 +33,13 @@ pub(super) fn power_state(system: &Value) -> State {
 /// Chooses the reset types to send for `action`. If there are two, the machine must be off before the second
 /// is sent. The list is empty if the machine is already in the requested state, because BMCs refuse such a
 /// reset.
-fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static str>, RedfishError> {
+fn plan_resets(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static str>, RedfishError> {
     // Each candidate is a sequence of reset types. The first that the BMC fully allows is chosen.
     // `PushPowerButton` toggles, so it is a candidate only where the state is certain.
     let candidates: &[&[&str]] = match (action, state) {
         (Action::On, State::On | State::PoweringOn)
         | (Action::Off, State::Off)
-        | (Action::Shutdown, State::Off | State::PoweringOff) => &[&[]],
+        | (Action::Shutdown, State::Off | State::PoweringOff) => NO_RESET_NEEDED,
         (Action::On, State::PoweringOff) => {
             return Err(RedfishError::Unable(
                 "is still powering the machine off".into(),
@@ -46,9 +48,11 @@ fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static
         }
         (Action::On | Action::Cycle, State::Off) => &[&["On"], &["ForceOn"], &["PushPowerButton"]],
         (Action::On, State::Unknown) => &[&["On"], &["ForceOn"]],
-        (Action::Off, _) => &[&["ForceOff"]],
+        (Action::Off, State::On | State::PoweringOn | State::PoweringOff | State::Unknown) => {
+            &[&["ForceOff"]]
+        }
         (Action::Shutdown, State::On) => &[&["GracefulShutdown"], &["PushPowerButton"]],
-        (Action::Shutdown, _) => &[&["GracefulShutdown"]],
+        (Action::Shutdown, State::PoweringOn | State::Unknown) => &[&["GracefulShutdown"]],
         // Prefer a single request: if this server is on the machine being cycled, it cannot send a second
         // one.
         (Action::Cycle, _) => &[
@@ -75,25 +79,28 @@ fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static
 impl Connection {
     pub(crate) async fn set_power(
         &self,
-        path: &str,
+        system_path: &str,
         action: Action,
     ) -> Result<MachinePowerResult, RedfishError> {
-        let system = self.get(path).await?.body;
-        let reset = &system["Actions"]["#ComputerSystem.Reset"];
-        let target = reset["target"].as_str().ok_or_else(|| {
+        let system = self.get(system_path).await?.body;
+        let reset_action = &system["Actions"]["#ComputerSystem.Reset"];
+        let reset_link = reset_action["target"].as_str().ok_or_else(|| {
             RedfishError::Unable(
                 "offers no power control for this system".into(),
                 "check `--system` and the BMC user's role",
             )
         })?;
         let previous_state = power_state(&system);
-        let resets = plan(action, previous_state, &self.reset_types(reset).await?)?;
+        let allowed = self.allowed_reset_types(reset_action).await?;
+        let resets = plan_resets(action, previous_state, &allowed)?;
+
         for (index, reset_type) in resets.iter().enumerate() {
+            // A second reset is the power-on half of a power cycle.
             if index > 0 {
-                self.wait_until_off(path).await?;
+                self.wait_until_off(system_path).await?;
             }
             let body = json!({"ResetType": reset_type});
-            self.send(Method::POST, target, Some(&body), None).await?;
+            self.send(Method::POST, reset_link, Some(&body), None).await?;
         }
         Ok(MachinePowerResult {
             previous_state,
@@ -103,20 +110,22 @@ impl Connection {
 
     /// Returns the allowed reset types. A BMC lists them in the action itself, in a separate `ActionInfo`
     /// resource, or not at all.
-    async fn reset_types(&self, reset: &Value) -> Result<Vec<String>, RedfishError> {
-        let mut listed = allowable(&reset["ResetType@Redfish.AllowableValues"]);
-        if let (None, Some(link)) = (&listed, reset["@Redfish.ActionInfo"].as_str()) {
+    async fn allowed_reset_types(&self, reset_action: &Value) -> Result<Vec<String>, RedfishError> {
+        let mut listed = allowable_values(&reset_action["ResetType@Redfish.AllowableValues"]);
+        if listed.is_none()
+            && let Some(link) = reset_action["@Redfish.ActionInfo"].as_str()
+        {
             let info = self.get(link).await?.body;
             let mut parameters = info["Parameters"].as_array().into_iter().flatten();
             let parameter = parameters.find(|parameter| parameter["Name"] == "ResetType");
-            listed = parameter.and_then(|parameter| allowable(&parameter["AllowableValues"]));
+            listed = parameter.and_then(|parameter| allowable_values(&parameter["AllowableValues"]));
         }
         Ok(listed.unwrap_or_else(|| COMMON_RESET_TYPES.map(str::to_owned).into()))
     }
 
-    async fn wait_until_off(&self, path: &str) -> Result<(), RedfishError> {
+    async fn wait_until_off(&self, system_path: &str) -> Result<(), RedfishError> {
         loop {
-            let state = power_state(&self.get(path).await?.body);
+            let state = power_state(&self.get(system_path).await?.body);
             if state == State::Off {
                 return Ok(());
             }
@@ -138,18 +147,24 @@ mod tests {
     #[test]
     fn the_plan_follows_the_state_and_the_allowed_reset_types() {
         let all_types = "On ForceOn ForceOff GracefulShutdown ForceRestart PowerCycle PushPowerButton";
-        // `expected` lists the reset types to send. `Some("")` means that none is needed, and `None` that the
-        // action is refused.
+        let nothing_to_send = Some("");
+        let refused = None;
+        // `allowed` and `expected` are reset types, separated by spaces.
         for (action, state, allowed, expected) in [
             (Action::On, State::Off, all_types, Some("On")),
             (Action::On, State::Off, "ForceOn PushPowerButton", Some("ForceOn")),
             (Action::On, State::Off, "PushPowerButton", Some("PushPowerButton")),
-            (Action::On, State::Unknown, "PushPowerButton", None),
-            (Action::On, State::PoweringOn, all_types, Some("")),
-            (Action::On, State::PoweringOff, all_types, None),
-            (Action::Off, State::Off, all_types, Some("")),
+            (Action::On, State::Unknown, "PushPowerButton", refused),
+            (Action::On, State::PoweringOn, all_types, nothing_to_send),
+            (Action::On, State::PoweringOff, all_types, refused),
+            (Action::Off, State::Off, all_types, nothing_to_send),
             (Action::Off, State::PoweringOff, all_types, Some("ForceOff")),
-            (Action::Off, State::On, "GracefulShutdown PushPowerButton", None),
+            (
+                Action::Off,
+                State::On,
+                "GracefulShutdown PushPowerButton",
+                refused,
+            ),
             (Action::Shutdown, State::On, all_types, Some("GracefulShutdown")),
             (
                 Action::Shutdown,
@@ -157,7 +172,7 @@ mod tests {
                 "ForceOff PushPowerButton",
                 Some("PushPowerButton"),
             ),
-            (Action::Shutdown, State::On, "ForceOff", None),
+            (Action::Shutdown, State::On, "ForceOff", refused),
             (Action::Cycle, State::Off, all_types, Some("On")),
             (Action::Cycle, State::On, all_types, Some("PowerCycle")),
             (
@@ -167,10 +182,12 @@ mod tests {
                 Some("ForceRestart"),
             ),
             (Action::Cycle, State::On, "On ForceOff", Some("ForceOff On")),
-            (Action::Cycle, State::On, "ForceOff", None),
+            (Action::Cycle, State::On, "ForceOff", refused),
         ] {
             let types: Vec<String> = allowed.split(' ').map(str::to_owned).collect();
-            let planned = plan(action, state, &types).ok().map(|resets| resets.join(" "));
+            let planned = plan_resets(action, state, &types)
+                .ok()
+                .map(|resets| resets.join(" "));
             assert_eq!(
                 planned.as_deref(),
                 expected,

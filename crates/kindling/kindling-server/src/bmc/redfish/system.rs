@@ -21,32 +21,36 @@ fn id_of(path: &str) -> &str {
     path.trim_end_matches('/').rsplit('/').next().unwrap_or_default()
 }
 
+/// Lists the IDs of systems for an error message.
+fn list_ids(paths: &[String]) -> String {
+    let ids: Vec<String> = paths.iter().map(|path| format!("`{}`", id_of(path))).collect();
+    ids.join(", ")
+}
+
+/// Returns the path of the system with the ID or path `requested`, or of the only system if none is
+/// requested.
 fn choose<'a>(paths: &'a [String], requested: Option<&str>) -> Result<&'a str, RedfishError> {
-    let ids = || Vec::from_iter(paths.iter().map(|path| format!("`{}`", id_of(path)))).join(", ");
-    match (requested, paths) {
-        (_, []) => Err(RedfishError::Invalid("it lists no systems".into())),
-        (None, [only]) => Ok(only),
-        (None, _) => Err(RedfishError::SystemNotChosen(format!(
-            "manages several systems: {}",
-            ids()
-        ))),
-        (Some(requested), _) => {
-            let is_requested = |path: &&String| {
-                id_of(path) == requested || path.trim_end_matches('/') == requested.trim_end_matches('/')
-            };
-            let missing =
-                || RedfishError::SystemNotChosen(format!("has no system `{requested}`, only {}", ids()));
-            paths
-                .iter()
-                .find(is_requested)
-                .map(String::as_str)
-                .ok_or_else(missing)
+    if paths.is_empty() {
+        return Err(RedfishError::Invalid("it lists no systems".into()));
+    }
+    let Some(requested) = requested else {
+        if let [only] = paths {
+            return Ok(only);
+        }
+        let message = format!("manages several systems: {}", list_ids(paths));
+        return Err(RedfishError::SystemNotChosen(message));
+    };
+    for path in paths {
+        if id_of(path) == requested || path.trim_end_matches('/') == requested.trim_end_matches('/') {
+            return Ok(path);
         }
     }
+    let message = format!("has no system `{requested}`, only {}", list_ids(paths));
+    Err(RedfishError::SystemNotChosen(message))
 }
 
 /// The strings of an array of allowable values. `None` if the BMC does not list any.
-pub(super) fn allowable(values: &Value) -> Option<Vec<String>> {
+pub(super) fn allowable_values(values: &Value) -> Option<Vec<String>> {
     let values = values.as_array().filter(|values| !values.is_empty())?;
     Some(
         values
@@ -73,12 +77,13 @@ impl Connection {
         })
     }
 
+    /// Returns the paths of all systems, following the pages of the collection.
     async fn system_paths(&self) -> Result<Vec<String>, RedfishError> {
         let root = self.get(SERVICE_ROOT).await?.body;
-        let mut next = root["Systems"]["@odata.id"].as_str().map(str::to_owned);
+        let mut next_page = root["Systems"]["@odata.id"].as_str().map(str::to_owned);
         let mut paths = vec![];
         for _ in 0..=MAX_PAGES {
-            let Some(link) = next else { return Ok(paths) };
+            let Some(link) = next_page else { return Ok(paths) };
             let page = self.get(&link).await?.body;
             let members = page["Members"].as_array().into_iter().flatten();
             for link in members.filter_map(|member| member["@odata.id"].as_str()) {
@@ -88,7 +93,7 @@ impl Connection {
                 }
                 paths.push(path);
             }
-            next = page["Members@odata.nextLink"].as_str().map(str::to_owned);
+            next_page = page["Members@odata.nextLink"].as_str().map(str::to_owned);
         }
         Err(RedfishError::Invalid(
             "its list of systems has too many pages".into(),

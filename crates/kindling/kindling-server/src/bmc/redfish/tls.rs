@@ -44,6 +44,7 @@ pub(super) struct Verifier {
     /// `None` rejects every certificate.
     trust: Option<Trust>,
     provider: Arc<CryptoProvider>,
+    /// Why the last certificate was rejected. It is kept here because the TLS error has no room for it.
     rejection: Mutex<Option<Rejection>>,
 }
 
