@@ -53,6 +53,7 @@ impl App {
                 .machine(node)
                 .await?
                 .ok_or_else(|| unknown_node(node))?;
+
             if stored.value.roles.has_control_plane() && !self.has_other_control_plane_node(node).await? {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
@@ -60,6 +61,8 @@ impl App {
                 )
                 .hint("join another control-plane node first"));
             }
+
+            // A machine that was only invited has no address, and holds neither data nor a vote.
             if stored.value.roles.has_control_plane()
                 && let Some(address) = stored.value.address()
             {
@@ -69,6 +72,8 @@ impl App {
                 self.remove_chainfire_member(node, address).await?;
                 evacuation.finish().await?;
             }
+
+            // If the record has changed since it was read, nothing is removed and the loop starts over.
             let is_removed = self.store.remove(node, &stored).await?;
             if is_removed {
                 tracing::info!(%node, machine = stored.value.machine, by = ctx.actor().name(), "machine removed");
@@ -85,6 +90,7 @@ impl App {
             .filter(|(name, _)| *name != node)
             .map(|(_, stored)| &stored.value);
         Ok(others.any(|other| {
+            // A machine has an address once it has used its join token.
             let is_admitted = other.address().is_some();
             is_admitted && other.roles.has_control_plane() && !other.roles.is_witness()
         }))

@@ -4,7 +4,7 @@
 //! The list only grows. If a restore of Chainfire loses a revocation, it is written back from the file, so
 //! that a removed machine never regains access.
 //!
-//! The same task keeps the [`roster`], the file of admitted machines.
+//! The same task keeps the [`roster`], the file of admitted machines, in sync with Chainfire.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -34,9 +34,9 @@ enum SyncError {
 }
 
 /// Keeps the files in sync until the task is cancelled. Marks the server as ready once the list is on disk.
-pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: Health) {
+pub(crate) async fn run(store: Store, revoked_file: PathBuf, roster_file: PathBuf, health: Health) {
     loop {
-        let Err(error) = watch_and_sync(&store, &file, &roster, &health).await;
+        let Err(error) = watch_and_sync(&store, &revoked_file, &roster_file, &health).await;
         tracing::warn!(error = %chain(&error), "cannot update the revoked machines; retrying");
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -46,24 +46,27 @@ pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: He
 /// change is missed.
 async fn watch_and_sync(
     store: &Store,
-    file: &Path,
-    roster: &Path,
+    revoked_file: &Path,
+    roster_file: &Path,
     health: &Health,
 ) -> Result<Infallible, SyncError> {
     let mut revocations = store.client().list_watch(REVOKED_PREFIX);
     let mut machines = store.client().list_watch(MACHINES_PREFIX);
+    // A watch starts when it is first polled, and its first update is a snapshot.
     tokio::try_join!(wait_for_change(&mut revocations), wait_for_change(&mut machines))?;
     loop {
-        let stored: BTreeSet<String> = store.revoked().await?.into_iter().collect();
-        let on_disk = extend(file, stored.iter().cloned())?;
-        for machine in on_disk.difference(&stored) {
+        let in_chainfire: BTreeSet<String> = store.revoked().await?.into_iter().collect();
+        let on_disk = extend(revoked_file, in_chainfire.iter().cloned())?;
+        for machine in on_disk.difference(&in_chainfire) {
             tracing::warn!(
                 machine,
                 "restoring the revocation of a machine that was removed after the backup"
             );
             store.revoke(machine).await?;
         }
-        let is_in_sync = roster::sync(store, roster, &on_disk).await?;
+
+        // If the roster had to repair records, the loop runs again at once.
+        let is_in_sync = roster::sync(store, roster_file, &on_disk).await?;
         if is_in_sync {
             health.set_ready();
             tokio::select! {
@@ -77,6 +80,7 @@ async fn watch_and_sync(
 async fn wait_for_change(watch: &mut ListWatch) -> Result<(), chainfire_client::Error> {
     loop {
         match watch.next().await? {
+            // An update without events only reports progress.
             ListWatchUpdate::Events { events, .. } if events.is_empty() => {}
             _ => return Ok(()),
         }

@@ -2,6 +2,9 @@
 //! module performs no I/O.
 //!
 //! A *witness* is a node that only votes: it runs a part of the control plane, without guests or images.
+//!
+//! In `hearth_node`, such a role is a [`RoleSet`], and a [`Role`] is one process. The *role table* lists all
+//! processes.
 
 use std::net::Ipv4Addr;
 
@@ -79,10 +82,11 @@ impl Roles {
         self.sets().iter().map(ToString::to_string).collect()
     }
 
-    /// The rows of the role table that a joined node with these roles runs.
+    /// Returns the processes that a joined node with these roles runs, in the order of the role table.
     pub(crate) fn processes(&self, node: &Name) -> Vec<&'static Role> {
         let spec = NodeSpec {
-            // The role table checks only whether there is an address, so any value will do.
+            // Some processes run only on a node that has an address. The value of the address does not
+            // matter.
             address: Some(Ipv4Addr::UNSPECIFIED.into()),
             joined: true,
             roles: self.sets().to_vec(),
@@ -123,14 +127,16 @@ mod tests {
     #[test]
     fn the_table_begins_with_the_processes_of_the_first_release() {
         let node: Name = "node02".parse().unwrap();
-        let old: Vec<_> = kindling_client::types::identities(&node)
+        let first_release: Vec<_> = kindling_client::types::identities(&node)
             .map(|(name, path)| (name.to_owned(), path))
             .collect();
-        let new = Roles::default().processes(&node).into_iter().take(old.len());
-        let new: Vec<_> = new
+        let processes = Roles::default().processes(&node);
+        let table_start: Vec<_> = processes
+            .iter()
+            .take(first_release.len())
             .map(|role| (role.join_name(), role.identity_on("node02")))
             .collect();
-        assert_eq!(new, old);
+        assert_eq!(table_start, first_release);
     }
 
     #[test]

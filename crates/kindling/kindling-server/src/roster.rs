@@ -1,8 +1,10 @@
 //! Repairs the machine records after Chainfire was restored from an older backup.
 //!
-//! Every server keeps the admitted machines in a file (the roster), as it does the revoked machines. Machine
-//! names are unique and revocations are permanent, so an entry that is on disk but not in Chainfire must have
-//! been lost in a restore.
+//! Every server keeps the admitted machines in a file (the roster), as it does the revoked machines. A
+//! machine is *admitted* once it has used its join token; from then on its record has an address.
+//!
+//! A node name can be reused, but machine names are unique and revocations are permanent. An entry that is on
+//! disk but not in Chainfire must therefore have been lost in a restore.
 //!
 //! Without this repair, a removed machine would be accepted again, a used token would work again, and a new
 //! machine could get the node name of one that is switched off.
@@ -42,18 +44,24 @@ enum Repair {
 
 /// Compares Chainfire's records with the roster. Revoked machines are removed. A machine in the roster is
 /// readmitted if it is not revoked and its node name is free or has only an unused token.
-fn plan_repairs(stored: &Machines, on_disk: &Machines, revoked: &BTreeSet<String>) -> Vec<Repair> {
-    let removed = stored
-        .iter()
-        .filter(|(_, record)| revoked.contains(&record.machine));
-    let lost = on_disk.iter().filter(|(node, record)| {
-        let is_vacant = stored.get(*node).is_none_or(|stored| stored.address().is_none());
-        is_vacant && !revoked.contains(&record.machine)
-    });
-    removed
-        .map(|(node, _)| Repair::Remove(node.clone()))
-        .chain(lost.map(|(node, record)| Repair::Readmit(node.clone(), record.clone())))
-        .collect()
+fn plan_repairs(in_chainfire: &Machines, on_disk: &Machines, revoked: &BTreeSet<String>) -> Vec<Repair> {
+    let mut repairs = Vec::new();
+    for (node, record) in in_chainfire {
+        if revoked.contains(&record.machine) {
+            repairs.push(Repair::Remove(node.clone()));
+        }
+    }
+    for (node, record) in on_disk {
+        let is_name_taken = in_chainfire.get(node).is_some_and(is_admitted);
+        if !is_name_taken && !revoked.contains(&record.machine) {
+            repairs.push(Repair::Readmit(node.clone(), record.clone()));
+        }
+    }
+    repairs
+}
+
+fn is_admitted(record: &MachineRecord) -> bool {
+    record.address().is_some()
 }
 
 fn read(file: &Path) -> Result<Machines, ApiError> {
@@ -62,8 +70,9 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Machines::new()),
         read => read.map_err(|error| ApiError::internal(context, error))?,
     };
-    let version = FORMAT.check_json(file.display(), "v", &bytes);
-    version.map_err(|error| ApiError::internal(context, error))?;
+    FORMAT
+        .check_json(file.display(), "v", &bytes)
+        .map_err(|error| ApiError::internal(context, error))?;
     let roster: Roster =
         serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(context, error))?;
     Ok(roster.machines)
@@ -73,21 +82,23 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
 /// after repairs; the caller must then call it again.
 pub(crate) async fn sync(store: &Store, file: &Path, revoked: &BTreeSet<String>) -> Result<bool, ApiError> {
     let stored = store.machines().await?;
-    let records = stored
+    let mut machines: Machines = stored
         .iter()
-        .map(|(node, stored)| (node.clone(), stored.value.clone()));
-    let mut machines: Machines = records.collect();
+        .map(|(node, entry)| (node.clone(), entry.value.clone()))
+        .collect();
     let on_disk = read(file)?;
+
+    // The writes are conditional. If a record has changed meanwhile, the next call plans its repair again.
     let repairs = plan_repairs(&machines, &on_disk, revoked);
     for repair in &repairs {
         match repair {
             Repair::Remove(node) => {
-                if let Some(stored) = stored.get(node) {
-                    store.remove(node, stored).await?;
+                if let Some(entry) = stored.get(node) {
+                    store.remove(node, entry).await?;
                 }
             }
             Repair::Readmit(node, record) => {
-                let revision = stored.get(node).map_or(ABSENT_REVISION, |stored| stored.revision);
+                let revision = stored.get(node).map_or(ABSENT_REVISION, |entry| entry.revision);
                 let is_stored = store.put(node, revision, record).await?;
                 if is_stored {
                     tracing::warn!(%node, "restored the record of a machine that joined after the backup");
@@ -95,8 +106,8 @@ pub(crate) async fn sync(store: &Store, file: &Path, revoked: &BTreeSet<String>)
             }
         }
     }
-    // Only admitted machines have an address.
-    machines.retain(|_, record| record.address().is_some());
+
+    machines.retain(|_, record| is_admitted(record));
     // Update the file only when no repair is pending, so that it never loses a machine that is still missing
     // from Chainfire.
     if repairs.is_empty() && machines != on_disk {
@@ -143,6 +154,8 @@ mod tests {
 
     #[test]
     fn repairs_restore_the_removals_and_joins_after_a_backup() {
+        // After the backup, `invited-1` and `younger-1` joined and `removed-1` was removed. `missed-1` joined
+        // and was removed again, but is still in the roster.
         let backup = [admitted("same-1"), admitted("removed-1"), invited("invited-1")];
         let on_disk = [
             admitted("same-1"),

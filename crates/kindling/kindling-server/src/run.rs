@@ -64,9 +64,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
         let identity = Identity::load(&config.tls)?;
         let machine = identity.names().machine().map(str::to_owned);
-        let (machine, address) = machine
-            .zip(config.service.address)
-            .ok_or(RunError::NoClusterAddress)?;
+        let (Some(machine), Some(address)) = (machine, config.service.address) else {
+            return Err(RunError::NoClusterAddress);
+        };
 
         // A restore drill is a trial copy of the cluster, and must not boot the real machines.
         let netboot = match &config.kindling.netboot {
@@ -86,30 +86,32 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         })
         .sealed(sealer.keyring().first());
 
-        let layout = config
-            .kindling
-            .node_dir
-            .as_deref()
-            .map(Layout::load)
-            .transpose()?;
+        // The layout contains the node spec, which says whether this node joined a cluster, and in which
+        // roles.
+        let layout = match config.kindling.node_dir.as_deref() {
+            Some(node_dir) => Some(Layout::load(node_dir)?),
+            None => None,
+        };
         let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
         let restore_marker =
             crate::restore::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
         let roles = layout.map(|layout| Roles::from_sets(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 
-        let stop = tasks.clone();
-        let node = config.kindling.node.clone();
-        let task_store = store.clone();
-        let revoked_file = refused_file(&config.tls.ca);
-        let task_health = health.clone();
-        let roster_file = config.service.data_dir.join(crate::roster::FILE);
         // A restored backup lists the machines of the cluster that it was taken from. Remove them before
         // serving, so that no client can list them and connect to their addresses.
         tokio::select! {
             () = crate::restore::remove_lost_machines(&store, restore_marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
         }
+
+        // Register this machine, and then keep the files of revoked and admitted machines in sync.
+        let stop = tasks.clone();
+        let node = config.kindling.node.clone();
+        let task_store = store.clone();
+        let revoked_file = refused_file(&config.tls.ca);
+        let task_health = health.clone();
+        let roster_file = config.service.data_dir.join(crate::roster::FILE);
         tasks.spawn("machines", Kind::Background, async move {
             let work = async {
                 register(&task_store, &node, machine, address, roles).await;
@@ -122,6 +124,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             Ok(())
         });
 
+        // Serve the API and, if it is enabled, network boot.
         let app = App::new(Inner {
             store,
             authorizer,
@@ -157,6 +160,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 /// Creates this machine's record if there is none, as on the cluster's first machine, which needed no token.
 /// Otherwise updates the record's roles and address, unless it belongs to another machine. Retries until it
 /// succeeds.
+///
+/// `roles` is `None` if the node spec is not configured. An existing record then keeps its roles, and a new
+/// record gets all roles.
 async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
     let initial_record = MachineRecord {
         v: VERSION,

@@ -12,9 +12,9 @@ use crate::roles::Roles;
 /// A machine's signing requests, checked against its roles.
 #[derive(Debug)]
 pub(crate) struct GrantedRequests<'a> {
-    /// Each request with the identity that it gets, in the order of the role table.
+    /// Each request with the identity that its certificate gets, in the order of [`Roles::processes`].
     pub(crate) certificates: Vec<(&'a SigningRequest, String)>,
-    /// Digest of their public keys.
+    /// Digest of the requests' public keys.
     pub(crate) keys: String,
 }
 
@@ -27,10 +27,13 @@ pub(crate) fn check<'a>(
     requests: &'a [SigningRequest],
 ) -> Result<GrantedRequests<'a>, ApiError> {
     let invalid = |message: String| ApiError::new(ErrorKind::InvalidArgument, message);
-    let granted = roles.processes(node);
-    let is_granted =
-        |request: &&SigningRequest| granted.iter().any(|role| role.join_name() == request.process);
-    if let Some(request) = requests.iter().find(|request| !is_granted(request)) {
+    let granted_processes = roles.processes(node);
+    let is_granted = |name: &str| {
+        granted_processes
+            .iter()
+            .any(|process| process.join_name() == name)
+    };
+    if let Some(request) = requests.iter().find(|request| !is_granted(&request.process)) {
         let message = format!(
             "the join token grants the roles `{}`, which do not include the process `{}`",
             roles.names().join(","),
@@ -40,27 +43,28 @@ pub(crate) fn check<'a>(
             .hint("join with the same version of `hearth` as the cluster runs; the token is still valid"));
     }
 
-    // Hash the keys in the order of the role table, so that the order of the requests does not matter.
+    // Hash the keys in the fixed order of the processes, so that the order of the requests does not matter.
     let mut certificates = vec![];
     let mut keys = Sha256::new();
-    for role in granted {
-        let process = role.join_name();
-        let Some(request) = requests.iter().find(|request| request.process == process) else {
-            if role.is_in_first_release() {
-                return Err(invalid(format!("the signing request of `{process}` is missing"))
+    for process in granted_processes {
+        let name = process.join_name();
+        let Some(request) = requests.iter().find(|request| request.process == name) else {
+            if process.is_in_first_release() {
+                return Err(invalid(format!("the signing request of `{name}` is missing"))
                     .hint("the machine's version may differ from the cluster's"));
             }
             continue;
         };
         let key = requested_key(&request.csr).map_err(|error| {
             invalid(format!(
-                "the signing request of `{process}` is not PKCS#10 in PEM format"
+                "the signing request of `{name}` is not PKCS#10 in PEM format"
             ))
             .source(error)
         })?;
         keys.update(Sha256::digest(&key));
-        certificates.push((request, role.identity_on(node.as_str())));
+        certificates.push((request, process.identity_on(node.as_str())));
     }
+    // Every request names a granted process, so a request that is left over is a duplicate.
     if certificates.len() < requests.len() {
         return Err(invalid("a process has more than one signing request".to_owned()));
     }
@@ -88,18 +92,20 @@ mod tests {
     #[test]
     fn the_key_digest_matches_that_of_the_first_release() {
         let node = "node02".parse().unwrap();
-        let mut old = requests(kindling_client::types::identities(&node).map(|(process, _)| process));
-        let digests: Vec<_> = old
+        let mut old_requests =
+            requests(kindling_client::types::identities(&node).map(|(process, _)| process));
+        let digests: Vec<_> = old_requests
             .iter()
             .map(|request| Sha256::digest(requested_key(&request.csr).unwrap()))
             .collect();
-        old.reverse();
+        // The order of the requests must not affect the digest.
+        old_requests.reverse();
         assert_eq!(
-            check(&node, &Roles::default(), &old).unwrap().keys,
+            check(&node, &Roles::default(), &old_requests).unwrap().keys,
             hex::encode(Sha256::digest(digests.concat()))
         );
         // `agent` is the last process, so the reversed list starts with it.
-        let without_agent = &old[1..];
+        let without_agent = &old_requests[1..];
         let error = check(&node, &Roles::default(), without_agent).unwrap_err();
         assert!(error.to_string().contains("`agent` is missing"), "{error}");
     }

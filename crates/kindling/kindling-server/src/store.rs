@@ -57,14 +57,15 @@ impl Store {
     }
 
     pub(crate) async fn machines(&self) -> Result<BTreeMap<Name, Stored<MachineRecord>>, ApiError> {
-        let with_name = |stored: Stored<MachineRecord>| {
-            let name = stored.name.parse();
-            Ok((
-                name.map_err(|error| ApiError::internal("reading the name of a machine", error))?,
-                stored,
-            ))
-        };
-        self.machines.list().await?.into_iter().map(with_name).collect()
+        let mut machines = BTreeMap::new();
+        for stored in self.machines.list().await? {
+            let node: Name = stored
+                .name
+                .parse()
+                .map_err(|error| ApiError::internal("reading the name of a machine", error))?;
+            machines.insert(node, stored);
+        }
+        Ok(machines)
     }
 
     /// Returns the names of the revoked machines. Only the keys are read, so a record in an unknown format
@@ -81,8 +82,8 @@ impl Store {
             .collect())
     }
 
-    /// Writes a record if its revision is still `revision` (0 if it must not exist). Returns `false` if the
-    /// write failed this check or its outcome is unknown.
+    /// Writes a record if its revision is still `revision` ([`ABSENT_REVISION`] if it must not exist).
+    /// Returns `false` if the write failed this check or its outcome is unknown.
     ///
     /// The transaction also requires that the machine is not revoked, so a writer that races with a removal
     /// cannot recreate the record.
@@ -103,14 +104,16 @@ impl Store {
     /// transaction revokes them. Returns `false` if the record has changed or the outcome is unknown.
     pub(crate) async fn remove(&self, node: &Name, stored: &Stored<MachineRecord>) -> Result<bool, ApiError> {
         let mut changes = vec![Op::delete(self.machines.key(node.as_str()))];
-        if stored.value.address().is_some() {
+        let was_admitted = stored.value.address().is_some();
+        if was_admitted {
             changes.push(self.revoke_op(&stored.value.machine, node.clone())?);
         }
         let unchanged = self.machines.unchanged(node.as_str(), stored.revision);
         self.commit(Txn::new().when([unchanged]).then(changes)).await
     }
 
-    /// Revokes the certificates of a machine, whether or not it still has a record.
+    /// Revokes the certificates of a machine, whether or not it still has a record. A malformed machine name
+    /// is ignored.
     pub(crate) async fn revoke(&self, machine: &str) -> Result<(), ApiError> {
         // A machine name is the node name, a hyphen and a random suffix.
         let node = machine.rsplit_once('-').map_or(machine, |(node, _)| node);

@@ -211,9 +211,8 @@ impl MonitorClient {
 
     /// Gets a target.
     pub async fn target(&self, name: &Name) -> Result<NotificationTarget, RestError> {
-        self.0
-            .json(self.0.request(Method::GET, &format!("{TARGETS}/{name}")))
-            .await
+        let path = format!("{TARGETS}/{name}");
+        self.0.json(self.0.request(Method::GET, &path)).await
     }
 
     /// Creates a target.
@@ -232,29 +231,21 @@ impl MonitorClient {
         name: &Name,
         settings: &NotificationSettings,
     ) -> Result<NotificationTarget, RestError> {
-        self.0
-            .json(
-                self.0
-                    .request(Method::PATCH, &format!("{TARGETS}/{name}"))
-                    .json(settings),
-            )
-            .await
+        let path = format!("{TARGETS}/{name}");
+        let request = self.0.request(Method::PATCH, &path).json(settings);
+        self.0.json(request).await
     }
 
     /// Deletes a target.
     pub async fn delete_target(&self, name: &Name) -> Result<(), RestError> {
-        self.0
-            .body(self.0.request(Method::DELETE, &format!("{TARGETS}/{name}")))
-            .await
-            .map(drop)
+        let path = format!("{TARGETS}/{name}");
+        self.0.body(self.0.request(Method::DELETE, &path)).await.map(drop)
     }
 
     /// Sends a test notification.
     pub async fn test_target(&self, name: &Name) -> Result<(), RestError> {
-        self.0
-            .body(self.0.request(Method::POST, &format!("{TARGETS}/{name}/test")))
-            .await
-            .map(drop)
+        let path = format!("{TARGETS}/{name}/test");
+        self.0.body(self.0.request(Method::POST, &path)).await.map(drop)
     }
 
     /// Lists all silences that have not ended.
@@ -264,12 +255,8 @@ impl MonitorClient {
 
     /// Gets a silence.
     pub async fn silence(&self, id: &str) -> Result<Silence, RestError> {
-        self.0
-            .json(
-                self.0
-                    .request(Method::GET, &format!("{SILENCES}/{}", segment(id))),
-            )
-            .await
+        let path = format!("{SILENCES}/{}", segment(id));
+        self.0.json(self.0.request(Method::GET, &path)).await
     }
 
     /// Creates a silence.
@@ -281,23 +268,14 @@ impl MonitorClient {
 
     /// Updates a silence.
     pub async fn update_silence(&self, id: &str, update: &SilenceUpdate) -> Result<Silence, RestError> {
-        self.0
-            .json(
-                self.0
-                    .request(Method::PATCH, &format!("{SILENCES}/{}", segment(id)))
-                    .json(update),
-            )
-            .await
+        let path = format!("{SILENCES}/{}", segment(id));
+        let request = self.0.request(Method::PATCH, &path).json(update);
+        self.0.json(request).await
     }
 
     /// Ends a silence.
     pub async fn delete_silence(&self, id: &str) -> Result<(), RestError> {
-        self.0
-            .body(
-                self.0
-                    .request(Method::DELETE, &format!("{SILENCES}/{}", segment(id))),
-            )
-            .await
-            .map(drop)
+        let path = format!("{SILENCES}/{}", segment(id));
+        self.0.body(self.0.request(Method::DELETE, &path)).await.map(drop)
     }
 }

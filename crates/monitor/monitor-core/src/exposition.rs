@@ -1,5 +1,6 @@
 //! Metrics in the Prometheus text format.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
 use crate::facts::{ClusterFacts, Contact};
@@ -30,20 +31,15 @@ impl Exposition {
             return;
         }
         for (labels, value) in samples {
-            let escape = |value: &str| {
-                value
-                    .replace('\\', "\\\\")
-                    .replace('"', "\\\"")
-                    .replace('\n', "\\n")
-            };
-            let labels = labels
+            let pairs: Vec<_> = labels
                 .iter()
-                .map(|(key, value)| format!("{key}=\"{}\"", escape(value)));
-            let labels = labels.collect::<Vec<_>>().join(",");
-            let _ = match labels.as_str() {
-                "" => writeln!(self.0, "{name} {value}"),
-                _ => writeln!(self.0, "{name}{{{labels}}} {value}"),
-            };
+                .map(|(key, text)| format!("{key}=\"{}\"", escape_label_value(text)))
+                .collect();
+            if pairs.is_empty() {
+                let _ = writeln!(self.0, "{name} {value}");
+            } else {
+                let _ = writeln!(self.0, "{name}{{{}}} {value}", pairs.join(","));
+            }
         }
     }
 
@@ -77,6 +73,13 @@ impl Exposition {
     }
 }
 
+fn escape_label_value(value: &str) -> String {
+    value
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('\n', "\\n")
+}
+
 /// Renders the cluster's findings, and the measurements that they are based on, as metrics.
 #[must_use]
 pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
@@ -90,106 +93,96 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
 }
 
 fn add_finding_counts(text: &mut Exposition, report: &HealthReport) {
-    let mut findings = vec![];
+    let mut samples = vec![];
     for check in CHECKS {
-        let check_findings = || {
-            report
-                .findings
-                .iter()
-                .filter(|finding| finding.check == check.name)
-        };
         // Every check has a sample with an empty node label, so that its series exists even without findings.
-        let mut nodes: Vec<&str> = check_findings()
-            .map(|finding| finding.node.as_str())
-            .chain([""])
-            .collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        findings.extend(nodes.into_iter().map(|node| {
+        let mut counts_by_node: BTreeMap<&str, usize> = BTreeMap::from([("", 0)]);
+        for finding in report
+            .findings
+            .iter()
+            .filter(|finding| finding.check == check.name)
+        {
+            *counts_by_node.entry(finding.node.as_str()).or_default() += 1;
+        }
+        for (node, count) in counts_by_node {
             let labels = vec![
                 ("check", check.name),
                 ("severity", check.severity.as_str()),
                 ("node", node),
             ];
-            (
-                labels,
-                check_findings().filter(|finding| finding.node == node).count(),
-            )
-        }));
+            samples.push((labels, count));
+        }
     }
     text.gauge(
         "hearth_health_findings",
         "Current findings of a health check",
-        findings,
+        samples,
     );
 }
 
 fn add_machine_states(text: &mut Exposition, report: &HealthReport) {
-    let up = report.nodes.iter();
-    let up = up.map(|node| {
-        (
-            vec![("node", node.name.as_str())],
-            u8::from(node.state == NodeState::Up),
-        )
+    let samples = report.nodes.iter().map(|node| {
+        let labels = vec![("node", node.name.as_str())];
+        let is_up = node.state == NodeState::Up;
+        (labels, u8::from(is_up))
     });
-    text.gauge("hearth_machine_up", "Whether the machine reported its health", up);
+    text.gauge(
+        "hearth_machine_up",
+        "Whether the machine reported its health",
+        samples,
+    );
 }
 
 fn add_clock_offsets(text: &mut Exposition, facts: &ClusterFacts) {
-    let offsets = facts.machines.iter().filter_map(|machine| match machine.contact {
-        Contact::Reported { clock_offset_ms, .. } => Some((
-            vec![("node", machine.name.as_str())],
-            clock_offset_ms as f64 / 1000.0,
-        )),
-        _ => None,
-    });
+    let mut samples = vec![];
+    for machine in &facts.machines {
+        if let Contact::Reported { clock_offset_ms, .. } = machine.contact {
+            let labels = vec![("node", machine.name.as_str())];
+            samples.push((labels, clock_offset_ms as f64 / 1000.0));
+        }
+    }
     text.gauge(
         "hearth_clock_offset_seconds",
         "How far the machine's clock is ahead of the monitor's",
-        offsets,
+        samples,
     );
 }
 
 fn add_certificate_expiry(text: &mut Exposition, facts: &ClusterFacts) {
-    let certificates = facts.reported().flat_map(|(machine, node_facts)| {
-        let readable = node_facts
-            .certificates
-            .iter()
-            .filter(|certificate| certificate.error.is_none());
-        readable.map(|certificate| {
-            (
-                vec![
+    let mut samples = vec![];
+    for (machine, node_facts) in facts.reported() {
+        for certificate in &node_facts.certificates {
+            if certificate.error.is_none() {
+                let labels = vec![
                     ("node", machine.name.as_str()),
                     ("name", certificate.name.as_str()),
-                ],
-                certificate.not_after_s,
-            )
-        })
-    });
+                ];
+                samples.push((labels, certificate.not_after_s));
+            }
+        }
+    }
     text.gauge(
         "hearth_certificate_expiry_timestamp_seconds",
         "When the certificate expires",
-        certificates,
+        samples,
     );
 }
 
 fn add_disk_space(text: &mut Exposition, facts: &ClusterFacts) {
-    let disks = facts.reported().flat_map(|(machine, node_facts)| {
-        let disks = node_facts.disks.iter();
-        disks.map(|disk| {
-            (
-                vec![("node", machine.name.as_str()), ("path", disk.path.as_str())],
-                disk,
-            )
-        })
-    });
-    let sizes = disks.clone().map(|(labels, disk)| (labels, disk.size_bytes));
+    let mut sizes = vec![];
+    let mut available = vec![];
+    for (machine, node_facts) in facts.reported() {
+        for disk in &node_facts.disks {
+            let labels = vec![("node", machine.name.as_str()), ("path", disk.path.as_str())];
+            sizes.push((labels.clone(), disk.size_bytes));
+            available.push((labels, disk.available_bytes));
+        }
+    }
     text.gauge(
         "hearth_filesystem_size_bytes",
         "Size of a file system with Hearth's data",
         sizes,
     );
-    let available = disks.map(|(labels, disk)| (labels, disk.available_bytes));
     text.gauge("hearth_filesystem_available_bytes", "Its free space", available);
 }
 

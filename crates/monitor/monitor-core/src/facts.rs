@@ -1,5 +1,8 @@
 //! Raw observations of the cluster, before any diagnosis. Nodes exchange [`NodeFacts`] as JSON, so fields may
 //! be added but never removed.
+//!
+//! Chainfire is the cluster's metadata store, FlareDB its database, Aegis its identity service, FlashDNS its
+//! DNS server and PlasmaVMC its VM control plane. A *restore drill* is a trial copy of a cluster.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -537,8 +540,8 @@ impl Readiness {
     pub fn waits_for(&self, dependency: &str) -> bool {
         match &self.waiting_for {
             Some(list) => list.split(',').any(|name| name == dependency),
-            // Proxies up to release 42771329 name their dependencies only in the body, and that release's
-            // monitors forward only the body.
+            // Older proxies (up to commit 42771329) name their dependencies only in the body, and monitors of
+            // that age forward only the body.
             None => self.text.contains(dependency),
         }
     }
@@ -558,20 +561,24 @@ impl Machine {
 impl ClusterFacts {
     /// The machines that responded, with their facts.
     pub fn reported(&self) -> impl Iterator<Item = (&Machine, &NodeFacts)> + Clone {
-        let machines = self.machines.iter();
-        machines.filter_map(|machine| Some((machine, machine.facts()?)))
+        self.machines
+            .iter()
+            .filter_map(|machine| machine.facts().map(|facts| (machine, facts)))
     }
 
-    /// Whether `process` is known not to be ready or its machine is unreachable, in which case another finding
-    /// already reports the cause. `process` may have the suffix `-NODE`.
+    /// Whether `process` is known not to be ready or its machine is unreachable, in which case another
+    /// finding already reports the cause. `process` may have the suffix `-NODE`.
     pub(crate) fn is_known_down(&self, process: &str) -> bool {
         self.machines.iter().any(|machine| {
+            // `Some` if the suffix names this machine, which may know the process by the name without it.
             let local_name = process.strip_suffix(&format!("-{}", machine.name));
-            match machine.facts() {
-                None => local_name.is_some() && matches!(machine.contact, Contact::Unreachable(_)),
-                Some(node_facts) => node_facts.processes.iter().any(|candidate| {
+            match &machine.contact {
+                Contact::Unreachable(_) => local_name.is_some(),
+                Contact::Unmonitored(_) => false,
+                Contact::Reported { facts, .. } => facts.processes.iter().any(|candidate| {
                     let name = candidate.health.name.as_str();
-                    !candidate.health.ready && (name == process || Some(name) == local_name)
+                    let is_match = name == process || Some(name) == local_name;
+                    is_match && !candidate.health.ready
                 }),
             }
         })
@@ -627,5 +634,6 @@ pub fn clock_offset_ms(local: (u64, u64), remote: (u64, u64)) -> i64 {
     let (remote_start, remote_end) = remote;
     let upper_bound = difference(remote_start, local_start);
     let lower_bound = difference(remote_end, local_end);
+    // Zero if the range contains it, and otherwise the bound that is nearer to zero.
     lower_bound.max(upper_bound.min(0))
 }

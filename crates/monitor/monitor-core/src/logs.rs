@@ -84,23 +84,26 @@ impl LogPage {
 /// Splits a line into its leading timestamp, if it has one, and the rest.
 #[must_use]
 pub fn split_time(line: &str) -> (Option<&str>, &str) {
-    let matches_pattern = |(byte, pattern): (u8, &u8)| {
-        if *pattern == b'0' {
-            byte.is_ascii_digit()
-        } else {
-            byte == *pattern
-        }
-    };
     match line.split_at_checked(TIMESTAMP_PATTERN.len()) {
-        Some((time, rest)) if time.bytes().zip(TIMESTAMP_PATTERN).all(matches_pattern) => {
-            (Some(time), rest.trim_start())
-        }
+        Some((time, rest)) if matches_timestamp_pattern(time) => (Some(time), rest.trim_start()),
         _ => (None, line),
     }
 }
 
+fn matches_timestamp_pattern(text: &str) -> bool {
+    text.bytes()
+        .zip(TIMESTAMP_PATTERN)
+        .all(|(byte, &expected)| match expected {
+            b'0' => byte.is_ascii_digit(),
+            _ => byte == expected,
+        })
+}
+
 /// Returns the last `limit` lines of `text` that are not older than `since` and that contain `contains`. The
 /// boolean is true if an earlier part of the log could add to the result.
+///
+/// `since` is a timestamp, or a prefix of one, and is compared as text. An empty `since` or `contains`
+/// matches every line. `node` and `process` only label the entries.
 #[must_use]
 pub fn select(
     text: &str,
@@ -115,12 +118,16 @@ pub fn select(
     let mut reached_older_lines = false;
     for line in text.lines() {
         let (line_time, message) = split_time(line);
-        time = line_time.unwrap_or(time);
-        reached_older_lines |= line_time.is_some_and(|line_time| line_time < since);
+        // A line without a timestamp continues the previous line, and takes its time.
+        if let Some(line_time) = line_time {
+            time = line_time;
+            reached_older_lines |= line_time < since;
+        }
         if time >= since && !message.is_empty() && message.contains(contains) {
             matching.push((time, message));
         }
     }
+
     let needs_older_lines = !reached_older_lines && matching.len() < limit;
     let newest = matching.drain(matching.len().saturating_sub(limit)..);
     let entries = newest.map(|(time, message)| LogEntry {
@@ -142,12 +149,13 @@ mod tests {
             "2026-01-01T00:00:01.000000Z  INFO one\n2026-01-01T00:00:02.000000Z ERROR two\nerror: three\n";
         let check = |since, contains, limit| {
             let (entries, needs_older_lines) = select(text, "n", "p", since, contains, limit);
-            let lines = entries
+            // Each line is shown with the seconds of its timestamp.
+            let lines: Vec<_> = entries
                 .iter()
-                .map(|entry| format!("{} {}", &entry.time[17..19], entry.message));
-            (lines.collect::<Vec<_>>().join("|"), needs_older_lines)
+                .map(|entry| format!("{} {}", &entry.time[17..19], entry.message))
+                .collect();
+            (lines.join("|"), needs_older_lines)
         };
-        // Each result holds the lines with their second, and whether older lines are needed.
         let any_time = "";
         let any_text = "";
         assert_eq!(

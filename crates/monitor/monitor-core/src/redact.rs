@@ -13,10 +13,11 @@ const SECRET_NAMES: [&str; 7] = [
     "authorization",
     "cookie",
 ];
-/// The prefixes of JSON Web Tokens and of Aegis's secrets.
+/// The prefixes of JSON Web Tokens, and of the secrets that Aegis (the identity service) issues.
 const SECRET_PREFIXES: [&str; 2] = ["eyJ", "hearth-"];
 /// A shorter word with one of these prefixes is treated as a name, not as a secret.
 const MIN_SECRET_BYTES: usize = 40;
+// The lengths of the last two parts of a join token, which is `NODE.SECRET.HASH`.
 const JOIN_SECRET_CHARS: usize = 22;
 const JOIN_HASH_CHARS: usize = 43;
 
@@ -32,43 +33,58 @@ pub fn is_secret_name(name: &str) -> bool {
 #[must_use]
 pub fn redact(text: &str, known: &[String]) -> String {
     let mut result = String::with_capacity(text.len());
-    let mut in_key = false;
+    let mut in_private_key = false;
     for line in text.lines() {
+        // A PEM block with a private key is masked line by line, including its BEGIN and END markers.
         let is_marker = line.contains("PRIVATE KEY-----");
-        if is_marker || in_key {
-            in_key = !line.contains("-----END");
+        if is_marker || in_private_key {
+            in_private_key = !line.contains("-----END");
             result.push_str(MASK);
         } else {
-            let known = known.iter().filter(|secret| !secret.is_empty());
-            let line = known.fold(line.to_owned(), |line, secret| line.replace(secret, MASK));
-            result.push_str(&mask_tokens(&mask_url_credentials(&mask_fields(&line))));
+            let line = mask_known_secrets(line, known);
+            let line = mask_fields(&line);
+            let line = mask_url_credentials(&line);
+            result.push_str(&mask_tokens(&line));
         }
         result.push('\n');
     }
     result
 }
 
-/// Masks the values of fields with secret names, in the forms `name=value`, `name="a value"` and `"name":
-/// "value"`.
+fn mask_known_secrets(line: &str, known: &[String]) -> String {
+    let mut result = line.to_owned();
+    for secret in known.iter().filter(|secret| !secret.is_empty()) {
+        result = result.replace(secret, MASK);
+    }
+    result
+}
+
+/// Masks the values of fields with secret names, in the forms `name=value`, `name="a value"` and
+/// `"name": "value"`.
 fn mask_fields(line: &str) -> String {
     let mut result = String::new();
     let mut rest = line;
     while let Some(index) = rest.find(['=', ':']) {
+        // `head` ends with the separator, and `tail` starts with the value.
         let (head, tail) = rest.split_at(index + 1);
         result.push_str(head);
-        rest = tail;
-        let before = head[..index].trim_end_matches(['"', '\\', ' ']);
-        let name = before
-            .rsplit(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-            .next();
         // A colon after an unquoted word is prose, as in `invalid token: it has expired`.
         let is_field = head.ends_with('=') || head.ends_with("\":");
-        if is_field && name.is_some_and(is_secret_name) {
+        if is_field && is_secret_name(trailing_name(&head[..index])) {
             result.push_str(MASK);
             rest = skip_value(tail.trim_start_matches(' '));
+        } else {
+            rest = tail;
         }
     }
     result + rest
+}
+
+/// Returns the identifier at the end of `text`, ignoring quotes, backslashes and spaces after it.
+fn trailing_name(text: &str) -> &str {
+    let is_boundary = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+    let trimmed = text.trim_end_matches(['"', '\\', ' ']);
+    trimmed.rsplit(is_boundary).next().unwrap_or_default()
 }
 
 /// Returns the text after the quoted or bare value at the start of `text`.
@@ -76,15 +92,18 @@ fn skip_value(text: &str) -> &str {
     let Some(quoted) = text.strip_prefix('"') else {
         return text.find([' ', '&']).map_or("", |end| &text[end..]);
     };
-    let mut escaped = false;
-    let end = quoted.find(|c| {
-        let is_end = c == '"' && !escaped;
-        escaped = c == '\\' && !escaped;
-        is_end
-    });
-    end.map_or("", |end| &quoted[end + 1..])
+    let mut is_escaped = false;
+    for (index, c) in quoted.char_indices() {
+        if c == '"' && !is_escaped {
+            return &quoted[index + 1..];
+        }
+        is_escaped = c == '\\' && !is_escaped;
+    }
+    // Without a closing quote, the value runs to the end of the line.
+    ""
 }
 
+/// Masks the `user:password` part of each URL.
 fn mask_url_credentials(line: &str) -> String {
     let mut parts = line.split("://");
     let mut result = parts.next().unwrap_or_default().to_owned();
@@ -107,16 +126,11 @@ fn mask_tokens(line: &str) -> String {
     let mut result = String::new();
     let mut after_bearer = false;
     for piece in line.split_inclusive(is_separator) {
+        // A piece is a word and the separator that follows it.
         let word = piece.trim_end_matches(is_separator);
         let is_long = word.len() >= MIN_SECRET_BYTES;
         let has_prefix = SECRET_PREFIXES.iter().any(|prefix| word.starts_with(prefix));
-        // A join token is `NODE.SECRET.HASH`.
-        let is_join_token = word
-            .split('.')
-            .map(str::len)
-            .skip(1)
-            .eq([JOIN_SECRET_CHARS, JOIN_HASH_CHARS]);
-        let looks_like_token = is_long && (has_prefix || is_join_token);
+        let looks_like_token = is_long && (has_prefix || is_join_token(word));
         // The phrase "bearer token" is prose.
         let is_bearer_value = after_bearer && word != "token";
         if looks_like_token || is_bearer_value {
@@ -130,6 +144,11 @@ fn mask_tokens(line: &str) -> String {
     result
 }
 
+fn is_join_token(word: &str) -> bool {
+    let lengths_after_node = word.split('.').skip(1).map(str::len);
+    lengths_after_node.eq([JOIN_SECRET_CHARS, JOIN_HASH_CHARS])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,6 +157,7 @@ mod tests {
     fn masks_secrets_and_keeps_other_text() {
         let long = "A1b2".repeat(12);
         let join_token = format!("node02.{}.{}", &long[..22], &long[..43]);
+        // In the expected texts, `#` stands for the mask. `hunter2` is a known secret.
         for (line, expected) in [
             ("a password=\"x \\\" y\" user=ann", "a password=# user=ann"),
             (

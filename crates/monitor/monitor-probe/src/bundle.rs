@@ -40,6 +40,7 @@ impl Probe {
         let (facts, report) = self.health().await;
         let secrets = known_secrets(&self.layout);
         let mut archive = tar::Builder::new(GzEncoder::new(vec![], Compression::fast()));
+
         let mut documents = [
             ("health.json", serde_json::to_value(report)?),
             ("facts.json", serde_json::to_value(facts)?),
@@ -48,16 +49,17 @@ impl Probe {
             redact_json(document, &secrets);
             append(&mut archive, name, &format!("{document:#}\n"))?;
         }
+
         // Machines are fetched one at a time, so that only compressed data accumulates in memory.
         for member in self.cached_members() {
-            let files = if self.is_self(&member) {
+            let fetched = if self.is_self(&member) {
                 Ok(self.bundle_files().await)
             } else {
                 let body = self.query_peer(&member, paths::FILES, NO_QUERY).await;
                 body.and_then(|body| parse(&body))
             };
             let files =
-                files.unwrap_or_else(|reason| Files::from([("unreachable.txt".to_owned(), reason + "\n")]));
+                fetched.unwrap_or_else(|reason| Files::from([("unreachable.txt".to_owned(), reason + "\n")]));
             // A peer chooses the file names, which must not escape its directory in the archive.
             let is_safe_path = |name: &str| !name.contains("..") && !name.starts_with('/');
             for (name, text) in files.iter().filter(|(name, _)| is_safe_path(name)) {
@@ -71,21 +73,27 @@ impl Probe {
     pub async fn bundle_files(&self) -> BTreeMap<String, String> {
         let node = self.layout.spec.name.as_str();
         let processes = self.layout.processes();
+        // A process whose metrics cannot be scraped gets no file.
         let scrapes = processes.iter().map(|process| async move {
             let text = self.metrics(node, &process.name).await.ok()?;
             Some((format!("metrics/{}.txt", process.name), text))
         });
         let scrapes = futures::future::join_all(scrapes).await;
+        let metrics_files: Files = scrapes.into_iter().flatten().collect();
+
         let layout = self.layout.clone();
-        let files = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let secrets = known_secrets(&layout);
-            let texts = host_and_log_files(&layout)
-                .into_iter()
-                .chain(scrapes.into_iter().flatten());
-            let texts = texts.map(|(name, text)| (name, redact(&text, &secrets)));
-            texts.chain(config_files(&layout, &secrets)).collect()
+            let mut files = host_and_log_files(&layout);
+            files.extend(metrics_files);
+            for text in files.values_mut() {
+                *text = redact(text, &secrets);
+            }
+            // The configuration is redacted separately, setting by setting.
+            files.extend(config_files(&layout, &secrets));
+            files
         });
-        files.await.unwrap_or_default()
+        task.await.unwrap_or_default()
     }
 }
 
@@ -98,6 +106,7 @@ fn append(archive: &mut tar::Builder<impl io::Write>, name: &str, text: &str) ->
 }
 
 /// Reads the secrets that the node stores in plain text, so that they can be redacted wherever they appear.
+/// A missing secret is returned as an empty string, which [`redact`] ignores.
 fn known_secrets(layout: &Layout) -> Vec<String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let credentials = read(layout.data.join("admin-credentials"));
@@ -105,11 +114,13 @@ fn known_secrets(layout: &Layout) -> Vec<String> {
         .lines()
         .find_map(|line| line.strip_prefix("password: "));
     let token = read(layout.pki("bootstrap.token"));
-    [password.unwrap_or_default(), &token]
-        .map(|secret| secret.trim().to_owned())
-        .into()
+    vec![
+        password.unwrap_or_default().trim().to_owned(),
+        token.trim().to_owned(),
+    ]
 }
 
+/// Returns the node spec and the configuration of each process, redacted.
 fn config_files(layout: &Layout, secrets: &[String]) -> Files {
     let spec = Value::try_from(&layout.spec).map_err(|error| error.to_string());
     let mut files = Files::from([("conf/node.toml".to_owned(), render_redacted_toml(spec, secrets))]);
@@ -146,6 +157,7 @@ fn host_and_log_files(layout: &Layout) -> Files {
     files
 }
 
+/// Renders a document without its secrets. If `value` is an error, returns a TOML comment with the reason.
 fn render_redacted_toml(value: Result<Value, String>, secrets: &[String]) -> String {
     let text = value.and_then(|mut value| {
         redact_toml("", &mut value, secrets);
@@ -154,6 +166,7 @@ fn render_redacted_toml(value: Result<Value, String>, secrets: &[String]) -> Str
     text.unwrap_or_else(|reason| format!("# Cannot be read: {reason}\n"))
 }
 
+/// Redacts `value`, which is the value of the setting `name`. The name is empty for a whole document.
 fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
     match value {
         Value::Table(table) => {
@@ -164,14 +177,18 @@ fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
             }
         }
         Value::Array(items) => items.iter_mut().for_each(|item| redact_toml(name, item, secrets)),
-        // File paths are kept, because they are useful and not secret. Base64 can also start with a slash,
-        // but has no dot.
-        Value::String(text) if is_secret_name(name) && !(text.starts_with('/') && text.contains('.')) => {
+        // File paths are kept, because they are useful and not secret.
+        Value::String(text) if is_secret_name(name) && !looks_like_file_path(text) => {
             MASK.clone_into(text);
         }
         Value::String(text) => *text = redact(text, secrets).trim_end().to_owned(),
         _ => {}
     }
+}
+
+/// A leading slash is not enough, because Base64 can start with one too. Base64 never contains a dot.
+fn looks_like_file_path(text: &str) -> bool {
+    text.starts_with('/') && text.contains('.')
 }
 
 fn redact_json(value: &mut serde_json::Value, secrets: &[String]) {
@@ -191,13 +208,14 @@ fn describe_host() -> String {
         let contents = fs::read_to_string(path).unwrap_or_else(|error| error.to_string());
         let _ = write!(text, "\n==> {path}\n{contents}");
     }
-    for line in HOST_COMMANDS {
-        let mut words = line.split(' ');
-        let output = Command::new(words.next().unwrap_or_default())
-            .args(words)
-            .output();
-        let output = output.map_or_else(|error| error.to_string().into_bytes(), |output| output.stdout);
-        let _ = write!(text, "\n==> {line}\n{}", String::from_utf8_lossy(&output));
+    for command_line in HOST_COMMANDS {
+        let mut words = command_line.split(' ');
+        let program = words.next().unwrap_or_default();
+        let output = match Command::new(program).args(words).output() {
+            Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+            Err(error) => error.to_string(),
+        };
+        let _ = write!(text, "\n==> {command_line}\n{output}");
     }
     text
 }
@@ -208,6 +226,7 @@ mod tests {
 
     #[test]
     fn redaction_keeps_file_paths_and_masks_secrets() {
+        // Every secret contains `abc`, including one that starts with a slash like a path.
         let table = "key = '/pki/a.key'\nname = 'x'\nurl = 'https://a:abc@b'\nsecret = '/abc='\n[[tsig_keys]]\nvalue = 'abc'\n";
         let text = render_redacted_toml(Ok(Value::Table(table.parse().unwrap())), &[]);
         assert!(

@@ -19,6 +19,7 @@ struct MemberEndpoint {
 
 fn listed_member(member: chainfire_client::Member) -> MemberEndpoint {
     let address = member.client_address().map(str::to_owned);
+    // A member that has never started has no name yet.
     let name = if member.name.is_empty() {
         format!("{:x}", member.id)
     } else {
@@ -33,6 +34,7 @@ fn listed_member(member: chainfire_client::Member) -> MemberEndpoint {
 }
 
 fn local_member(process: hearth_node::Process) -> MemberEndpoint {
+    // A member's first port is the one for clients.
     let address = process.listen(0).map(|address| address.to_string());
     let facts = MemberFacts {
         name: process.name,
@@ -64,6 +66,7 @@ pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<Chainf
 
     let addresses = members.iter().filter_map(|member| member.address.clone());
     let statuses = connect(addresses.collect())?.status().await;
+    // Complete each member's facts with the status from its address.
     let members = members.into_iter().map(|MemberEndpoint { mut facts, address }| {
         let status = statuses
             .iter()

@@ -26,11 +26,11 @@ impl Probe {
         let report = HealthReport::from_facts(&facts);
         // Records and files are not read atomically, so a missing file is reported only if a second check
         // confirms it.
-        if report
+        let has_missing_volume = report
             .findings
             .iter()
-            .all(|finding| finding.check != "volume-missing")
-        {
+            .any(|finding| finding.check == "volume-missing");
+        if !has_missing_volume {
             return (facts, report);
         }
         tokio::time::sleep(VOLUME_RECHECK_DELAY).await;
@@ -41,12 +41,13 @@ impl Probe {
 
     async fn cluster_facts(&self) -> ClusterFacts {
         let members = self.members().await;
-        let machines: Vec<_> = members.iter().map(|member| self.machine_facts(member)).collect();
+        let requests: Vec<_> = members.iter().map(|member| self.machine_facts(member)).collect();
+        let machines: Vec<Machine> = futures::stream::iter(requests)
+            .buffered(CONCURRENT_MACHINES)
+            .collect()
+            .await;
         ClusterFacts {
-            machines: futures::stream::iter(machines)
-                .buffered(CONCURRENT_MACHINES)
-                .collect()
-                .await,
+            machines,
             observer: self.layout.spec.name.to_string(),
             now_ms: now_ms(),
             local_only: self.is_compute_only(),
@@ -67,25 +68,33 @@ impl Probe {
 
     async fn contact(&self, member: &Member) -> Contact {
         if self.is_self(member) {
+            let facts = Box::pin(self.node_facts()).await;
             return Contact::Reported {
-                facts: Box::new(Box::pin(self.node_facts()).await),
+                facts: Box::new(facts),
                 clock_offset_ms: 0,
             };
         }
         let sent_ms = now_ms();
         let body = self.query_peer(member, paths::FACTS, NO_QUERY).await;
-        match (
-            body.and_then(|body| parse::<NodeFacts>(&body)),
-            member.probe_addresses(),
-        ) {
-            (Ok(facts), _) => Contact::Reported {
-                clock_offset_ms: clock_offset_ms((sent_ms, now_ms()), (facts.started_ms, facts.finished_ms)),
-                facts: Box::new(facts),
-            },
-            (Err(reason), Some(addresses)) if is_listening(addresses.service).await => {
-                Contact::Unmonitored(reason)
+        match body.and_then(|body| parse::<NodeFacts>(&body)) {
+            Ok(facts) => {
+                let request_interval_ms = (sent_ms, now_ms());
+                let handling_interval_ms = (facts.started_ms, facts.finished_ms);
+                Contact::Reported {
+                    clock_offset_ms: clock_offset_ms(request_interval_ms, handling_interval_ms),
+                    facts: Box::new(facts),
+                }
             }
-            (Err(reason), _) => Contact::Unreachable(reason),
+            Err(reason) => {
+                // If another service of the machine is listening, only its monitor has failed.
+                if let Some(addresses) = member.probe_addresses()
+                    && is_listening(addresses.service).await
+                {
+                    Contact::Unmonitored(reason)
+                } else {
+                    Contact::Unreachable(reason)
+                }
+            }
         }
     }
 
@@ -95,11 +104,9 @@ impl Probe {
         let mut members = self.cached_members();
         members.retain(|member| member.has_control_plane() && !self.is_self(member));
         let requests = members.into_iter().map(|member| async move {
-            let body = self
-                .http
-                .text(member.probe_addresses()?.monitor, path, NO_QUERY, timeout)
-                .await;
-            Some((member.name, body.ok()?))
+            let address = member.probe_addresses()?.monitor;
+            let body = self.http.text(address, path, NO_QUERY, timeout).await.ok()?;
+            Some((member.name, body))
         });
         futures::future::join_all(requests)
             .await
@@ -108,6 +115,8 @@ impl Probe {
             .collect()
     }
 
+    /// Requests `path` from the monitor of `member`. Returns the response body, or the reason for the
+    /// failure.
     pub(crate) async fn query_peer(
         &self,
         member: &Member,

@@ -28,10 +28,12 @@ pub async fn accepts(socket: &Path) -> bool {
 /// # Errors
 /// Fails if the agent does not respond within `timeout`, or its response is invalid.
 pub async fn is_registered(socket: &Path, timeout: Duration) -> io::Result<Option<bool>> {
-    match tokio::time::timeout(timeout, exchange(socket, "GET", "/registered")).await?? {
-        (StatusCode::NOT_FOUND, _) => Ok(None),
-        (_, body) => body.parse().map(Some).map_err(io::Error::other),
+    let (status, body) = tokio::time::timeout(timeout, exchange(socket, "GET", "/registered")).await??;
+    if status == StatusCode::NOT_FOUND {
+        return Ok(None);
     }
+    let is_registered: bool = body.parse().map_err(io::Error::other)?;
+    Ok(Some(is_registered))
 }
 
 /// Whether the guard responds within `timeout` and holds its lease.
@@ -67,20 +69,19 @@ pub(crate) async fn exchange(socket: &Path, method: &str, path: &str) -> io::Res
     let request = hyper::Request::builder()
         .method(method)
         .uri(path)
-        .header("host", "node");
-    let request = request.body(String::new()).map_err(io::Error::other)?;
-    // The connection ends when the sender is dropped.
-    let exchange = async move {
-        let (head, body) = sender
-            .send_request(request)
-            .await
-            .map_err(io::Error::other)?
-            .into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-        let body = String::from_utf8_lossy(&body.map_err(io::Error::other)?.to_bytes()).into_owned();
-        Ok((head.status, body))
+        .header("host", "node")
+        .body(String::new())
+        .map_err(io::Error::other)?;
+    let round_trip = async move {
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let (head, body) = response.into_parts();
+        let collected = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+        let bytes = collected.map_err(io::Error::other)?.to_bytes();
+        Ok((head.status, String::from_utf8_lossy(&bytes).into_owned()))
     };
-    let (response, _) = tokio::join!(exchange, connection);
+    // `connection` must be polled for the request to make progress. It ends when `round_trip` drops the
+    // sender.
+    let (response, _) = tokio::join!(round_trip, connection);
     response
 }
 

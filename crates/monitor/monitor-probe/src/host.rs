@@ -32,6 +32,8 @@ pub(crate) fn missing_data(layout: &Layout) -> Vec<MissingData> {
         .collect()
 }
 
+/// Whether the node has a configured address that no interface has. Returns false if the interfaces cannot
+/// be listed.
 #[cfg(target_os = "linux")]
 pub(crate) fn address_is_missing(layout: &Layout) -> bool {
     let (Some(address), Ok(interfaces)) = (layout.spec.address, nix::ifaddrs::getifaddrs()) else {
@@ -56,6 +58,7 @@ pub(crate) fn config_errors(layout: &Layout, processes: &[Process]) -> Vec<Strin
 /// secret.
 pub(crate) fn error_summary(error: &NodeError) -> String {
     let text = chain(error);
+    // Each line of the excerpt has a gutter, as in `3 | key = value`.
     let lines = text.lines().filter(|line| !line.contains(" |"));
     lines.collect::<Vec<_>>().join(": ")
 }
@@ -86,16 +89,21 @@ fn inspect_certificate(name: &str, kind: CertificateKind, path: &Path) -> Certif
     let validity = read_certificate_file(path).and_then(|text| {
         validity_period(&text, kind).ok_or_else(|| "it holds no PEM certificate".to_owned())
     });
-    let (not_before_s, not_after_s) = validity.clone().unwrap_or_default();
-    CertificateFacts {
+    let mut facts = CertificateFacts {
         name: name.to_owned(),
         kind,
-        not_before_s,
-        not_after_s,
-        error: validity
-            .err()
-            .map(|reason| format!("{}: {reason}", path.display())),
+        not_before_s: 0,
+        not_after_s: 0,
+        error: None,
+    };
+    match validity {
+        Ok(validity) => {
+            facts.not_before_s = validity.not_before_s;
+            facts.not_after_s = validity.not_after_s;
+        }
+        Err(reason) => facts.error = Some(format!("{}: {reason}", path.display())),
     }
+    facts
 }
 
 fn read_certificate_file(path: &Path) -> Result<String, String> {
@@ -107,30 +115,45 @@ fn read_certificate_file(path: &Path) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the validity period of the certificate in a PEM file, in seconds since 1970. Like the API proxy,
-/// this accepts any whitespace and any order of the chain.
-fn validity_period(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
-    let candidates = text.split(BEGIN).skip(1).filter_map(|block| {
-        let (body, _) = block.split_once(END)?;
-        let base64: String = body.split_whitespace().collect();
-        let block = format!("{BEGIN}\n{base64}\n{END}\n");
-        let (_, pem) = parse_x509_pem(block.as_bytes()).ok()?;
-        let certificate = pem.parse_x509().ok()?;
-        let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
-        let from = certificate.validity().not_before;
-        let until = certificate.validity().not_after;
-        Some((
-            certificate.is_ca(),
-            (seconds(from.timestamp()), seconds(until.timestamp())),
-        ))
-    });
+/// A certificate's validity period, in seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Validity {
+    not_before_s: u64,
+    not_after_s: u64,
+}
+
+struct ParsedCertificate {
+    is_ca: bool,
+    validity: Validity,
+}
+
+/// Returns the validity period of the certificate in a PEM file. Like the API proxy, this accepts any
+/// whitespace and any order of the chain.
+fn validity_period(text: &str, kind: CertificateKind) -> Option<Validity> {
+    let certificates = text.split(BEGIN).skip(1).filter_map(parse_pem_block);
     let selected = match kind {
         // The CA file also holds the CAs that are being retired, so take the one that expires last.
-        CertificateKind::Ca => candidates.max_by_key(|(_, (_, until))| *until),
-        // Prefer the chain's leaf, which is not a CA.
-        _ => candidates.min_by_key(|(is_ca, _)| *is_ca),
+        CertificateKind::Ca => certificates.max_by_key(|certificate| certificate.validity.not_after_s),
+        // Prefer the chain's leaf, which is not a CA: `false` sorts first.
+        _ => certificates.min_by_key(|certificate| certificate.is_ca),
     };
-    selected.map(|(_, validity)| validity)
+    selected.map(|certificate| certificate.validity)
+}
+
+/// Parses the certificate in `block`, which is the text after a BEGIN marker.
+fn parse_pem_block(block: &str) -> Option<ParsedCertificate> {
+    let (body, _) = block.split_once(END)?;
+    let base64: String = body.split_whitespace().collect();
+    let normalized = format!("{BEGIN}\n{base64}\n{END}\n");
+    let (_, pem) = parse_x509_pem(normalized.as_bytes()).ok()?;
+    let certificate = pem.parse_x509().ok()?;
+    let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
+    let validity = Validity {
+        not_before_s: seconds(certificate.validity().not_before.timestamp()),
+        not_after_s: seconds(certificate.validity().not_after.timestamp()),
+    };
+    let is_ca = certificate.is_ca();
+    Some(ParsedCertificate { is_ca, validity })
 }
 
 /// Returns the usage of each file system that holds the node's data. The shared directory is skipped, because
@@ -143,7 +166,8 @@ pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
         .into_iter()
         .chain(state_dirs);
     let disks = directories.filter_map(|path| {
-        let is_new_device = devices.insert(fs::metadata(&path).ok()?.dev());
+        let device = fs::metadata(&path).ok()?.dev();
+        let is_new_device = devices.insert(device);
         if !is_new_device {
             return None;
         }
@@ -152,6 +176,7 @@ pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
             path: path.display().to_string(),
             size_bytes: stat.blocks() * stat.fragment_size(),
             available_bytes: stat.blocks_available() * stat.fragment_size(),
+            // Some file systems have no fixed number of inodes, and report a total of zero.
             out_of_inodes: stat.files() > 0 && stat.files_available() == 0,
         })
     });
@@ -193,6 +218,7 @@ mod tests {
             validity_period(authority.cert_pem(), CertificateKind::Ca),
             Some(expected)
         );
+        // A byte order mark with indented CRLF lines; CR line ends; and the CA directly before the leaf.
         for text in [
             format!("\u{feff}{}", leaf.replace('\n', "\r\n  ")),
             leaf.replace('\n', "\r"),

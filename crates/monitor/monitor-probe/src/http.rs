@@ -31,7 +31,8 @@ pub(crate) struct Response {
 pub(crate) struct Failure {
     pub(crate) message: String,
     pub(crate) timed_out: bool,
-    /// See [`hearth_service::health::WAITING_FOR`].
+    /// The dependencies that an API proxy is waiting for, from the header
+    /// [`hearth_service::health::WAITING_FOR`].
     pub(crate) waiting_for: Option<String>,
 }
 
@@ -47,8 +48,9 @@ impl From<String> for Failure {
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
         Self {
+            message: describe(&error),
             timed_out: error.is_timeout(),
-            ..describe(&error).into()
+            waiting_for: None,
         }
     }
 }
@@ -73,13 +75,12 @@ impl Http {
 
     /// Returns the cached client, and rebuilds it if the identity's TLS configuration has changed.
     fn client(&self) -> Result<reqwest::Client, String> {
-        let current = self
-            .identity
-            .as_ref()
-            .ok_or("no usable certificate")?
-            .client_config();
+        let identity = self.identity.as_ref().ok_or("no usable certificate")?;
+        let current = identity.client_config();
         let mut cache = self.cached_client.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, client)) = cache.as_ref().filter(|(config, _)| Arc::ptr_eq(config, &current)) {
+        if let Some((config, client)) = cache.as_ref()
+            && Arc::ptr_eq(config, &current)
+        {
             return Ok(client.clone());
         }
         let client = http_client::direct_with_tls(&current)
@@ -128,8 +129,10 @@ impl Http {
         if status.is_success() {
             return Ok(body);
         }
-        let error = parse::<hearth_service::error::ErrorBody>(&body);
-        Err(error.map_or_else(|_| format!("HTTP {status}"), |body| body.error.message))
+        match parse::<hearth_service::error::ErrorBody>(&body) {
+            Ok(error_body) => Err(error_body.error.message),
+            Err(_) => Err(format!("HTTP {status}")),
+        }
     }
 }
 

@@ -77,7 +77,7 @@ pub struct Probe {
 
 impl Probe {
     /// Opens the node in the data directory `data`. Uses the monitor's certificate, or else that of the local
-    /// tools.
+    /// tools (see [`Layout::operator`]).
     ///
     /// # Errors
     /// Fails if the directory does not hold a node.
@@ -85,9 +85,9 @@ impl Probe {
         let mut probe = Self::with_http(data, Http::default())?;
         let layout = &probe.layout;
         let load = |name: &str| Identity::load(&layout.tls(name));
-        let monitor = machines::monitor_of(layout).and_then(|monitor| load(&monitor.name).ok());
+        let monitor_identity = machines::monitor_of(layout).and_then(|monitor| load(&monitor.name).ok());
         // A missing certificate is not an error here, because the node's facts report it.
-        let identity = monitor.or_else(|| load(&layout.operator()).ok());
+        let identity = monitor_identity.or_else(|| load(&layout.operator()).ok());
         probe.http = identity.map(Http::new).unwrap_or_default();
         Ok(probe)
     }
@@ -97,6 +97,7 @@ impl Probe {
         let (layout, spec_error) = match Layout::load(data) {
             Ok(layout) => (layout, None),
             Err(error @ NodeError::Version(_)) => return Err(error),
+            // A broken spec must not prevent the diagnosis. It is reported as a fact instead.
             Err(error) => (Layout::as_created(data)?, Some(host::error_summary(&error))),
         };
         Ok(Self {
@@ -127,6 +128,7 @@ impl Probe {
     /// Whether this is a compute-only node, which is not allowed to query the other machines.
     #[must_use]
     pub fn is_compute_only(&self) -> bool {
+        // Only compute-only nodes run this variant of the monitor.
         self.layout.spec.runs("node-monitor")
     }
 }

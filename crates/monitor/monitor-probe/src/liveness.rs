@@ -17,8 +17,8 @@ const PROCESS_TIMEOUT: Duration = Duration::from_secs(2);
 const MACHINE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Probe {
-    /// Checks all machines. It uses the cached list of machines, because Kindling may be the process that
-    /// hangs.
+    /// Checks all machines. It uses the cached list of machines, because the service that lists them
+    /// (Kindling) may be the process that hangs.
     pub async fn liveness(&self) -> LivenessReport {
         let members = self.cached_members();
         let checks: Vec<_> = members.iter().map(|member| self.liveness_of(member)).collect();
@@ -64,6 +64,7 @@ impl Probe {
     /// Whether the process returns any HTTP response. A successful connection is not enough, because the
     /// kernel accepts connections for a hung process.
     async fn responds(&self, process: &Process) -> bool {
+        // A process serves HTTP on its first port or, if it has no ports, on its control socket.
         if let Some(address) = process.listen(0) {
             let response = self.http.get(address, "/version", NO_QUERY, PROCESS_TIMEOUT);
             return response.await.is_ok();

@@ -14,9 +14,10 @@ use crate::cluster::CONCURRENT_MACHINES;
 use crate::http::parse;
 use crate::{Member, Probe, ProbeError, ProcessHandle, paths};
 
+/// The name of the log of the supervisor, which starts the node's other processes.
 const SUPERVISOR: &str = "supervisor";
-/// Initial size of the window that is read from the end of a file. It is multiplied by `WINDOW_GROWTH_FACTOR` until enough
-/// lines match.
+/// Initial size of the window that is read from the end of a file. It is multiplied by
+/// `WINDOW_GROWTH_FACTOR` until enough lines match.
 const FIRST_WINDOW_BYTES: u64 = 64 << 10;
 const WINDOW_GROWTH_FACTOR: u64 = 16;
 /// Maximum number of bytes searched in one file.
@@ -37,6 +38,8 @@ struct Selection<'a> {
     limit: usize,
 }
 
+/// Whether the query asks for all processes, or names this one by its local name, its role or its
+/// cluster-wide name.
 fn is_selected(query: &LogQuery, process: &Process) -> bool {
     let names = [
         process.name.as_str(),
@@ -56,6 +59,9 @@ impl Probe {
     /// Fails if the query names an unknown node or process.
     pub async fn logs(&self, query: &LogQuery) -> Result<LogPage, ProbeError> {
         let mut members = self.members().await;
+
+        // Keep only the machines that have the requested node and process. The supervisor is on every
+        // machine.
         if let Some(node) = &query.node {
             // A single machine may run several nodes.
             let is_local = self.layout.spec.node_names().contains(node);
@@ -64,7 +70,9 @@ impl Probe {
                 return Err(ProbeError::UnknownNode(node.clone()));
             }
         }
-        if let Some(name) = query.process.as_ref().filter(|name| *name != SUPERVISOR) {
+        if let Some(name) = &query.process
+            && name != SUPERVISOR
+        {
             members.retain(|member| {
                 self.processes_on(member)
                     .iter()
@@ -74,6 +82,7 @@ impl Probe {
                 return Err(ProbeError::UnknownProcess(name.clone()));
             }
         }
+
         let pages: Vec<_> = members.iter().map(|member| self.logs_of(member, query)).collect();
         let mut pages = futures::stream::iter(pages).buffered(CONCURRENT_MACHINES);
         let mut merged = LogPage::default();
@@ -122,6 +131,7 @@ pub(crate) fn selected_logs(layout: &Layout, query: &LogQuery) -> Vec<String> {
     names
 }
 
+/// Reads this machine's logs that the query selects, and merges them by time.
 pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
     let since = query.since_ms.map(format_timestamp).unwrap_or_default();
     let mut merged = LogPage::default();
@@ -167,8 +177,9 @@ pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
             .iter()
             .any(|level| line.starts_with(level))
     };
-    let mut after_events = entries.iter().rev().take_while(|entry| !is_event(&entry.message));
-    let error = after_events.find_map(|entry| entry.message.strip_prefix("error: "))?;
+    // Search backwards from the end, as far as the last regular event.
+    let mut after_last_event = entries.iter().rev().take_while(|entry| !is_event(&entry.message));
+    let error = after_last_event.find_map(|entry| entry.message.strip_prefix("error: "))?;
     Some(format!("{error:.500}"))
 }
 
@@ -177,25 +188,26 @@ fn logs_to_journal(layout: &Layout, process: &str) -> bool {
     let Some(handle) = ProcessHandle::from_file(&layout.pid_file(process)) else {
         return false;
     };
-    // The link of a file is an absolute path. That of a socket reads `socket:[N]`.
+    // Descriptor 2 is stderr. For a file its link is an absolute path; for a socket it reads `socket:[N]`.
     std::fs::read_link(format!("/proc/{}/fd/2", handle.pid)).is_ok_and(|target| target.is_relative())
 }
 
 fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEntry>> {
     let current = layout.log(selection.process);
-    // A log file may be left over from when the supervisor ran the process.
+    // The journal takes precedence, because a log file may be left over from when the supervisor ran the
+    // process.
     let writes_to_journal = logs_to_journal(layout, selection.process);
     if !current.exists() || writes_to_journal {
         return Ok(read_journal(layout, selection));
     }
+
+    // Read from the newest file to the oldest (`NAME.log`, `NAME.log.1`, ...), and prepend each file's lines.
     let rotated = (1..).map(|number| current.with_extension(format!("log.{number}")));
+    let paths = std::iter::once(current.clone()).chain(rotated);
     let mut entries = vec![];
-    for path in [current.clone()]
-        .into_iter()
-        .chain(rotated)
-        .take_while(|path| path.exists())
-    {
-        let (older, needs_older_lines) = read_file(&path, selection, selection.limit - entries.len())?;
+    for path in paths.take_while(|path| path.exists()) {
+        let remaining = selection.limit - entries.len();
+        let (older, needs_older_lines) = read_file(&path, selection, remaining)?;
         entries.splice(..0, older);
         if !needs_older_lines {
             break;
@@ -285,11 +297,14 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let layout = Layout::new(data.path(), NodeSpec::new("a".parse().unwrap())).unwrap();
         fs::create_dir(data.path().join("log")).unwrap();
+        // Returns one line for each millisecond in `from..to`. The line's text contains its time.
         let lines = |from: u64, to: u64| -> String {
             (from..to)
                 .map(|ms| format!("{}  INFO line {ms}.\n", format_timestamp(ms)))
                 .collect()
         };
+        // The log of `aegis` is larger than the first window, and has a rotated file. The log of `api` ends
+        // with an exit error that is not UTF-8.
         fs::write(data.path().join("log/aegis.log.1"), lines(0, 10)).unwrap();
         fs::write(layout.log("aegis"), lines(10, 4000)).unwrap();
         fs::write(
@@ -305,6 +320,8 @@ mod tests {
                 .map(|entry| format!("{} {}", entry.process, entry.message))
                 .collect::<Vec<_>>()
         };
+
+        // The newest lines of both logs are merged by time.
         assert_eq!(
             check(&|query| query.lines = Some(3)),
             [
@@ -313,6 +330,7 @@ mod tests {
                 "aegis INFO line 3999."
             ]
         );
+        // Line 7 is in the rotated file.
         assert_eq!(
             check(&|query| query.contains = Some("line 7.".to_owned())),
             ["aegis INFO line 7."]
@@ -322,8 +340,9 @@ mod tests {
             query.lines = Some(9000);
             query.process = Some("aegis".to_owned());
         });
-        assert_eq!(since.len(), 3995);
+        assert_eq!(since.len(), 4000 - 5);
         assert_eq!(since[0].as_str(), "aegis INFO line 5.");
+
         assert_eq!(last_error(&layout, "api").unwrap(), "\u{fffd}");
         assert_eq!(last_error(&layout, "aegis"), None);
     }

@@ -1,5 +1,5 @@
-//! Lists the machines of the cluster. The list comes from Kindling and is cached on disk, because it is
-//! needed most when Chainfire is down.
+//! Lists the machines of the cluster. The list comes from Kindling, the service that admits machines. It is
+//! cached on disk, because it is needed most when Chainfire, where Kindling stores it, is down.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -32,7 +32,8 @@ pub(crate) struct ProbeAddresses {
 }
 
 impl Member {
-    /// Whether the machine is a control-plane node or a witness, whose monitor serves the API.
+    /// Whether the machine is a control-plane node or a witness (a node that only votes). The monitors of
+    /// such machines serve the API.
     #[must_use]
     pub fn has_control_plane(&self) -> bool {
         self.roles.iter().any(|set| set.is_voter())
@@ -53,6 +54,7 @@ impl Member {
     }
 }
 
+/// Returns the node's monitor process, which is `node-monitor` on a compute-only node.
 pub(crate) fn monitor_of(layout: &Layout) -> Option<Process> {
     layout
         .process("monitor")
@@ -77,17 +79,33 @@ impl Probe {
     /// machine.
     #[must_use]
     pub fn cached_members(&self) -> Vec<Member> {
-        let cached = std::fs::read_to_string(self.cache_path()).ok();
-        let mut members = cached.and_then(|text| parse(&text).ok()).unwrap_or_else(|| {
-            let peer = |peer: &hearth_node::Peer| Member {
-                name: peer.name.to_string(),
-                address: Some(peer.address),
-                roles: vec![RoleSet::ControlPlane],
-            };
-            self.layout.spec.peers.iter().map(peer).collect::<Vec<_>>()
-        });
+        let mut members = self.read_cache().unwrap_or_else(|| self.configured_peers());
+        // Only the nodes that run Kindling, those of the control plane, may query other machines.
         let may_query_peers = self.layout.spec.runs("kindling");
-        members.retain(|member| may_query_peers && !self.is_self(member));
+        if !may_query_peers {
+            members.clear();
+        }
+        self.with_local_member(members)
+    }
+
+    fn read_cache(&self) -> Option<Vec<Member>> {
+        let text = std::fs::read_to_string(self.cache_path()).ok()?;
+        parse(&text).ok()
+    }
+
+    /// Returns the control-plane nodes that the node spec lists.
+    fn configured_peers(&self) -> Vec<Member> {
+        let to_member = |peer: &hearth_node::Peer| Member {
+            name: peer.name.to_string(),
+            address: Some(peer.address),
+            roles: vec![RoleSet::ControlPlane],
+        };
+        self.layout.spec.peers.iter().map(to_member).collect()
+    }
+
+    /// Adds this machine as its own spec describes it, in place of any listed entry, and sorts by name.
+    fn with_local_member(&self, mut members: Vec<Member>) -> Vec<Member> {
+        members.retain(|member| !self.is_self(member));
         members.push(self.local_member());
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
@@ -96,12 +114,10 @@ impl Probe {
     /// Fetches the list of machines from Kindling and updates the cache. Falls back to the cache if that
     /// fails.
     pub async fn members(&self) -> Vec<Member> {
-        let Some(mut listed) = self.fetch_members().await else {
+        let Some(fetched) = self.fetch_members().await else {
             return self.cached_members();
         };
-        listed.retain(|member| !self.is_self(member));
-        listed.push(self.local_member());
-        listed.sort_by(|a, b| a.name.cmp(&b.name));
+        let listed = self.with_local_member(fetched);
         if listed != self.cached_members()
             && let Ok(bytes) = serde_json::to_vec(&listed)
         {
@@ -111,6 +127,8 @@ impl Probe {
         listed
     }
 
+    /// Lists the joined machines from this node's Kindling. Returns `None` if there is none, or on any
+    /// failure.
     async fn fetch_members(&self) -> Option<Vec<Member>> {
         let kindling = self.layout.process("kindling")?.listen(0)?;
         let mut members = vec![];
@@ -125,17 +143,18 @@ impl Probe {
                 .machines
                 .into_iter()
                 .filter(|machine| machine.state == MachineState::Joined);
-            members.extend(joined.map(|machine| {
-                Member {
+            for machine in joined {
+                let roles = machine
+                    .roles
+                    .iter()
+                    .filter_map(|role| role.parse().ok())
+                    .collect();
+                members.push(Member {
                     name: machine.node.to_string(),
                     address: machine.address,
-                    roles: machine
-                        .roles
-                        .iter()
-                        .filter_map(|role| role.parse().ok())
-                        .collect(),
-                }
-            }));
+                    roles,
+                });
+            }
             match page.next_page_token {
                 Some(token) => query = vec![("page_token", token)],
                 None => return Some(members),
@@ -152,6 +171,7 @@ impl Probe {
     #[must_use]
     pub fn processes_on(&self, member: &Member) -> Vec<Process> {
         let mut layout = self.layout.clone();
+        // For another machine, substitute a spec with that machine's name, address and roles.
         if !self.is_self(member)
             && let Ok(name) = member.name.parse()
         {

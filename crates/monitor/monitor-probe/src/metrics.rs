@@ -16,13 +16,13 @@ impl Probe {
         let member = self
             .cached_members()
             .into_iter()
-            .find(|member| member.name == node);
-        let member = member.ok_or_else(|| ProbeError::UnknownNode(node.to_owned()))?;
+            .find(|member| member.name == node)
+            .ok_or_else(|| ProbeError::UnknownNode(node.to_owned()))?;
         let target = self
             .processes_on(&member)
             .into_iter()
-            .find(|candidate| candidate.name == process);
-        let target = target.ok_or_else(|| ProbeError::UnknownProcess(process.to_owned()))?;
+            .find(|candidate| candidate.name == process)
+            .ok_or_else(|| ProbeError::UnknownProcess(process.to_owned()))?;
         let text = if self.is_self(&member) {
             self.local_metrics(&target).await
         } else {
@@ -33,9 +33,14 @@ impl Probe {
     }
 
     async fn local_metrics(&self, process: &Process) -> Result<String, String> {
-        let mut text = match process.role.name {
-            "guard" => guard_metrics(&parse(&self.query_process(process, "/status").await?)?),
-            _ => Exposition::new(&self.query_process(process, "/metrics").await?),
+        // The guard (the fencing agent) serves no metrics, so they are derived from its status.
+        let mut text = if process.role.name == "guard" {
+            let body = self.query_process(process, "/status").await?;
+            let status: GuardStatus = parse(&body)?;
+            guard_metrics(&status)
+        } else {
+            let body = self.query_process(process, "/metrics").await?;
+            Exposition::new(&body)
         };
         let ready = u8::from(self.readiness(process).await.is_ok());
         text.value(
@@ -44,29 +49,7 @@ impl Probe {
             ready,
         );
         if let Some(handle) = ProcessHandle::from_file(&self.layout.pid_file(&process.name)) {
-            if let Some(time) = handle.cpu_time() {
-                text.counter(
-                    "process_cpu_seconds",
-                    "User and system CPU time",
-                    time.as_secs_f64(),
-                );
-            }
-            let open_files = handle.open_files().map(|count| count as u64);
-            for (name, help, value) in [
-                (
-                    "process_resident_memory_bytes",
-                    "Resident memory",
-                    handle.resident_bytes(),
-                ),
-                (
-                    "process_start_time_seconds",
-                    "When the process started",
-                    handle.start_time_s(),
-                ),
-                ("process_open_fds", "Open file descriptors", open_files),
-            ] {
-                text.gauge(name, help, value.map(|value| (vec![], value)));
-            }
+            add_resource_usage(&mut text, handle);
         }
         Ok(text.finish())
     }
@@ -77,6 +60,7 @@ impl Probe {
         for member in members.iter().filter(|member| member.has_control_plane()) {
             let is_up = match member.probe_addresses() {
                 Some(addresses) => self.is_self(member) || is_listening(addresses.monitor).await,
+                // A machine without an address is the only one in its cluster.
                 None => true,
             };
             if is_up {
@@ -84,6 +68,35 @@ impl Probe {
             }
         }
         self.local_member()
+    }
+}
+
+fn add_resource_usage(text: &mut Exposition, handle: ProcessHandle) {
+    if let Some(time) = handle.cpu_time() {
+        text.counter(
+            "process_cpu_seconds",
+            "User and system CPU time",
+            time.as_secs_f64(),
+        );
+    }
+    let open_files = handle.open_files().map(|count| count as u64);
+    let gauges = [
+        (
+            "process_resident_memory_bytes",
+            "Resident memory",
+            handle.resident_bytes(),
+        ),
+        (
+            "process_start_time_seconds",
+            "When the process started",
+            handle.start_time_s(),
+        ),
+        ("process_open_fds", "Open file descriptors", open_files),
+    ];
+    for (name, help, value) in gauges {
+        // The gauge has one sample without labels, or none if the value cannot be read.
+        let sample = value.map(|value| (vec![], value));
+        text.gauge(name, help, sample);
     }
 }
 

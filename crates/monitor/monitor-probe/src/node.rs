@@ -36,6 +36,7 @@ pub(crate) struct GuardStatus {
 pub(crate) struct GuardState {
     pub(crate) lease_held: bool,
     pub(crate) fenced: bool,
+    /// Number of HA guests on the node.
     pub(crate) movable_guests: u64,
     pub(crate) guests_killed: u64,
     #[serde(rename = "trouble")]
@@ -62,6 +63,7 @@ impl Probe {
         let readiness = self.readiness(process).await;
         let handle = ProcessHandle::from_file(&pid_file);
         let mut health = ProcessHealth::default();
+        // A process that did not respond in time would only make the version request time out too.
         let timed_out = readiness.as_ref().is_err_and(|failure| failure.timed_out);
         if !timed_out {
             health.version = self.version(process).await;
@@ -72,6 +74,7 @@ impl Probe {
         health.uptime_s = handle.and_then(ProcessHandle::age_s);
         health.memory_bytes = handle.and_then(ProcessHandle::resident_bytes);
         health.ports.clone_from(&process.ports);
+        // For a ready process, the message is empty.
         let failure = readiness.err().unwrap_or_default();
         health.detail = failure.message;
         ProcessFacts {
@@ -103,10 +106,13 @@ impl Probe {
     }
 
     async fn version(&self, process: &Process) -> Option<String> {
+        let address = process.listen(0)?;
         let body = self
             .http
-            .text(process.listen(0)?, "/version", NO_QUERY, READY_TIMEOUT);
-        let value: serde_json::Value = parse(&body.await.ok()?).ok()?;
+            .text(address, "/version", NO_QUERY, READY_TIMEOUT)
+            .await
+            .ok()?;
+        let value: serde_json::Value = parse(&body).ok()?;
         Some(value.get("version")?.as_str()?.to_owned())
     }
 
@@ -136,10 +142,10 @@ impl Probe {
             degraded_arrays: raid::degraded_arrays(raid::BLOCK_DEVICES.as_ref()),
             ..NodeFacts::default()
         });
-        let states = self.processes(&processes).await;
+        let process_facts = self.processes(&processes).await;
         let mut facts = host_facts.await.unwrap_or_default();
         facts.config_errors.extend(self.spec_error.clone());
-        facts.processes = states;
+        facts.processes = process_facts;
         self.explain_stopped(&mut facts.processes, &processes).await;
 
         self.add_service_reports(&mut facts, &processes).await;
@@ -149,24 +155,36 @@ impl Probe {
     }
 
     /// Fetches the services' own reports concurrently. `facts.processes` must already say which are ready.
+    ///
+    /// A process has at most one *main* report, whose failure is recorded in `facts.failed_probes`. The other
+    /// reports are optional, and their failures are ignored.
     async fn add_service_reports(&self, facts: &mut NodeFacts, processes: &[Process]) {
         let is_ready = |process: &&Process| {
             let mut states = facts.processes.iter();
             states.any(|state| state.health.ready && state.health.name == process.name)
         };
         let ready: Vec<&Process> = processes.iter().filter(is_ready).collect();
-        let is_running = facts.processes.iter().any(|state| state.health.pid.is_some());
-        let chainfire = async {
+        let is_any_running = facts.processes.iter().any(|state| state.health.pid.is_some());
+        let query_chainfire = async {
             let identity = self.http.identity.as_ref()?;
-            if !is_running || !self.layout.spec.runs("chainfire") {
+            if !is_any_running || !self.layout.spec.runs("chainfire") {
                 return None;
             }
             chainfire::facts(&self.layout, identity).await
         };
-        let reports = join_all(ready.iter().map(|process| self.report(process)));
-        let (chainfire, reports, stranded, directories, dns, targets, level, latencies) = tokio::join!(
+        let query_main_reports = join_all(ready.iter().map(|process| self.main_report(process)));
+        let (
             chainfire,
-            reports,
+            main_reports,
+            stranded,
+            failing_directories,
+            dns,
+            failing_targets,
+            feature_level,
+            sync_latencies,
+        ) = tokio::join!(
+            query_chainfire,
+            query_main_reports,
             self.optional_report(&ready, "aegis", "/internal/stranded"),
             self.optional_report(&ready, "aegis", "/internal/directories"),
             self.optional_report(&ready, "flashdns", SERVICE_FACTS_PATH),
@@ -175,14 +193,14 @@ impl Probe {
             self.sync_latencies(processes),
         );
 
-        facts.stranded = stranded.unwrap_or_default();
-        facts.failing_targets = targets.unwrap_or_default();
-        facts.failing_directories = directories;
-        facts.dns = dns;
-        facts.sync_latencies = latencies;
         facts.chainfire = chainfire;
-        facts.feature_level = level;
-        for (process, report) in ready.into_iter().zip(reports) {
+        facts.stranded = stranded.unwrap_or_default();
+        facts.failing_directories = failing_directories;
+        facts.dns = dns;
+        facts.failing_targets = failing_targets.unwrap_or_default();
+        facts.feature_level = feature_level;
+        facts.sync_latencies = sync_latencies;
+        for (process, report) in ready.into_iter().zip(main_reports) {
             let Some(report) = report else { continue };
             if let Err(reason) = report.and_then(|body| add_report(facts, process, &body)) {
                 facts.failed_probes.push((process.role.name.to_owned(), reason));
@@ -199,7 +217,8 @@ impl Probe {
         path: &str,
     ) -> Option<T> {
         let process = ready.iter().find(|process| process.role.name == role)?;
-        parse(&Box::pin(self.query_process(process, path)).await.ok()?).ok()
+        let body = Box::pin(self.query_process(process, path)).await.ok()?;
+        parse(&body).ok()
     }
 
     /// For each stopped process, records the last error in its log, and any of its ports that another program
@@ -216,7 +235,8 @@ impl Probe {
             let Some(process) = processes.iter().find(|process| process.name == *name) else {
                 continue;
             };
-            for address in (0..).map_while(|index| process.listen(index)) {
+            let addresses = (0..).map_while(|index| process.listen(index));
+            for address in addresses {
                 // Read the pid file again, because the process may have started meanwhile.
                 if is_listening(address).await
                     && ProcessHandle::from_file(&self.layout.pid_file(name)).is_none()
@@ -228,19 +248,23 @@ impl Probe {
     }
 
     /// Fetches the main report of a process, or returns `None` if it has none.
-    async fn report(&self, process: &Process) -> Option<Result<String, String>> {
+    async fn main_report(&self, process: &Process) -> Option<Result<String, String>> {
         let path = match process.role.name {
             "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS_PATH,
             "guard" => "/status",
-            // Errors are ignored: an older Aegis lacks the route, and one that cannot read Chainfire is
-            // already reported as not ready.
-            "aegis" => return self.query_process(process, "/v1/key-rotation").await.ok().map(Ok),
+            "aegis" => {
+                // A failure counts as having no report: an older Aegis lacks the route, and one that cannot
+                // read Chainfire is already reported as not ready.
+                let body = self.query_process(process, "/v1/key-rotation").await.ok()?;
+                return Some(Ok(body));
+            }
             _ => return None,
         };
         Some(self.query_process(process, path).await)
     }
 }
 
+/// Parses the main report of `process` into `facts`.
 fn add_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<(), String> {
     match process.role.name {
         "plasmavmc" => facts.compute = Some(parse(body)?),

@@ -30,11 +30,13 @@ fn stat_field(pid: u32, field: usize) -> Option<u64> {
     // The command name is in parentheses and may contain spaces. The state follows it.
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_whitespace();
-    let has_exited = matches!(fields.next()?, "Z" | "X");
-    if has_exited {
+    let state = fields.next()?;
+    let is_zombie_or_dead = matches!(state, "Z" | "X");
+    if is_zombie_or_dead {
         return None;
     }
-    fields.nth(field - STATE_FIELD - 1)?.parse().ok()
+    let next_field = STATE_FIELD + 1;
+    fields.nth(field - next_field)?.parse().ok()
 }
 
 impl ProcessHandle {
@@ -47,7 +49,7 @@ impl ProcessHandle {
         })
     }
 
-    /// Returns the process in one of the supervisor's pid files, if it is still running.
+    /// Returns the process in a pid file, if it is still running. The file holds the pid and the start time.
     #[must_use]
     pub fn from_file(path: &Path) -> Option<ProcessHandle> {
         let text = fs::read_to_string(path).ok()?;
@@ -68,34 +70,37 @@ impl ProcessHandle {
     /// Seconds since the process started.
     #[must_use]
     pub fn age_s(self) -> Option<u64> {
-        let uptime = fs::read_to_string("/proc/uptime").ok()?;
-        let up = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
-        Some(up.saturating_sub(ticks_to_duration(self.start_ticks)).as_secs())
+        let text = fs::read_to_string("/proc/uptime").ok()?;
+        let uptime_s: f64 = text.split(' ').next()?.parse().ok()?;
+        let uptime = Duration::try_from_secs_f64(uptime_s).ok()?;
+        Some(
+            uptime
+                .saturating_sub(ticks_to_duration(self.start_ticks))
+                .as_secs(),
+        )
     }
 
     /// When the process started, in seconds since 1970.
     pub(crate) fn start_time_s(self) -> Option<u64> {
         let stat = fs::read_to_string("/proc/stat").ok()?;
-        let boot: u64 = stat
-            .lines()
-            .find_map(|line| line.strip_prefix("btime "))?
-            .parse()
-            .ok()?;
-        Some(boot + ticks_to_duration(self.start_ticks).as_secs())
+        let btime = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
+        let boot_time_s: u64 = btime.parse().ok()?;
+        Some(boot_time_s + ticks_to_duration(self.start_ticks).as_secs())
     }
 
     #[must_use]
     pub fn resident_bytes(self) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        let line = status.lines().find(|l| l.starts_with("VmRSS:"))?;
-        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
+        let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;
+        let kibibytes: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
+        Some(kibibytes << 10)
     }
 
     /// The sum of user and system CPU time.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
-        Some(ticks_to_duration(
-            stat_field(self.pid, USER_TIME_FIELD)? + stat_field(self.pid, SYSTEM_TIME_FIELD)?,
-        ))
+        let user_ticks = stat_field(self.pid, USER_TIME_FIELD)?;
+        let system_ticks = stat_field(self.pid, SYSTEM_TIME_FIELD)?;
+        Some(ticks_to_duration(user_ticks + system_ticks))
     }
 
     pub(crate) fn open_files(self) -> Option<usize> {
@@ -122,13 +127,8 @@ mod tests {
         let current = ProcessHandle::from_pid(std::process::id()).unwrap();
         assert!(current.is_alive());
         assert!(current.age_s().unwrap() < 3600);
-        assert!(
-            current
-                .start_time_s()
-                .unwrap()
-                .abs_diff(hearth_service::clock::now_s())
-                < 3600
-        );
+        let start_time_s = current.start_time_s().unwrap();
+        assert!(start_time_s.abs_diff(hearth_service::clock::now_s()) < 3600);
         assert!(current.resident_bytes().unwrap() > 1 << 20);
         assert!(current.cpu_time().is_some() && current.open_files().unwrap() >= 3);
     }

@@ -1,7 +1,8 @@
 //! Upgrades of this node: stores uploaded `hearthd` binaries and asks the supervisor to switch to them.
 //!
-//! The supervisor is the process that starts the node's other processes. A [`UpgradeRequest`] is an upgrade that it
-//! rolls back unless they all become ready.
+//! The supervisor is the process that starts the node's other processes. An [`UpgradeRequest`] makes it try a
+//! new release, which it rolls back unless all of those processes become ready. A release is named after the
+//! SHA-256 of its binary.
 
 mod compatibility;
 pub(crate) mod formats;
@@ -27,8 +28,8 @@ use crate::store::encode_json;
 
 /// Maximum size of an uploaded binary.
 pub(crate) const MAX_BINARY_BYTES: usize = 1 << 30;
-/// Timeout for a response from the supervisor, which first queries each process. It also limits `hearthd
-/// formats`.
+/// Timeout for a response from the supervisor, which first queries each process. The same timeout applies
+/// to the command `hearthd formats`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stores an uploaded binary if its digest matches `release`. The upload goes to a temporary file that is
@@ -47,7 +48,8 @@ pub(crate) async fn store_release(
 
 async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -> Result<(), ApiError> {
     let storage_error = |error: io::Error| match error.kind() {
-        // The supervisor creates the directory.
+        // The supervisor creates the release directory, so a missing directory means that there is no
+        // supervisor.
         io::ErrorKind::NotFound => no_supervisor(error),
         _ => ApiError::internal("storing the program", error),
     };
@@ -82,11 +84,11 @@ async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -
     let file = file.into_std().await;
     let temp_path = temp_path.to_owned();
     let path = temp_path.with_file_name(release.to_string());
-    let committed = tokio::task::spawn_blocking(move || durable::commit(&file, &temp_path, &path)).await;
-    committed
-        .map_err(io::Error::other)
-        .flatten()
-        .map_err(storage_error)
+    let commit = tokio::task::spawn_blocking(move || durable::commit(&file, &temp_path, &path));
+    match commit.await {
+        Ok(result) => result.map_err(storage_error),
+        Err(join_error) => Err(storage_error(io::Error::other(join_error))),
+    }
 }
 
 fn no_supervisor(error: io::Error) -> ApiError {
@@ -98,26 +100,26 @@ fn no_supervisor(error: io::Error) -> ApiError {
     .source(error)
 }
 
-/// Returns the supervisor's status. If `trial` is set, the supervisor also starts that upgrade.
+/// Returns the supervisor's status. If `upgrade` is set, the supervisor also starts that upgrade.
 pub(crate) async fn call_supervisor(
     directory: &Path,
-    trial: Option<UpgradeRequest>,
+    upgrade: Option<UpgradeRequest>,
 ) -> Result<UpgradeStatus, ApiError> {
     let mut stream = socket::connect(&directory.join(SOCKET))
         .await
         .map_err(no_supervisor)?;
-    let request = encode_json(&trial)?;
+    let request = encode_json(&upgrade)?;
     let exchange = async {
         stream.write_all(&request).await?;
         stream.shutdown().await?;
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await?;
-        io::Result::Ok(serde_json::from_slice::<Result<UpgradeStatus, String>>(
-            &response,
-        )?)
+        // The supervisor replies with its status, or with the reason why it refuses the request.
+        let reply: Result<UpgradeStatus, String> = serde_json::from_slice(&response)?;
+        io::Result::Ok(reply)
     };
     match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
-        Ok(Ok(response)) => response.map_err(|reason| ApiError::new(ErrorKind::FailedPrecondition, reason)),
+        Ok(Ok(reply)) => reply.map_err(|reason| ApiError::new(ErrorKind::FailedPrecondition, reason)),
         // The supervisor does not respond while it is trying a new release.
         Ok(Err(_)) | Err(_) => Err(ApiError::new(
             ErrorKind::Unavailable,

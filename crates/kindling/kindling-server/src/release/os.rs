@@ -1,7 +1,8 @@
 //! OS updates of this node. This module verifies an image's signature, and the `hearth-os` script manages the
 //! system slots and boot loaders.
 //!
-//! A slot holds one unpacked OS image, so that an update can be staged beside the running system.
+//! A slot holds one unpacked OS image, so that an update can be staged beside the running system. The files
+//! of an image are uploaded like `hearthd` binaries, as *releases* that are named after their SHA-256.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -57,6 +58,7 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
     if !is_bare_metal() {
         return Ok(status);
     }
+    // The script prints `name=value` lines.
     let text = run_hearth_os(vec!["status".into()]).await?;
     let field = |name: &str| {
         text.lines()
@@ -67,6 +69,8 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
         Some("staging") => OsActivity::Staging,
         Some("rebooting") => OsActivity::Rebooting,
         Some("verifying") => OsActivity::Verifying,
+        // The script creates its activity file before it writes to it, so the value can be empty for a
+        // moment.
         _ => return Err(ApiError::new(ErrorKind::Unavailable, "an OS update is beginning").hint("try again")),
     };
     status.running = field("running").map(str::to_owned);
@@ -74,10 +78,8 @@ pub(crate) async fn status() -> Result<OsStatus, ApiError> {
     status.spare = field("spare").and_then(|value| value.parse().ok());
     status.previous = field("previous").and_then(|value| value.parse().ok());
     status.built_at_s = read_or_empty("/usr/share/hearth/built").parse().ok();
-    for (name, version) in read_or_empty("/usr/share/hearth/packages")
-        .lines()
-        .filter_map(|line| line.split_once(' '))
-    {
+    let packages = read_or_empty("/usr/share/hearth/packages");
+    for (name, version) in packages.lines().filter_map(|line| line.split_once(' ')) {
         status.packages.insert(name.to_owned(), version.to_owned());
     }
     Ok(status)
@@ -95,24 +97,30 @@ pub(crate) async fn update(uploads: &Path, step: &OsUpdate) -> Result<(), ApiErr
         OsUpdate::Stage(image) => verify_image(image, uploads, &Path::new("/etc/hearth").join(KEY_FILE))?,
         OsUpdate::Boot(TrialBoot {
             image,
-            health_timeout_s: seconds @ 60..=7200,
+            health_timeout_s,
         }) => {
-            vec!["try".into(), image.to_string().into(), seconds.to_string().into()]
-        }
-        OsUpdate::Boot(TrialBoot { .. }) => {
-            return Err(invalid("invalid `health_timeout_s`").hint("use 60 to 7200 seconds"));
+            if !(60..=7200).contains(health_timeout_s) {
+                return Err(invalid("invalid `health_timeout_s`").hint("use 60 to 7200 seconds"));
+            }
+            vec![
+                "try".into(),
+                image.to_string().into(),
+                health_timeout_s.to_string().into(),
+            ]
         }
     };
     tracing::info!(?args, "OS update requested");
     run_hearth_os(args).await.map(drop)
 }
 
-/// Verifies the image's signature and returns the `hearth-os` arguments that stage it. A node that has no key
-/// yet trusts the key of its first image.
+/// Verifies the image's signature, stores its key as the trusted key, and returns the `hearth-os` arguments
+/// that stage the image. A node that has no key yet trusts the key of its first image.
 fn verify_image(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsString>, ApiError> {
+    // `files` checks the manifest's signature against the image's own key.
     let files = image.files().map_err(|error| invalid(error.to_string()))?;
     let files =
         files.ok_or_else(|| invalid("the manifest does not list a kernel, an initrd and a system"))?;
+
     let key = image.key.trim();
     match fs::read_to_string(key_file) {
         Ok(trusted) if trusted.trim() != key && !image.replace_key => {
@@ -125,6 +133,7 @@ fn verify_image(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             return Err(ApiError::internal("reading the image key", error));
         }
+        // The key is the trusted one, is to replace it, or is the node's first.
         _ => {}
     }
 
@@ -178,11 +187,13 @@ mod tests {
         assert!(!is_accepted(&signed_image(2)), "nothing was uploaded");
         fs::write(dir.path().join(RELEASE), "").unwrap();
         assert!(is_accepted(&signed_image(1)), "the first key becomes trusted");
+
         let mut tampered = signed_image(1);
         let mut other = signed_image(2);
         tampered.manifest.push(' ');
         assert!(!is_accepted(&tampered));
         assert!(!is_accepted(&other));
+
         other.replace_key = true;
         assert!(is_accepted(&other));
         assert!(!is_accepted(&signed_image(1)), "the first key was replaced");
@@ -204,6 +215,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join(KEY_FILE);
         fs::write(dir.path().join(RELEASE), "").unwrap();
+        // Invalid UTF-8 makes the read fail.
         fs::write(&key_file, [0xff]).unwrap();
         assert!(verify_image(&signed_image(1), dir.path(), &key_file).is_err());
         fs::remove_file(&key_file).unwrap();

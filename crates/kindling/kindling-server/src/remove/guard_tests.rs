@@ -40,6 +40,7 @@ async fn only_another_admitted_control_plane_node_can_take_over() {
     let chainfire = Chainfire::start().await;
     let app = app(&chainfire, &TestWorld::new().unwrap());
     let leaving = "leaving".parse().unwrap();
+    // The nodes accumulate. Only the last one can take over from `leaving`.
     for (node, role, stage, can_take_over) in [
         ("leaving", "control-plane", admitted(), false),
         ("witness", "witness", admitted(), false),
@@ -65,6 +66,7 @@ async fn a_removed_machine_is_revoked_and_its_name_is_not_reused() {
     add_node(&app, "node01", "compute", admitted()).await;
     add_node(&app, "node02", "compute", admitted()).await;
 
+    // `app` runs on node01, which cannot remove itself.
     let self_removal = app.remove(&ctx, &app.config.node).await;
     assert_eq!(self_removal.unwrap_err().kind, ErrorKind::FailedPrecondition);
     app.remove(&ctx, &"node02".parse().unwrap()).await.unwrap();
@@ -77,11 +79,14 @@ async fn a_removed_machine_is_revoked_and_its_name_is_not_reused() {
             .map(|token| token.node.to_string())
             .map_err(|error| error.kind)
     };
+    // The name of the removed node02 is skipped, and the name of the remaining node01 is refused.
     assert_eq!(invite(json!({})).await.unwrap(), "node03");
     assert_eq!(
         invite(json!({"node": "node01"})).await,
         Err(ErrorKind::AlreadyExists)
     );
+
+    // A token may be valid for at most a week.
     let week_s = 7 * 24 * 3600;
     assert!(invite(json!({"ttl_s": week_s})).await.is_ok());
     assert_eq!(

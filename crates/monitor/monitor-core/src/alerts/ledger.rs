@@ -1,7 +1,11 @@
 //! The alerts of the last day, and what each notification target has received.
 //!
-//! An alert is either a finding, which lasts while a health check reports it, or a one-time event, such as a
-//! failed job.
+//! An alert reports either findings, which last while a health check produces them, or a one-time event, such
+//! as a failed job. The findings of one check for one node and project share an alert. Such an alert is
+//! *pending* until the findings have lasted for `CONFIRM_MS`, and only then fires.
+//!
+//! A *receipt* records the state in which a target last received an alert. An alert is *due* for a target
+//! when it differs from that target's receipt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +22,7 @@ const CONFIRM_MS: u64 = 8000;
 /// How long an alert is retained after it was last seen. Also the interval at which a critical alert is
 /// repeated.
 const DAY_MS: u64 = 86_400_000;
-/// Minimum interval between firings of a project's alert, because a tenant can trigger one at will.
+/// Minimum interval between firings of a project's alert, because a tenant can trigger such alerts at will.
 const TENANT_INTERVAL_MS: u64 = 3_600_000;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// At this number of entries, new project alerts are dropped. Cluster-level alerts are always accepted,
@@ -32,14 +36,16 @@ const MAX_ALERTS: usize = 5000;
 pub struct Ledger {
     /// A logical clock that orders the changes of different monitors.
     revision: u64,
+    /// By alert ID.
     alerts: BTreeMap<String, Entry>,
+    /// By target ID.
     deliveries: BTreeMap<String, Delivery>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Entry {
     revision: u64,
-    /// A pending alert is stored as `Resolved` with no receipts.
+    /// While the alert is pending, its status is `Resolved` and it has no receipts, so it is not due.
     alert: Alert,
     /// Number of findings in the alert.
     #[serde(rename = "count")]
@@ -62,6 +68,8 @@ struct Receipt {
     started_ms: u64,
     #[serde(rename = "count")]
     finding_count: usize,
+    /// The stable part of each finding's cause. A new subject reveals a new finding even if the count is
+    /// unchanged.
     subjects: BTreeSet<String>,
     /// When the alert was last delivered as firing. Reminders and the tenants' rate limit count from then.
     fired_ms: Option<u64>,
@@ -93,47 +101,50 @@ impl Entry {
         receipt
     }
 
-    /// Changes the alert to `status` once the checks have reported it for `CONFIRM_MS`. Returns whether the
-    /// status changed.
+    /// Records that the checks have observed `status`. The alert changes to that status once they have
+    /// observed it for `CONFIRM_MS` without interruption. Returns whether the status changed.
     fn confirm(&mut self, status: Status, now_ms: u64) -> bool {
-        let since_ms = self.contradicted_since_ms.take().unwrap_or(now_ms);
         if status == self.alert.status {
+            self.contradicted_since_ms = None;
             return false;
         }
+        let since_ms = self.contradicted_since_ms.unwrap_or(now_ms);
         if now_ms.abs_diff(since_ms) < CONFIRM_MS {
             self.contradicted_since_ms = Some(since_ms);
             return false;
         }
+        self.contradicted_since_ms = None;
         self.alert.status = status;
         true
     }
 
     /// Applies a new observation. A finding fires only once it is confirmed. An event is replaced at once, by
     /// another occurrence or by its resolution.
-    fn update(&mut self, alert: Alert, count: usize, now_ms: u64) {
+    fn update(&mut self, alert: Alert, finding_count: usize, now_ms: u64) {
         if alert.is_event() {
             let is_new_occurrence = alert.started_ms != self.alert.started_ms;
             if is_new_occurrence || alert.status == Status::Resolved {
                 self.alert = alert;
             }
         } else {
-            self.update_finding(alert, count, now_ms);
+            self.update_finding(alert, finding_count, now_ms);
         }
         self.last_seen_ms = now_ms;
     }
 
-    fn update_finding(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
+    fn update_finding(&mut self, mut alert: Alert, finding_count: usize, now_ms: u64) {
         let has_begun_firing = self.confirm(Status::Firing, now_ms);
+        // Unless the alert begins to fire now, it takes the new text but keeps its status and start time.
         if !has_begun_firing {
             alert.status = self.alert.status;
             alert.started_ms = self.alert.started_ms;
         }
         // Lower the receipts' counts when findings disappear, so that a later finding counts as an addition.
         for receipt in self.receipts.values_mut() {
-            receipt.finding_count = receipt.finding_count.min(count);
+            receipt.finding_count = receipt.finding_count.min(finding_count);
         }
         self.alert = alert;
-        self.finding_count = count;
+        self.finding_count = finding_count;
     }
 
     /// Whether `target` should be sent the alert: because it has changed or grown since the target's receipt,
@@ -143,17 +154,23 @@ impl Entry {
         let Some(receipt) = self.receipts.get(target) else {
             return alert.status == Status::Firing || alert.is_event();
         };
+
         let is_new_occurrence = alert.is_event() && receipt.started_ms != alert.started_ms;
         let has_changed = receipt.status != Some(alert.status) || is_new_occurrence;
         // Resolutions and HA restarts are sent once, without reminders or a rate limit.
         if alert.status == Status::Resolved || alert.check == HA_RESTART {
             return has_changed;
         }
-        let age_ms = receipt.fired_ms.map_or(u64::MAX, |fired| now_ms.abs_diff(fired));
-        let is_reminder = alert.severity == Severity::Critical && age_ms >= DAY_MS;
-        let has_grown =
-            self.finding_count > receipt.finding_count || !alert.subjects().is_subset(&receipt.subjects);
-        let is_rate_limited = !alert.project.is_empty() && age_ms < TENANT_INTERVAL_MS;
+
+        // An alert that was never delivered as firing counts as delivered infinitely long ago.
+        let since_fired_ms = receipt
+            .fired_ms
+            .map_or(u64::MAX, |fired_ms| now_ms.abs_diff(fired_ms));
+        let is_reminder = alert.severity == Severity::Critical && since_fired_ms >= DAY_MS;
+        let has_new_subject = !alert.subjects().is_subset(&receipt.subjects);
+        let has_grown = self.finding_count > receipt.finding_count || has_new_subject;
+        let is_project_alert = !alert.project.is_empty();
+        let is_rate_limited = is_project_alert && since_fired_ms < TENANT_INTERVAL_MS;
         (has_changed || is_reminder || has_grown) && !is_rate_limited
     }
 }
@@ -179,7 +196,8 @@ impl Ledger {
         for id in absent {
             self.observe_absence(&id, facts);
         }
-        for (id, (alert, count)) in present {
+
+        for (id, (alert, finding_count)) in present {
             let is_new_project_alert = !alert.project.is_empty() && !self.alerts.contains_key(&id);
             if self.alerts.len() >= MAX_ALERTS && is_new_project_alert {
                 continue;
@@ -197,24 +215,26 @@ impl Ledger {
                     status,
                     ..alert.clone()
                 },
-                finding_count: count,
+                finding_count,
                 last_seen_ms: now_ms,
                 contradicted_since_ms: None,
                 receipts: BTreeMap::new(),
             });
             entry.revision = revision;
-            entry.update(alert, count, now_ms);
+            entry.update(alert, finding_count, now_ms);
         }
     }
 
     /// Handles an alert that the latest check did not produce. The alert moves toward `Resolved`, unless an
     /// outage hides its source.
     fn observe_absence(&mut self, id: &str, facts: &ClusterFacts) {
+        // The entry is taken out of the map while it changes, because `next_revision` borrows the ledger.
         let Some(mut entry) = self.alerts.remove(id) else {
             return;
         };
         let is_firing = entry.alert.status == Status::Firing;
-        if !entry.alert.is_event() && (is_firing || entry.contradicted_since_ms.is_some()) {
+        let is_pending = !is_firing && entry.contradicted_since_ms.is_some();
+        if !entry.alert.is_event() && (is_firing || is_pending) {
             let may_persist = is_firing && observe::is_hidden(&entry.alert, facts);
             let assumed_status = if may_persist {
                 Status::Firing
@@ -228,8 +248,9 @@ impl Ledger {
         self.alerts.insert(id.to_owned(), entry);
     }
 
-    /// Returns the alerts to send to a target that was created at `created_ms`. A finding that `passes_filter`
-    /// rejects stays due for later. An event that it rejects, or that predates the target, is dropped.
+    /// Returns the alerts to send to a target that was created at `created_ms`. A finding that
+    /// `passes_filter` rejects stays due for later. An event that it rejects, or that predates the target, is
+    /// dropped.
     pub fn due(
         &mut self,
         target: &str,
@@ -238,13 +259,12 @@ impl Ledger {
         passes_filter: impl Fn(&Alert) -> bool,
     ) -> Vec<Alert> {
         let mut due = Vec::new();
-        // Like `next_revision`, but the ledger takes this revision only if an event is dropped.
+        // Receipts for dropped events get the next revision. The ledger advances to it only if there are any.
         let revision = now_ms.max(self.revision + 1);
-        for entry in self
-            .alerts
-            .values_mut()
-            .filter(|entry| entry.is_due(target, now_ms))
-        {
+        for entry in self.alerts.values_mut() {
+            if !entry.is_due(target, now_ms) {
+                continue;
+            }
             let alert = &entry.alert;
             let predates_target = alert.is_event() && alert.started_ms < created_ms;
             if passes_filter(alert) && !predates_target {
@@ -292,7 +312,8 @@ impl Ledger {
         delivery.error = result.err();
         if delivery.error.is_some() {
             delivery.failures = delivery.failures.saturating_add(1);
-            return self.defer(target, due, now_ms);
+            self.defer(target, due, now_ms);
+            return;
         }
         delivery.failures = 0;
         delivery.delivered_ms = Some(now_ms);
@@ -320,6 +341,7 @@ impl Ledger {
             delivery.revision
         });
         for (id, mut remote) in other.alerts {
+            // `local` becomes the newer entry and `remote` the older one. Their receipts are then merged.
             let local = self.alerts.entry(id).or_insert_with(|| remote.clone());
             if remote.revision > local.revision {
                 std::mem::swap(local, &mut remote);
@@ -329,10 +351,10 @@ impl Ledger {
     }
 
     /// Removes alerts that have not been seen for a day, and the state of deleted targets.
-    pub fn prune(&mut self, now_ms: u64, exists: impl Fn(&str) -> bool) {
-        self.deliveries.retain(|target, _| exists(target));
+    pub fn prune(&mut self, now_ms: u64, target_exists: impl Fn(&str) -> bool) {
+        self.deliveries.retain(|target, _| target_exists(target));
         self.alerts.retain(|_, entry| {
-            entry.receipts.retain(|target, _| exists(target));
+            entry.receipts.retain(|target, _| target_exists(target));
             now_ms.abs_diff(entry.last_seen_ms) < DAY_MS
         });
     }

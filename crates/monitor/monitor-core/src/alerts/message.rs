@@ -58,6 +58,7 @@ impl Message {
     /// Builds a notification, or returns `None` if there are no alerts.
     #[must_use]
     pub fn new(cluster: &str, mut alerts: Vec<Alert>) -> Option<Self> {
+        // Firing alerts sort first, then the more severe ones, then the cluster's before those of projects.
         alerts.sort_by_key(|alert| (alert.status, alert.severity, !alert.project.is_empty()));
         let (first, others) = alerts.split_first()?;
         let more = if others.is_empty() {

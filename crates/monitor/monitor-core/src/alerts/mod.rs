@@ -2,9 +2,12 @@
 //! received, so a failed delivery is simply due again.
 //!
 //! ```text
-//!  finding ──> pending ──seen again──> firing <──two checks disagree──> resolved ──one day──> deleted
-//!  failed job, HA restart ───────────> firing ──the VM runs───────────> resolved
+//!  finding ──> pending ──confirmed──> firing <──change confirmed──> resolved ──one day──> deleted
+//!  event (failed job, HA restart) ──> firing ──restart has ended──> resolved
 //! ```
+//!
+//! A finding is one problem that a health check reports. Its appearance or disappearance is confirmed when
+//! later checks agree with it.
 //!
 //! Monitors exchange and merge their [`Ledger`]s, so that one can take over from another without Chainfire.
 
@@ -65,11 +68,13 @@ impl Alert {
     /// texts and measurements, which keep changing.
     fn subjects(&self) -> std::collections::BTreeSet<String> {
         let subject = |line: &str| {
-            let words = line.split(": ").take(1).flat_map(str::split_whitespace);
-            words
-                .take_while(|word| word.parse::<u64>().is_err())
-                .collect::<Vec<_>>()
-                .join(" ")
+            let before_colon = line.split_once(": ").map_or(line, |(before, _)| before);
+            let is_number = |word: &str| word.parse::<u64>().is_ok();
+            let words: Vec<&str> = before_colon
+                .split_whitespace()
+                .take_while(|word| !is_number(word))
+                .collect();
+            words.join(" ")
         };
         self.cause.lines().map(subject).collect()
     }

@@ -11,6 +11,7 @@ use crate::checks::{
 use crate::facts::{ClusterFacts, FailedJob, HaRestart, NodeFacts};
 use crate::{Finding, Severity};
 
+/// Maximum number of findings whose causes an alert lists.
 const MAX_CAUSES: usize = 10;
 const MAX_LINE_CHARS: usize = 500;
 
@@ -23,7 +24,7 @@ fn sanitize_line(text: &str) -> String {
         .collect()
 }
 
-/// Returns the alerts by ID, each with its number of findings.
+/// Returns the alerts by ID, each with its number of findings. An event counts as one finding.
 pub(super) fn alerts(facts: &ClusterFacts, findings: &[Finding]) -> BTreeMap<String, (Alert, usize)> {
     let mut by_id = BTreeMap::new();
     for finding in findings {
@@ -32,22 +33,23 @@ pub(super) fn alerts(facts: &ClusterFacts, findings: &[Finding]) -> BTreeMap<Str
             .entry(id.clone())
             .or_insert_with(|| (finding_alert(id, finding, facts.now_ms), 0));
         *count += 1;
+        // A new alert already contains the first cause. Each further finding adds a line, up to the limit.
         if (2..=MAX_CAUSES).contains(count) {
             alert.cause = format!("{}\n{}", alert.cause, sanitize_line(&finding.cause));
         } else if *count == MAX_CAUSES + 1 {
             alert.cause.push_str("\n`hearth status` lists more");
         }
     }
+
     for compute in facts
         .reported()
         .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
     {
-        let events = compute
-            .failed_jobs
-            .iter()
-            .map(failed_job_alert)
-            .chain(compute.ha_restarts.iter().map(ha_restart_alert));
-        by_id.extend(events.map(|event| (event.id.clone(), (event, 1))));
+        let failed_jobs = compute.failed_jobs.iter().map(failed_job_alert);
+        let ha_restarts = compute.ha_restarts.iter().map(ha_restart_alert);
+        for event in failed_jobs.chain(ha_restarts) {
+            by_id.insert(event.id.clone(), (event, 1));
+        }
     }
     by_id
 }
@@ -123,26 +125,29 @@ fn ha_restart_alert(restart: &HaRestart) -> Alert {
 /// Whether an outage hides the alert's source, so that the alert's absence does not prove that it is
 /// resolved.
 pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
-    let check = alert.check.as_str();
-    let machine = facts.machines.iter().find(|machine| machine.name == alert.node);
+    let is_masked_by_running_backup =
+        alert.check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts);
+    !has_facts_for(alert, facts) || is_masked_by_running_backup
+}
+
+/// Whether `facts` contain everything that the alert's check needs in order to report the alert again.
+fn has_facts_for(alert: &Alert, facts: &ClusterFacts) -> bool {
     let any_node =
         |predicate: fn(&NodeFacts) -> bool| facts.reported().any(|(_, node_facts)| predicate(node_facts));
     // The source is the alert's own node, or any node if the alert names no known machine.
+    let machine = facts.machines.iter().find(|machine| machine.name == alert.node);
     let source_node = |predicate: fn(&NodeFacts) -> bool| match machine {
         Some(machine) => machine.facts().is_some_and(predicate),
         None => any_node(predicate),
     };
-    let has_quorum = any_node(|node_facts| {
-        node_facts
-            .chainfire
-            .as_ref()
-            .is_some_and(|chainfire| chainfire.quorum)
-    });
-    let source_reported = source_node(|_| true);
-    let is_visible = if [NODE_DOWN.name, NODE_UNMONITORED.name, PROCESS_DOWN.name].contains(&check) {
-        source_reported
+    let has_quorum = any_node(sees_quorum);
+    let has_source_reported = source_node(|_| true);
+
+    let check = alert.check.as_str();
+    if [NODE_DOWN.name, NODE_UNMONITORED.name, PROCESS_DOWN.name].contains(&check) {
+        has_source_reported
     } else if [NO_QUORUM.name, PROCESS_NOT_READY.name, CHECK_FAILED.name].contains(&check) {
-        has_quorum && source_reported
+        has_quorum && has_source_reported
     } else if check.starts_with("dns-") {
         source_node(|node_facts| node_facts.dns.is_some())
     } else if check.starts_with("flaredb-") {
@@ -150,9 +155,13 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     } else if check == DIRECTORY_UNREACHABLE.name {
         source_node(|node_facts| node_facts.failing_directories.is_some())
     } else {
+        // Any other check may depend on the compute facts, or on any report of the source node.
         has_quorum && any_node(|node_facts| node_facts.compute.is_some()) && source_node(has_all_reports)
-    };
-    !is_visible || (check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts))
+    }
+}
+
+fn sees_quorum(node: &NodeFacts) -> bool {
+    node.chainfire.as_ref().is_some_and(|chainfire| chainfire.quorum)
 }
 
 /// Whether a backup schedule of `project` is running. A schedule reports no error during a run, which would
@@ -162,15 +171,17 @@ fn is_backing_up(project: &str, facts: &ClusterFacts) -> bool {
         .reported()
         .flat_map(|(_, node_facts)| &node_facts.compute)
         .flat_map(|compute| &compute.backups);
+    // A schedule is named `PROJECT/NAME`.
     schedules.any(|schedule| schedule.running && schedule.name.split('/').next() == Some(project))
 }
 
 /// Whether all of the node's roles that contribute facts are ready and have reported.
 fn has_all_reports(node: &NodeFacts) -> bool {
     let reporters = ["aegis", "agent", "guard", "plasmavmc"];
-    node.failed_probes.is_empty()
-        && node
-            .processes
-            .iter()
-            .all(|process| process.health.ready || !reporters.contains(&process.role.as_str()))
+    let are_reporters_ready = node
+        .processes
+        .iter()
+        .filter(|process| reporters.contains(&process.role.as_str()))
+        .all(|process| process.health.ready);
+    node.failed_probes.is_empty() && are_reporters_ready
 }

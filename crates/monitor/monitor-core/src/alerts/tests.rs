@@ -1,9 +1,49 @@
 //! Tests of the alert life cycle, driven by a simulated monitor with one notification target.
+//!
+//! A finding is sent once two consecutive checks have reported it, and is resolved once two have not. Events
+//! (failed jobs and HA restarts) need no such confirmation.
 
 use super::*;
 use crate::Finding;
 use crate::checks::{BACKUP_FAILED, NO_QUORUM};
 use crate::facts::*;
+
+const CLUSTER: &str = "c";
+const TARGET: &str = "ops";
+const TARGET_CREATED_MS: u64 = 1;
+const NO_NODE: &str = "";
+const NO_PROJECT: &str = "";
+
+// The expected titles of the delivered messages.
+const NOTHING: [&str; 0] = [];
+const FIRING: [&str; 1] = ["[c] critical: backup-failed"];
+const RESOLVED: [&str; 1] = ["[c] resolved: backup-failed"];
+
+/// Returns the facts of a cluster with one machine, which has reported.
+fn cluster_facts(now_ms: u64, quorum: bool, compute: Option<ComputeFacts>) -> ClusterFacts {
+    let facts = Box::new(NodeFacts {
+        chainfire: Some(ChainfireFacts {
+            quorum,
+            members: vec![],
+        }),
+        compute,
+        ..NodeFacts::default()
+    });
+    let machine = Machine {
+        name: "a".into(),
+        address: String::new(),
+        roles: vec![],
+        contact: Contact::Reported {
+            facts,
+            clock_offset_ms: 0,
+        },
+    };
+    ClusterFacts {
+        now_ms,
+        machines: vec![machine],
+        ..ClusterFacts::default()
+    }
+}
 
 #[derive(Clone, Default)]
 struct Monitor {
@@ -20,64 +60,39 @@ impl Monitor {
         (0..checks).filter_map(|_| self.check(findings)).collect()
     }
 
+    /// Runs one health check that reports `findings`, and returns the title of the delivered message, if any.
     fn check(&mut self, findings: &[Finding]) -> Option<String> {
         self.now_ms += 10_000;
         let now_ms = self.now_ms;
+        // Without a quorum, the node has no compute facts to report.
         let quorum = findings.iter().all(|finding| finding.check != NO_QUORUM.name);
-        let facts = Box::new(NodeFacts {
-            chainfire: Some(ChainfireFacts {
-                quorum,
-                members: vec![],
-            }),
-            compute: quorum.then(|| self.compute.clone()),
-            ..NodeFacts::default()
-        });
-        let machines = vec![Machine {
-            name: "a".into(),
-            address: String::new(),
-            roles: vec![],
-            contact: Contact::Reported {
-                facts,
-                clock_offset_ms: 0,
-            },
-        }];
+        let compute = quorum.then(|| self.compute.clone());
         self.ledger.prune(now_ms, |_| true);
-        self.ledger.observe(
-            &ClusterFacts {
-                now_ms,
-                machines,
-                ..ClusterFacts::default()
-            },
-            findings,
-        );
+        self.ledger
+            .observe(&cluster_facts(now_ms, quorum, compute), findings);
+
         let due = self
             .ledger
-            .due("ops", TARGET_CREATED_MS, now_ms, |_| !self.is_silenced);
-        let message = Message::new("c", due)?;
-        if !self.ledger.may_attempt("ops", now_ms) {
+            .due(TARGET, TARGET_CREATED_MS, now_ms, |_| !self.is_silenced);
+        let message = Message::new(CLUSTER, due)?;
+        if !self.ledger.may_attempt(TARGET, now_ms) {
             return None;
         }
-        let result = if self.target_is_down {
-            Err("down".to_owned())
-        } else {
-            Ok(())
-        };
-        self.ledger.record("ops", &message.alerts, result, now_ms);
-        (!self.target_is_down).then_some(message.title)
+        if self.target_is_down {
+            self.ledger
+                .record(TARGET, &message.alerts, Err("down".to_owned()), now_ms);
+            return None;
+        }
+        self.ledger.record(TARGET, &message.alerts, Ok(()), now_ms);
+        Some(message.title)
     }
 }
-
-const TARGET_CREATED_MS: u64 = 1;
-const NO_PROJECT: &str = "";
-const NOTHING: [&str; 0] = [];
-const FIRING: [&str; 1] = ["[c] critical: backup-failed"];
-const RESOLVED: [&str; 1] = ["[c] resolved: backup-failed"];
 
 fn backup_failures(project: &str, count: usize) -> Vec<Finding> {
     (0..count)
         .map(|n| {
             BACKUP_FAILED
-                .finding("", format!("schedule {n}"), "fix")
+                .finding(NO_NODE, format!("schedule {n}"), "fix")
                 .in_project(project)
         })
         .collect()
@@ -93,11 +108,15 @@ fn a_persistent_finding_is_sent_daily_and_then_resolved() {
     assert_eq!(monitor.run_checks(1, &[]), NOTHING);
     assert_eq!(monitor.run_checks(1, &one_failure), NOTHING);
 
-    // A day has 8640 checks, so the reminder falls into the second long run.
+    // A day has 8640 checks, so the reminder falls into the second long run. A single check without the
+    // finding does not resolve the alert.
     assert_eq!(monitor.run_checks(8000, &one_failure), FIRING);
     assert_eq!(monitor.run_checks(1, &[]), NOTHING);
     assert_eq!(monitor.run_checks(1000, &one_failure), FIRING);
+
+    // A second finding is sent without waiting for the next reminder.
     assert_eq!(monitor.run_checks(9, &backup_failures(NO_PROJECT, 2)), FIRING);
+    // The resolution is sent only once, even over more than a day.
     assert_eq!(monitor.run_checks(9000, &[]), RESOLVED);
 }
 
@@ -105,8 +124,9 @@ fn a_persistent_finding_is_sent_daily_and_then_resolved() {
 fn an_outage_does_not_resolve_what_it_hides() {
     let mut monitor = Monitor::default();
     assert_eq!(monitor.run_checks(2, &backup_failures(NO_PROJECT, 1)), FIRING);
+    // While the quorum is lost, the backup finding is absent. Its alert neither resolves nor fires again.
     assert_eq!(
-        monitor.run_checks(9, &[NO_QUORUM.finding("", "", "")]),
+        monitor.run_checks(9, &[NO_QUORUM.finding(NO_NODE, "", "")]),
         ["[c] critical: chainfire-no-quorum"]
     );
     assert_eq!(
@@ -117,6 +137,7 @@ fn an_outage_does_not_resolve_what_it_hides() {
 
 #[test]
 fn a_target_that_was_down_receives_missed_alerts() {
+    // While the target is down, the finding either persists or disappears.
     for (later_findings, expected) in [(backup_failures(NO_PROJECT, 1), FIRING), (vec![], RESOLVED)] {
         let mut monitor = Monitor {
             target_is_down: true,
@@ -125,6 +146,7 @@ fn a_target_that_was_down_receives_missed_alerts() {
         monitor.run_checks(500, &backup_failures(NO_PROJECT, 1));
         monitor.run_checks(5, &later_findings);
         monitor.target_is_down = false;
+        // 30 checks cover the longest backoff, which is five minutes.
         assert_eq!(monitor.run_checks(30, &later_findings), expected);
     }
 }
@@ -133,6 +155,7 @@ fn a_target_that_was_down_receives_missed_alerts() {
 fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
     let mut monitor = Monitor::default();
     let mut sent = vec![];
+    // For about half an hour, the tenant keeps causing a new failed job and ever more findings.
     for count in 1..50 {
         monitor.compute.failed_jobs = vec![FailedJob {
             at_ms: monitor.now_ms + 1,
@@ -144,26 +167,28 @@ fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
     }
     // Within the hour, only the first failed job, the first finding and its resolution are sent.
     assert_eq!(sent.len(), 3, "{sent:?}");
-    assert_eq!(
-        monitor.run_checks(
-            2,
-            &[backup_failures("shop", 99), backup_failures(NO_PROJECT, 1)].concat()
-        ),
-        FIRING
-    );
+
+    // The cluster's alert is sent at once, and the tenant's is not part of that message.
+    let findings = [backup_failures("shop", 99), backup_failures(NO_PROJECT, 1)].concat();
+    assert_eq!(monitor.run_checks(2, &findings), FIRING);
 }
 
 #[test]
 fn another_monitor_takes_over_despite_clock_skew() {
+    // The first monitor's clock is 15 minutes ahead of the second's.
     let mut first = Monitor {
         now_ms: 900_000,
         ..Monitor::default()
     };
     let mut second = Monitor::default();
     assert_eq!(first.run_checks(2, &backup_failures(NO_PROJECT, 1)), FIRING);
+
+    // The second monitor does not repeat the alert, but does send its resolution.
     second.ledger.merge(first.ledger.clone());
     assert_eq!(second.run_checks(9, &backup_failures(NO_PROJECT, 1)), NOTHING);
     assert_eq!(second.run_checks(2, &[]), RESOLVED);
+
+    // After the ledgers are exchanged, the resolution wins over the first monitor's older state.
     second.ledger.merge(first.ledger.clone());
     first.ledger.merge(second.ledger.clone());
     assert_eq!(
@@ -214,19 +239,17 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
 #[test]
 fn a_new_subject_is_sent_but_a_new_measurement_or_retry_is_not() {
     let mut monitor = Monitor::default();
+    // The subject of a cause is the text before its first number or colon.
     for (cause, messages) in [
         ("a is 5 s late: x", 1),
         ("a is 9 min late: y", 0),
         ("b is 5 s late: x", 1),
     ] {
-        assert_eq!(
-            monitor
-                .run_checks(3, &[BACKUP_FAILED.finding("", cause, "")])
-                .len(),
-            messages,
-            "{cause}"
-        );
+        let titles = monitor.run_checks(3, &[BACKUP_FAILED.finding(NO_NODE, cause, "")]);
+        assert_eq!(titles.len(), messages, "{cause}");
     }
+
+    // The finding disappears while the backup is retried, which must not resolve the alert.
     monitor.compute.backups = vec![BackupFacts {
         running: true,
         ..BackupFacts::default()
@@ -238,12 +261,13 @@ fn a_new_subject_is_sent_but_a_new_measurement_or_retry_is_not() {
 fn only_deleted_targets_are_pruned() {
     let mut monitor = Monitor::default();
     assert_eq!(monitor.run_checks(2, &backup_failures(NO_PROJECT, 1)), FIRING);
-    monitor.ledger.prune(monitor.now_ms, |target| target == "ops");
-    assert!(monitor.ledger.delivery("ops").delivered_ms.is_some());
+    monitor.ledger.prune(monitor.now_ms, |target| target == TARGET);
+    assert!(monitor.ledger.delivery(TARGET).delivered_ms.is_some());
     assert_eq!(monitor.run_checks(1, &backup_failures(NO_PROJECT, 1)), NOTHING);
 
+    // Pruning the target forgets what it has received, so the alert is sent again.
     monitor.ledger.prune(monitor.now_ms, |_| false);
-    assert_eq!(monitor.ledger.delivery("ops"), Delivery::default());
+    assert_eq!(monitor.ledger.delivery(TARGET), Delivery::default());
     assert_eq!(monitor.run_checks(1, &backup_failures(NO_PROJECT, 1)), FIRING);
 }
 
@@ -257,16 +281,19 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
         };
         ledger.observe(&facts, findings);
     };
+    // Fill the ledger with one alert for each of many projects.
     let capacity = 5000;
     let mut findings =
         Vec::from_iter((0..capacity).flat_map(|number| backup_failures(&format!("p{number}"), 1)));
     observe(10_000, &findings);
+
+    // Add one more project alert and one cluster alert. It takes two checks to confirm them.
     findings.extend(backup_failures("late", 1));
     findings.extend(backup_failures(NO_PROJECT, 1));
     observe(20_000, &findings);
     observe(30_000, &findings);
 
-    let due = ledger.due("ops", TARGET_CREATED_MS, 30_000, |_| true);
+    let due = ledger.due(TARGET, TARGET_CREATED_MS, 30_000, |_| true);
     assert_eq!(due.len(), capacity + 1);
     assert!(due.iter().all(|alert| alert.project != "late"));
 }
@@ -276,13 +303,13 @@ fn backoff_doubles_up_to_a_limit_and_survives_merging_an_older_ledger() {
     let mut ledger = Ledger::default();
     for backoff_ms in [5000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000] {
         let older = ledger.clone();
-        ledger.record("ops", &[], Err("down".to_owned()), 0);
+        ledger.record(TARGET, &[], Err("down".to_owned()), 0);
         ledger.merge(older);
-        assert!(!ledger.may_attempt("ops", backoff_ms - 1), "{backoff_ms}");
-        assert!(ledger.may_attempt("ops", backoff_ms), "{backoff_ms}");
+        assert!(!ledger.may_attempt(TARGET, backoff_ms - 1), "{backoff_ms}");
+        assert!(ledger.may_attempt(TARGET, backoff_ms), "{backoff_ms}");
     }
-    ledger.record("ops", &[], Ok(()), 0);
-    assert!(ledger.may_attempt("ops", 0));
+    ledger.record(TARGET, &[], Ok(()), 0);
+    assert!(ledger.may_attempt(TARGET, 0));
 }
 
 /// The state of the node that an alert comes from.
@@ -298,31 +325,10 @@ fn an_alert_is_hidden_while_its_source_is_unreported() {
     let is_hidden = |check: &str, source: Source| {
         let quorum = source != Source::NoQuorum;
         let has_compute = source != Source::NoComputeReport;
-        let facts = Box::new(NodeFacts {
-            chainfire: Some(ChainfireFacts {
-                quorum,
-                members: vec![],
-            }),
-            compute: has_compute.then(ComputeFacts::default),
-            ..NodeFacts::default()
-        });
-        let machine = Machine {
-            name: "a".into(),
-            address: String::new(),
-            roles: vec![],
-            contact: Contact::Reported {
-                facts,
-                clock_offset_ms: 0,
-            },
-        };
-        let cluster = ClusterFacts {
-            machines: vec![machine],
-            ..ClusterFacts::default()
-        };
-        let (mut alert, _) = observe::alerts(&cluster, &backup_failures(NO_PROJECT, 1))
-            .into_values()
-            .next()
-            .unwrap();
+        let cluster = cluster_facts(0, quorum, has_compute.then(ComputeFacts::default));
+        // Build any alert, and relabel it as an alert of `check`.
+        let alerts = observe::alerts(&cluster, &backup_failures(NO_PROJECT, 1));
+        let (mut alert, _) = alerts.into_values().next().unwrap();
         check.clone_into(&mut alert.check);
         observe::is_hidden(&alert, &cluster)
     };
@@ -331,6 +337,8 @@ fn an_alert_is_hidden_while_its_source_is_unreported() {
     assert!(is_hidden(BACKUP_FAILED.name, Source::NoComputeReport));
     assert!(!is_hidden(NO_QUORUM.name, Source::NoComputeReport));
     assert!(is_hidden(NO_QUORUM.name, Source::NoQuorum));
+
+    // Even the healthy node reports no facts about DNS, FlareDB or LDAP directories.
     for check in [
         "dns-any",
         "flaredb-any",

@@ -15,17 +15,16 @@ use crate::finding::Finding;
 pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
     let doctor_fix = "run `hearth doctor` on that machine";
     let clock_fix = format!("check the clock of this computer; if it is right, {doctor_fix}");
-    let responses = || {
-        endpoints
-            .iter()
-            .filter_map(|endpoint| endpoint.readiness.as_ref().ok())
-    };
-    let lost_quorum = responses().count() > 0 && responses().all(|response| response.waits_for("quorum"));
+    let responses: Vec<_> = endpoints
+        .iter()
+        .filter_map(|endpoint| endpoint.readiness.as_ref().ok())
+        .collect();
+    let lost_quorum = !responses.is_empty() && responses.iter().all(|response| response.waits_for("quorum"));
     let mut findings = vec![];
     if lost_quorum {
         let cause = format!(
             "{} of {} known API addresses respond",
-            responses().count(),
+            responses.len(),
             endpoints.len()
         );
         let fix =
@@ -33,7 +32,8 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
         findings.push(stores::no_quorum_finding(&cause, fix));
     }
     for EndpointFacts { url, readiness } in endpoints {
-        findings.push(match readiness {
+        let finding = match readiness {
+            // A lost quorum already explains why an address is not ready.
             Ok(response) if lost_quorum || response.ready => continue,
             Ok(response) => {
                 PROCESS_NOT_READY.cluster_finding(format!("{url} is {}", response.text), doctor_fix)
@@ -46,7 +46,8 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
                 format!("{url} does not respond: {reason}"),
                 format!("check the machine's power and the network to it, then {doctor_fix}"),
             ),
-        });
+        };
+        findings.push(finding);
     }
     findings
 }

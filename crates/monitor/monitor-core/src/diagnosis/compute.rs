@@ -1,4 +1,7 @@
 //! Checks of compute nodes, images, volumes, VMs and backup schedules.
+//!
+//! A *server* is the PlasmaVMC server of a control-plane node, and an *agent* runs the VMs of a compute node.
+//! Projects' resources are named `PROJECT/NAME`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +23,12 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             let fix = format!("see `hearth logs {role} --node {}`", machine.name);
             findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {reason}"), fix));
         }
+        // An isolated node cannot reach Chainfire to hold a lease. Another check reports that cause.
         if !node_facts.is_isolated() {
             check_fencing_agents(node_facts, findings);
         }
     }
+
     let servers: Vec<_> = facts
         .reported()
         .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
@@ -79,34 +84,26 @@ fn check_orphans(facts: &ClusterFacts, servers: &[&ComputeFacts], findings: &mut
 
 fn check_agent_connections(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for node in &compute.disconnected_nodes {
-        if !facts.is_known_down(&format!("agent-{node}")) {
-            findings.push(AGENT_DISCONNECTED.finding(
-                node,
-                format!(
-                    "the agent of {node} is not connected to the control plane, so its VMs cannot be managed"
-                ),
-                format!(
-                    "see `hearth logs agent-{node}`; if the node is gone, run `hearth node cordon {node}`"
-                ),
-            ));
+        let is_already_reported = facts.is_known_down(&format!("agent-{node}"));
+        if is_already_reported {
+            continue;
         }
+        let cause = format!(
+            "the agent of {node} is not connected to the control plane, so its VMs cannot be managed"
+        );
+        let fix =
+            format!("see `hearth logs agent-{node}`; if the node is gone, run `hearth node cordon {node}`");
+        findings.push(AGENT_DISCONNECTED.finding(node, cause, fix));
     }
 }
 
 fn check_failed_vms(compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.failed_vms {
         let (project, name) = vm.name.split_once('/').unwrap_or_default();
+        let cause = format!("the VM {} has failed: {}", vm.name, vm.reason);
         let fix =
             format!("`hearth vm show {name} --project {project}` has the details; start or delete the VM");
-        findings.push(
-            VM_FAILED
-                .finding(
-                    &vm.node,
-                    format!("the VM {} has failed: {}", vm.name, vm.reason),
-                    fix,
-                )
-                .in_project(project),
-        );
+        findings.push(VM_FAILED.finding(&vm.node, cause, fix).in_project(project));
     }
 }
 
@@ -127,20 +124,23 @@ fn check_lost_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     }
 }
 
-/// Reports images that only one of several servers has. A tenant's import causes this, so each project has
-/// its own finding.
+/// Reports images that only one of several servers has. Every image is in this state just after a tenant has
+/// imported it, so each project has its own finding.
 fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
-    let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
+    // For each image that some server lacks, the number of servers that lack it.
+    let mut missing_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for server in servers {
         for image in BTreeSet::from_iter(&server.missing_images) {
-            let servers_with_image = copies.entry(image).or_insert(servers.len());
-            *servers_with_image -= 1;
+            *missing_counts.entry(image).or_default() += 1;
         }
     }
     let mut by_project: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (image, _) in copies.into_iter().filter(|(_, copies)| *copies == 1) {
-        let (project, _) = image.split_once('/').unwrap_or_default();
-        by_project.entry(project).or_default().push(image);
+    for (image, missing_count) in missing_counts {
+        let copies = servers.len() - missing_count;
+        if copies == 1 {
+            let (project, _) = image.split_once('/').unwrap_or_default();
+            by_project.entry(project).or_default().push(image);
+        }
     }
     for (project, images) in by_project {
         let cause = format!(
@@ -180,26 +180,27 @@ fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &m
         .collect();
     let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
     let all_agents_responded = have_all_agents_responded(facts);
-    let mounted = agents.iter().any(|agent| agent.shared_mounted);
+    let is_shared_mounted = agents.iter().any(|agent| agent.shared_mounted);
+
     // Volume names by node. Shared volumes are under the empty node name.
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for volume in compute
-        .volumes
-        .iter()
-        .filter(|volume| !existing.contains(&volume.id))
-    {
+    for volume in &compute.volumes {
+        if existing.contains(&volume.id) {
+            continue;
+        }
         let is_certain = match &volume.node {
             Some(node) => agents.iter().any(|agent| agent.node == *node),
-            None => mounted || (all_agents_responded && !agents.is_empty()),
+            None => is_shared_mounted || (all_agents_responded && !agents.is_empty()),
         };
         if is_certain {
             let node = volume.node.as_deref().unwrap_or_default();
             missing.entry(node).or_default().push(&volume.name);
         }
     }
+
     for (node, names) in missing {
         let is_shared = node.is_empty();
-        let fix = if is_shared && !mounted {
+        let fix = if is_shared && !is_shared_mounted {
             "mount the shared directory, with its file `.hearth-shared`, at `shared` in the nodes' data directories"
         } else {
             "check that the disk is mounted; otherwise restore it with `hearth vm restore`, or remove it with \
@@ -214,6 +215,7 @@ fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &m
 }
 
 fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
+    // The schedule of cluster backups has an empty name, and no project.
     let (subject, show_command) = match schedule.name.split_once('/') {
         Some((project, name)) => (
             format!("the backup of the schedule {}", schedule.name),
@@ -225,38 +227,26 @@ fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec
         ),
     };
     let (project, _) = schedule.name.split_once('/').unwrap_or_default();
-    let deadline = if schedule.running {
+
+    // A run in progress has time until the next run is due.
+    let deadline_ms = if schedule.running {
         schedule.next_due_ms
     } else {
         schedule.due_ms
     };
-    if let (Some(due), Some(deadline)) = (schedule.due_ms, deadline)
-        && now_ms > deadline.saturating_add(schedule.grace_ms.unwrap_or(BACKUP_GRACE_MS))
-    {
-        findings.push(
-            BACKUP_OVERDUE
-                .cluster_finding(
-                    format!(
-                        "{subject} was due {} ago and has not finished",
-                        format::duration(now_ms.saturating_sub(due) / 1000)
-                    ),
-                    format!(
-                        "check that its target is reachable and has room; `{show_command}` shows its progress"
-                    ),
-                )
-                .in_project(project),
-        );
+    let grace_ms = schedule.grace_ms.unwrap_or(BACKUP_GRACE_MS);
+    let is_overdue = deadline_ms.is_some_and(|deadline_ms| now_ms > deadline_ms.saturating_add(grace_ms));
+    if is_overdue && let Some(due_ms) = schedule.due_ms {
+        let delay = format::duration(now_ms.saturating_sub(due_ms) / 1000);
+        let cause = format!("{subject} was due {delay} ago and has not finished");
+        let fix =
+            format!("check that its target is reachable and has room; `{show_command}` shows its progress");
+        findings.push(BACKUP_OVERDUE.cluster_finding(cause, fix).in_project(project));
     }
     if let Some(error) = &schedule.error {
-        findings.push(
-            BACKUP_FAILED
-                .cluster_finding(
-                    format!("{subject} failed: {error}"),
-                    format!(
-                        "remove the cause; the next run clears this finding. `{show_command}` has the details"
-                    ),
-                )
-                .in_project(project),
-        );
+        let cause = format!("{subject} failed: {error}");
+        let fix =
+            format!("remove the cause; the next run clears this finding. `{show_command}` has the details");
+        findings.push(BACKUP_FAILED.cluster_finding(cause, fix).in_project(project));
     }
 }

@@ -14,37 +14,42 @@ const MAX_UNPROTECTED_MS: u64 = 86_400_000;
 
 pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     for (machine, node_facts) in facts.reported() {
-        for target in node_facts
-            .compute
-            .iter()
-            .flat_map(|compute| &compute.backup_targets)
-        {
-            check_backup_target(&machine.name, target, findings);
+        if let Some(compute) = &node_facts.compute {
+            for target in &compute.backup_targets {
+                check_backup_target(&machine.name, target, findings);
+            }
         }
         for agent in &node_facts.agents {
-            for cause in &agent.blocked_merges {
-                let cause = format!("the layers of a deleted snapshot cannot be merged: {cause}");
+            for reason in &agent.blocked_merges {
+                let cause = format!("the layers of a deleted snapshot cannot be merged: {reason}");
                 let fix = "remove the cause; `hearth trash list` shows what can be purged for space. The node retries every 30 s";
                 findings.push(MERGE_BLOCKED.finding(&agent.node, cause, fix));
             }
             if let Some(reason) = &agent.shared_volatility {
+                let cause = format!("the shared directory is {reason}");
                 let fix = "stop its VMs, move it to a permanent directory, and run `hearth config set agent.shared_dir DIRECTORY`";
-                findings.push(VOLATILE_DIRECTORY.finding(
-                    &agent.node,
-                    format!("the shared directory is {reason}"),
-                    fix,
-                ));
+                findings.push(VOLATILE_DIRECTORY.finding(&agent.node, cause, fix));
             }
         }
     }
-    if facts.reported().any(|(_, node_facts)| node_facts.drill) {
+    check_cluster_backups(facts, findings);
+}
+
+/// Reports a cluster that takes no backups, because it is a restore drill or has no backup schedule.
+fn check_cluster_backups(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let is_drill = facts.reported().any(|(_, node_facts)| node_facts.drill);
+    if is_drill {
         findings.push(RESTORE_DRILL.cluster_finding(
             "this cluster is a restore drill: its guests have no network, and it takes no backups",
             "end the drill with `hearth reset`; for a real recovery, restore again without --drill",
         ));
-    } else if let Some(unprotected_ms) = facts
+        return;
+    }
+    let unprotected_ms = facts
         .reported()
-        .find_map(|(_, node_facts)| node_facts.compute.as_ref()?.unprotected_ms)
+        .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
+        .find_map(|compute| compute.unprotected_ms);
+    if let Some(unprotected_ms) = unprotected_ms
         && unprotected_ms >= MAX_UNPROTECTED_MS
     {
         let cause = format!(

@@ -11,7 +11,7 @@ use crate::finding::Finding;
 const MAX_ZONES: usize = 20;
 
 pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    // A restore drill is not expected to reach the external servers of the original cluster.
+    // A restore drill (a trial copy of a cluster) is not expected to reach the original's external servers.
     for (machine, node_facts) in facts.reported().filter(|(_, node_facts)| !node_facts.drill) {
         if let Some(dns) = &node_facts.dns {
             check_zones(&machine.name, dns, findings);
@@ -22,13 +22,14 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             findings.push(DIRECTORY_UNREACHABLE.finding(&machine.name, cause, fix));
         }
         for (name, reason) in &node_facts.failing_targets {
+            let cause = format!("cannot notify {name}: {reason}");
             let fix = "remove the cause, then run `hearth notification target test NAME`";
-            findings
-                .push(NOTIFICATION_FAILED.cluster_finding(format!("cannot notify {name}: {reason}"), fix));
+            findings.push(NOTIFICATION_FAILED.cluster_finding(cause, fix));
         }
     }
 }
 
+/// Returns the first `MAX_ZONES` problems of each project.
 fn limit_per_project(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
     let mut counts = std::collections::BTreeMap::new();
     problems.iter().filter(move |problem| {

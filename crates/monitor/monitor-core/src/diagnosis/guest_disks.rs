@@ -9,6 +9,7 @@ use crate::finding::{Finding, format_list};
 
 pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.missing_disks {
+        // The reason ends with its own advice after a semicolon. That part is dropped in favour of `fix`.
         let (detail, _advice) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
         let cause = format!("the VM {} lacks a disk: {detail}", vm.name);
         let fix = "mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
@@ -27,18 +28,18 @@ pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: 
         findings.push(REPLICATION_LAG.finding(&vm.node, cause, fix));
     }
     for disk in &compute.superseded_disks {
+        // The disk is named after its VM, as `PROJECT/NAME`.
         let (project, _) = disk.name.split_once('/').unwrap_or_default();
-        findings.push(DISK_SUPERSEDED.finding(
-            disk.node.as_deref().unwrap_or_default(),
-            format!(
-                "the VM {} was restarted elsewhere without its local data, which is kept",
-                disk.name
-            ),
-            format!(
-                "see `hearth trash show {} --project {project}`, then restore or purge it",
-                disk.id
-            ),
-        ));
+        let node = disk.node.as_deref().unwrap_or_default();
+        let cause = format!(
+            "the VM {} was restarted elsewhere without its local data, which is kept",
+            disk.name
+        );
+        let fix = format!(
+            "see `hearth trash show {} --project {project}`, then restore or purge it",
+            disk.id
+        );
+        findings.push(DISK_SUPERSEDED.finding(node, cause, fix));
     }
     check_rbd_images(facts, compute, findings);
 }

@@ -5,7 +5,8 @@ use crate::facts::ClusterFacts;
 use crate::finding::{Finding, format_list};
 
 pub(super) fn check_rotation(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    // Restore drills are skipped, because they treat the original cluster's machines as removed.
+    // A restore drill (a trial copy of a cluster) is skipped, because it treats the original cluster's
+    // machines as removed.
     let reports = || {
         facts
             .reported()

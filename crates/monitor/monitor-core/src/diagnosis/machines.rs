@@ -8,17 +8,19 @@ use crate::finding::Finding;
 
 /// At this clock offset, one machine rejects tokens that another has just issued.
 pub(super) const SKEW_S: u64 = 60;
+/// Clocks that differ by less than this agree. From this offset up to `SKEW_S`, the finding is a warning.
 const DRIFT_S: u64 = 10;
 pub(super) const SYNC_CLOCK_FIX: &str = "synchronize the clock, for example with `timedatectl set-ntp true`";
 
 pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    // If the observing node itself is cut off, the silence of the other machines says nothing about them.
     if facts.observer_is_isolated() {
         return;
     }
     for machine in &facts.machines {
         let name = &machine.name;
         let address = &machine.address;
-        findings.push(match &machine.contact {
+        let finding = match &machine.contact {
             Contact::Reported { .. } => continue,
             Contact::Unmonitored(reason) if reason.to_lowercase().contains("certificate") => NODE_DOWN
                 .finding(
@@ -45,29 +47,36 @@ pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Findin
                      if it is lost for good, run `hearth node remove {name}`"
                 ),
             ),
-        });
+        };
+        findings.push(finding);
     }
 }
 
 pub(super) fn check_clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let offsets = facts.machines.iter().filter_map(|machine| match machine.contact {
-        Contact::Reported { clock_offset_ms, .. } => Some((&machine.name, clock_offset_ms)),
-        _ => None,
-    });
-    let offsets: Vec<_> = offsets.collect();
+    // Each machine's name, and how far its clock is ahead of the observer's.
+    let offsets: Vec<_> = facts
+        .machines
+        .iter()
+        .filter_map(|machine| match machine.contact {
+            Contact::Reported { clock_offset_ms, .. } => Some((&machine.name, clock_offset_ms)),
+            _ => None,
+        })
+        .collect();
     let count_agreeing = |offset: i64| {
-        let others = offsets.iter();
-        others
+        offsets
+            .iter()
             .filter(|(_, other)| other.abs_diff(offset) < DRIFT_S * 1000)
             .count()
     };
     // The reference is the clock that most others agree with; the observer's wins a tie.
-    let reference = offsets
-        .iter()
-        .max_by_key(|(name, offset)| (count_agreeing(*offset), **name == facts.observer));
-    let Some((reference, reference_offset)) = reference else {
+    let reference = offsets.iter().max_by_key(|(name, offset)| {
+        let is_observer = **name == facts.observer;
+        (count_agreeing(*offset), is_observer)
+    });
+    let Some((reference_name, reference_offset)) = reference else {
         return;
     };
+
     for (name, offset) in &offsets {
         let seconds = offset.abs_diff(*reference_offset) / 1000;
         let check = match seconds {
@@ -83,7 +92,7 @@ pub(super) fn check_clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         findings.push(check.finding(
             name,
             format!(
-                "the clock of {name} is {} {direction} that of {reference}",
+                "the clock of {name} is {} {direction} that of {reference_name}",
                 format::duration(seconds)
             ),
             format!("{SYNC_CLOCK_FIX}: tokens and certificates depend on it"),

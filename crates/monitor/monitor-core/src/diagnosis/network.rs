@@ -11,7 +11,7 @@ use crate::checks::{
 use crate::facts::{ClusterFacts, NetworkProbe};
 use crate::finding::{Finding, format_list};
 
-/// Checks that the agents evaluate themselves.
+/// Network checks that the node agents evaluate themselves. The monitor only passes their findings on.
 pub(super) const AGENT_CHECKS: [Check; 6] = [
     NETWORK_DRIFT,
     FAILS_OPEN,
@@ -30,6 +30,7 @@ struct Unreachable<'a> {
 
 /// Reports nodes whose guests cannot reach those on other nodes.
 pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    // For each network number, the nodes in that network with their probes.
     let mut networks = BTreeMap::<u16, Vec<(&str, &NetworkProbe)>>::new();
     for agent in facts.reported().flat_map(|(_, node_facts)| &node_facts.agents) {
         for probe in &agent.network_probes {
@@ -67,7 +68,8 @@ pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Findin
     }
 }
 
-/// Whether to report that `node` cannot reach `peer`, in a network of `member_count` nodes.
+/// Whether to report that `node` cannot reach `peer`, in a network of `member_count` nodes. The evidence is
+/// that the peer's probe got no reply from `node`.
 ///
 /// One missing reply proves nothing, because a node may have joined or left the network between two nodes'
 /// probes. The reply must be missing in both directions, or twice in a row.
@@ -78,23 +80,29 @@ fn is_cut_off(
     peer_probe: &NetworkProbe,
     member_count: usize,
 ) -> bool {
-    // A bonded interface may reply from a MAC address other than its own, so a full number of replies counts
-    // as success.
-    let lacks_reply = |replies: &[String], other: &NetworkProbe| {
+    // A bonded interface may reply from a MAC address other than its own. A reply therefore counts as missing
+    // only if there are also too few replies in total.
+    let lacks_reply_from = |replies: &[String], sender: &NetworkProbe| {
         let other_members = member_count - 1;
-        replies.len() < other_members && !replies.contains(&other.mac)
+        replies.len() < other_members && !replies.contains(&sender.mac)
     };
     let is_same_node = node_probe.mac == peer_probe.mac;
-    if is_same_node || !lacks_reply(&peer_probe.replies, node_probe) {
+    let peer_lacks_reply = lacks_reply_from(&peer_probe.replies, node_probe);
+    if is_same_node || !peer_lacks_reply {
         return false;
     }
-    if lacks_reply(&node_probe.replies, peer_probe) {
-        // The reply is missing in both directions. The node with fewer replies is the likelier cause.
+
+    let node_lacks_reply = lacks_reply_from(&node_probe.replies, peer_probe);
+    if node_lacks_reply {
+        // The reply is missing in both directions, but only one of the two nodes is reported. The node with
+        // fewer replies is the likelier cause, and the name breaks a tie.
         return (node_probe.replies.len(), node) < (peer_probe.replies.len(), peer);
     }
-    // The previous probe counts only if both nodes were in the network then.
+
+    // The reply is missing in one direction, which is reported only if the previous probe lacked it too.
+    // That probe counts only if both nodes were in the network then.
     match (&node_probe.previous_replies, &peer_probe.previous_replies) {
-        (Some(_), Some(peer_replies)) => lacks_reply(peer_replies, node_probe),
+        (Some(_), Some(peer_replies)) => lacks_reply_from(peer_replies, node_probe),
         _ => false,
     }
 }

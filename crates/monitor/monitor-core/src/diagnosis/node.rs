@@ -10,7 +10,8 @@ use crate::checks::{
     PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED,
 };
 use crate::facts::{
-    CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
+    CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, PoolFacts, ProcessFacts,
+    Readiness,
 };
 use crate::finding::{Finding, format_list};
 
@@ -22,6 +23,7 @@ const LOW_PERCENT: u64 = 10;
 /// Certificates are renewed with a third of their lifetime left, so renewal has failed if only a sixth is
 /// left.
 const EXPIRING_DIVISOR: u64 = 6;
+/// However long its lifetime, a certificate counts as expiring only within this time of its end.
 const MAX_EXPIRING_S: u64 = 30 * 86_400;
 
 pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Finding>) {
@@ -65,24 +67,24 @@ pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Ve
 /// Reports the problems that the node's agents have found. An unknown check becomes `host-network`.
 fn check_host_network(node: &str, facts: &NodeFacts, findings: &mut Vec<Finding>) {
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
-        // The agent reports a lost address too, but `address-lost` has the fix.
+        // An agent reports a lost address as network drift. The `address-lost` finding covers it, with the
+        // fix.
         if facts.address_missing && problem.check == NETWORK_DRIFT.name {
             continue;
         }
         let mut known_checks = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP]
             .into_iter()
             .chain(super::network::AGENT_CHECKS);
-        let check = known_checks.find(|check| check.name == problem.check);
-        findings.push(
-            check
-                .unwrap_or(HOST_NETWORK)
-                .finding(node, &problem.cause, &problem.fix)
-                .in_project(&problem.project),
-        );
+        let check = known_checks
+            .find(|check| check.name == problem.check)
+            .unwrap_or(HOST_NETWORK);
+        let finding = check.finding(node, &problem.cause, &problem.fix);
+        findings.push(finding.in_project(&problem.project));
     }
 }
 
-/// Certificates with the same problem share one finding, which names all and gives the details of the first.
+/// Returns the certificates' names as one list, and the first certificate. Certificates with the same problem
+/// share one finding, which names all of them and gives the details of the first.
 fn names_and_first<'a>(
     certificates: impl Iterator<Item = &'a CertificateFacts>,
 ) -> Option<(String, &'a CertificateFacts)> {
@@ -104,7 +106,8 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
     let of_kind = || facts.certificates.iter().filter(move |cert| cert.kind == kind);
     let readable = || of_kind().filter(|cert| cert.error.is_none());
 
-    if let Some((names, first)) = names_and_first(of_kind().filter(|cert| cert.error.is_some())) {
+    let unreadable = of_kind().filter(|cert| cert.error.is_some());
+    if let Some((names, first)) = names_and_first(unreadable) {
         let cause = format!(
             "cannot use the certificate of {names}: {}",
             first.error.as_deref().unwrap_or_default()
@@ -115,7 +118,9 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
         };
         findings.push(CERTIFICATE_UNREADABLE.finding(node, cause, fix));
     }
-    if let Some((names, first)) = names_and_first(readable().filter(|cert| cert.not_after_s < now)) {
+
+    let expired = readable().filter(|cert| cert.not_after_s < now);
+    if let Some((names, first)) = names_and_first(expired) {
         let cause = format!(
             "the certificate of {names} expired {} ago",
             format::duration(now - first.not_after_s)
@@ -126,7 +131,9 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
             format!("check the clock; if it is right, {replace_fix}"),
         ));
     }
-    if let Some((names, first)) = names_and_first(readable().filter(|cert| cert.not_before_s > now)) {
+
+    let not_yet_valid = readable().filter(|cert| cert.not_before_s > now);
+    if let Some((names, first)) = names_and_first(not_yet_valid) {
         let cause = format!(
             "the certificate of {names} becomes valid only in {}: the clock is behind, or was ahead when it was issued",
             format::duration(first.not_before_s - now)
@@ -137,11 +144,9 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
             format!("{SYNC_CLOCK_FIX}; if it is right, {replace_fix}"),
         ));
     }
-    let is_expiring = |cert: &CertificateFacts| {
-        let margin = cert.not_after_s.saturating_sub(cert.not_before_s) / EXPIRING_DIVISOR;
-        cert.is_valid(now) && cert.not_after_s - now < margin.min(MAX_EXPIRING_S)
-    };
-    if let Some((names, first)) = names_and_first(readable().filter(|cert| is_expiring(cert))) {
+
+    let expiring = readable().filter(|cert| is_expiring(cert, now));
+    if let Some((names, first)) = names_and_first(expiring) {
         let cause = format!(
             "the certificate of {names} expires in {}",
             format::duration(first.not_after_s - now)
@@ -154,24 +159,29 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
     }
 }
 
-fn check_pool(node: &str, pool: &crate::facts::PoolFacts) -> Option<Finding> {
-    let path = format!("the storage pool {}", pool.name);
+fn is_expiring(certificate: &CertificateFacts, now_s: u64) -> bool {
+    let lifetime_s = certificate.not_after_s.saturating_sub(certificate.not_before_s);
+    let margin_s = (lifetime_s / EXPIRING_DIVISOR).min(MAX_EXPIRING_S);
+    certificate.is_valid(now_s) && certificate.not_after_s - now_s < margin_s
+}
+
+fn check_pool(node: &str, pool: &PoolFacts) -> Option<Finding> {
+    let label = format!("the storage pool {}", pool.name);
     if !pool.error.is_empty() {
         return Some(POOL_UNAVAILABLE.finding(
             node,
-            format!("{path} cannot be used: {}", pool.error),
+            format!("{label} cannot be used: {}", pool.error),
             "repair it, or remove it from `agent.pools`",
         ));
     }
-    check_disk(
-        node,
-        &DiskFacts {
-            path,
-            size_bytes: pool.total_bytes,
-            available_bytes: pool.free_bytes,
-            ..DiskFacts::default()
-        },
-    )
+    // A usable pool is checked like a disk. The path appears only in messages, so the label can stand in.
+    let disk = DiskFacts {
+        path: label,
+        size_bytes: pool.total_bytes,
+        available_bytes: pool.free_bytes,
+        ..DiskFacts::default()
+    };
+    check_disk(node, &disk)
 }
 
 fn check_disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
@@ -227,24 +237,22 @@ pub(super) fn check_processes(
     }
     if facts.is_stopped() {
         let cause = format!("no service runs on {node}");
-        return findings.push(SERVICES_STOPPED.finding(
-            node,
-            cause,
-            "start them with `hearth up` on the node",
-        ));
+        let fix = "start them with `hearth up` on the node";
+        findings.push(SERVICES_STOPPED.finding(node, cause, fix));
+        return;
     }
-    // The lost address or unusable certificate has its own finding, and explains the processes' state.
+    // A node is isolated if it has lost its address or a certificate. That problem has its own finding, and
+    // explains the state of the processes.
     if facts.is_isolated() {
         return;
     }
-    for process in facts
-        .processes
-        .iter()
-        .filter(|process| process.taken_port.is_none())
-    {
+
+    for process in &facts.processes {
         let health = &process.health;
-        let name = &process.health.name;
-        if facts.missing_data.iter().any(|missing| missing.process == *name) {
+        let name = &health.name;
+        // A taken port and missing data have their own findings.
+        let lacks_data = facts.missing_data.iter().any(|missing| missing.process == *name);
+        if process.taken_port.is_some() || lacks_data {
             continue;
         }
         let logs_command = format!("`hearth logs {name} --node {node}`");
@@ -266,14 +274,17 @@ pub(super) fn check_processes(
 /// Whether `process` is an API proxy that is waiting for another of this node's services, which has its own
 /// finding.
 fn waits_for_backend(process: &ProcessFacts, facts: &NodeFacts) -> bool {
-    let mut broken = facts
-        .processes
-        .iter()
-        .filter(|other| !other.health.ready && other.role != "api");
-    let readiness = crate::facts::Readiness {
+    if process.role != "api" {
+        return false;
+    }
+    let readiness = Readiness {
         ready: process.health.ready,
         waiting_for: process.waiting_for.clone(),
         text: process.health.detail.clone(),
     };
-    process.role == "api" && broken.any(|other| readiness.waits_for(&other.role))
+    facts
+        .processes
+        .iter()
+        .filter(|other| !other.health.ready && other.role != "api")
+        .any(|backend| readiness.waits_for(&backend.role))
 }

@@ -9,14 +9,17 @@ const SLOW_SYNC_MS: u64 = 500;
 const SLOW_DISK_FIX: &str =
     "check the disk's health and load (`iostat -x 1`, `dmesg`), and move other writers to another disk";
 
-fn slow_stores(facts: &ClusterFacts) -> impl Iterator<Item = (&str, &SyncLatency)> {
-    let stores = facts.reported().flat_map(|(machine, node_facts)| {
-        node_facts
-            .sync_latencies
-            .iter()
-            .map(|store| (machine.name.as_str(), store))
-    });
-    stores.filter(|(_, store)| store.latency_ms >= SLOW_SYNC_MS)
+/// Returns the Chainfire members and FlareDB stores whose disk is slow, each with the name of its node.
+fn slow_stores(facts: &ClusterFacts) -> Vec<(&str, &SyncLatency)> {
+    let mut slow = Vec::new();
+    for (machine, node_facts) in facts.reported() {
+        for store in &node_facts.sync_latencies {
+            if store.latency_ms >= SLOW_SYNC_MS {
+                slow.push((machine.name.as_str(), store));
+            }
+        }
+    }
+    slow
 }
 
 pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
@@ -25,21 +28,26 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             "the disk of {} takes {} ms for a sync: {}",
             store.process, store.latency_ms, store.disk
         );
-        let fencing = if store.role == "chainfire" {
+        let fencing_advice = if store.role == "chainfire" {
             "; a longer `guard.fence_timeout_s` keeps HA guests running (docs/guides/fencing.md)"
         } else {
             ""
         };
-        findings.push(DISK_SLOW.finding(node, cause, format!("{SLOW_DISK_FIX}{fencing}")));
+        findings.push(DISK_SLOW.finding(node, cause, format!("{SLOW_DISK_FIX}{fencing_advice}")));
     }
 }
 
-/// Returns the fix for an outage of `role`: `first_step`, then `last_resort`. If a store of that role is slow, the
-/// text names its disk and omits `last_resort`, which might discard data that the store still has.
+/// Returns the fix for an outage of `role`: `first_step`, then `last_resort`. If a store of that role is
+/// slow, the text names its disk and omits `last_resort`, which might discard data that the store still has.
 pub(super) fn outage_fix(facts: &ClusterFacts, role: &str, first_step: &str, last_resort: &str) -> String {
-    let role_stores = slow_stores(facts).filter(|(_, store)| store.role == role);
-    match format_list(role_stores.map(|(node, store)| format!("{} on {node}", store.disk))).as_str() {
-        "" => format!("{first_step}; {last_resort}"),
-        disks => format!("{first_step}; the cause may be a slow disk: {disks}"),
+    let slow_disks = slow_stores(facts)
+        .into_iter()
+        .filter(|(_, store)| store.role == role)
+        .map(|(node, store)| format!("{} on {node}", store.disk));
+    let disk_list = format_list(slow_disks);
+    if disk_list.is_empty() {
+        format!("{first_step}; {last_resort}")
+    } else {
+        format!("{first_step}; the cause may be a slow disk: {disk_list}")
     }
 }

@@ -1,4 +1,7 @@
 //! Checks of Chainfire and FlareDB.
+//!
+//! A node is *isolated* if it lacks its address or a valid certificate. It then cannot reach the others, so
+//! its view of them is ignored. A process that is *known to be down* already has a finding of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +23,10 @@ pub(super) fn is_quorum_lost(facts: &ClusterFacts) -> bool {
     let working_nodes = facts
         .reported()
         .filter(|(_, node_facts)| !node_facts.is_stopped() && !node_facts.is_isolated());
-    let results: Vec<bool> = working_nodes
-        .filter_map(|(_, node_facts)| Some(node_facts.chainfire.as_ref()?.quorum))
+    let views: Vec<_> = working_nodes
+        .filter_map(|(_, node_facts)| node_facts.chainfire.as_ref())
         .collect();
-    !results.is_empty() && !results.contains(&true)
+    !views.is_empty() && views.iter().all(|chainfire| !chainfire.quorum)
 }
 
 pub(super) fn no_quorum_finding(cause: &str, fix: &str) -> Finding {
@@ -40,6 +43,8 @@ fn quorum_fix(facts: &ClusterFacts) -> String {
     let (running, stopped): (Vec<_>, Vec<_>) = processes
         .filter(|process| process.role == "chainfire")
         .partition(|process| process.health.pid.is_some());
+    // Every machine that is not compute-only has a member. If the machine is silent, its member counts as
+    // down.
     let unreported_members = facts
         .machines
         .iter()
@@ -63,15 +68,14 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
     let mut responding: BTreeMap<&str, &MemberFacts> = BTreeMap::new();
     // For each voting member that does not respond: the nodes that observed this.
     let mut unresponsive: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (machine, node_facts) in facts
-        .reported()
-        .filter(|(_, node_facts)| !node_facts.is_isolated())
-    {
-        for member in node_facts
-            .chainfire
-            .iter()
-            .flat_map(|chainfire| &chainfire.members)
-        {
+    for (machine, node_facts) in facts.reported() {
+        if node_facts.is_isolated() {
+            continue;
+        }
+        let Some(chainfire) = &node_facts.chainfire else {
+            continue;
+        };
+        for member in &chainfire.members {
             if member.responding {
                 responding.insert(&member.name, member);
             } else if !member.learner {
@@ -79,6 +83,7 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
             }
         }
     }
+
     if lost_quorum {
         let cause = match responding.len() {
             0 => "no member responds".to_owned(),
@@ -86,23 +91,18 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
         };
         findings.push(no_quorum_finding(&cause, &quorum_fix(facts)));
     }
-    for (member, observers) in unresponsive
-        .iter()
-        .filter(|(member, _)| !facts.is_known_down(member))
-    {
-        findings.push(MEMBER_DOWN.cluster_finding(
-            format!(
-                "the Chainfire member {member} does not respond to {}",
-                format_list(observers)
-            ),
-            outage_fix(
-                facts,
-                "chainfire",
-                "allow TCP ports 2379 and 2380 between the machines",
-                "if the member is gone, remove it with \
-             `hearth chainfire member remove`",
-            ),
-        ));
+    for (member, observers) in &unresponsive {
+        if facts.is_known_down(member) {
+            continue;
+        }
+        let cause = format!(
+            "the Chainfire member {member} does not respond to {}",
+            format_list(observers)
+        );
+        let first_step = "allow TCP ports 2379 and 2380 between the machines";
+        let last_resort = "if the member is gone, remove it with `hearth chainfire member remove`";
+        let fix = outage_fix(facts, "chainfire", first_step, last_resort);
+        findings.push(MEMBER_DOWN.cluster_finding(cause, fix));
     }
     check_alarms(&responding, findings);
 }
@@ -115,8 +115,10 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
     };
     let quota_fix = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
                      (docs/guides/chainfire-storage.md)";
+
+    // Both a full disk and an exceeded quota raise the NOSPACE alarm. A full disk adds an error of its own,
+    // so a member that has only the alarm is over its quota.
     let disk_full = members_with_error("NOSPACE: the disk");
-    // Both a full disk and an exceeded quota raise this alarm.
     let alarmed = members_with_error("alarm:NOSPACE");
     let is_over_quota = alarmed.iter().any(|member| !disk_full.contains(member));
     if !disk_full.is_empty() {
@@ -124,8 +126,8 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
             "Chainfire refuses writes (NOSPACE): the disk of {} is full",
             format_list(&disk_full)
         );
-        findings
-            .push(NOSPACE.cluster_finding(cause, "free space on that disk; the alarm then clears itself"));
+        let fix = "free space on that disk; the alarm then clears itself";
+        findings.push(NOSPACE.cluster_finding(cause, fix));
     }
 
     let fullest = members.values().max_by_key(|member| member.used_bytes);
@@ -136,8 +138,8 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
         format::rounded_size(quota)
     );
     if is_over_quota {
-        findings
-            .push(NOSPACE.cluster_finding(format!("Chainfire refuses writes (NOSPACE): {usage}"), quota_fix));
+        let cause = format!("Chainfire refuses writes (NOSPACE): {usage}");
+        findings.push(NOSPACE.cluster_finding(cause, quota_fix));
     } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {
         findings.push(QUOTA.cluster_finding(
             format!("Chainfire is nearly full, and refuses new resources as soon as 80 % are used: {usage}"),
@@ -170,17 +172,16 @@ fn has_all_placement_driver_reports(facts: &ClusterFacts) -> bool {
 }
 
 pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
-    let Some(database) = facts
+    // Only the node with the leading placement driver reports FlareDB's state.
+    let leader_report = facts
         .reported()
-        .find_map(|(_, node_facts)| node_facts.flaredb.as_ref())
-    else {
-        // No node reported a leading placement driver. That proves nothing if the leader may be on a node
-        // that did not report.
-        if has_all_placement_driver_reports(facts)
-            && facts
-                .reported()
-                .any(|(_, node_facts)| node_facts.is_ready("flaredb-pd"))
-        {
+        .find_map(|(_, node_facts)| node_facts.flaredb.as_ref());
+    let Some(database) = leader_report else {
+        // The lack of a report proves nothing if the leader may be on a node that did not report.
+        let is_any_driver_ready = facts
+            .reported()
+            .any(|(_, node_facts)| node_facts.is_ready("flaredb-pd"));
+        if has_all_placement_driver_reports(facts) && is_any_driver_ready {
             findings.push(NO_PLACEMENT_DRIVER.cluster_finding(
                 "no placement driver is the leader, so databases are unavailable",
                 "an election takes some seconds; if this lasts, see `hearth logs flaredb-pd`",
@@ -191,33 +192,24 @@ pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
 
     let down: BTreeSet<_> = database.down_stores.iter().collect();
     for store in down.into_iter().filter(|store| !facts.is_known_down(store)) {
-        findings.push(STORE_DOWN.cluster_finding(
-            format!("the FlareDB store {store} sends no heartbeats"),
-            outage_fix(
-                facts,
-                "flaredb-server",
-                "start it",
-                &format!(
-                    "if it is gone or has lost its data, run `hearth db store drain {store}`, then \
-                 `hearth db store remove {store}`"
-                ),
-            ),
-        ));
+        let cause = format!("the FlareDB store {store} sends no heartbeats");
+        let last_resort = format!(
+            "if it is gone or has lost its data, run `hearth db store drain {store}`, then \
+             `hearth db store remove {store}`"
+        );
+        let fix = outage_fix(facts, "flaredb-server", "start it", &last_resort);
+        findings.push(STORE_DOWN.cluster_finding(cause, fix));
     }
     if database.leaderless_regions > 0 {
-        findings.push(LEADERLESS_REGIONS.cluster_finding(
-            format!(
-                "{} of {} FlareDB regions have no leader, so their keys are unavailable",
-                database.leaderless_regions, database.regions
-            ),
-            outage_fix(
-                facts,
-                "flaredb-server",
-                "start the stores that `hearth db status` shows as down",
-                "if their data is lost, run \
-             `hearth db recover` (docs/runbooks/lost-database-replicas.md)",
-            ),
-        ));
+        let cause = format!(
+            "{} of {} FlareDB regions have no leader, so their keys are unavailable",
+            database.leaderless_regions, database.regions
+        );
+        let first_step = "start the stores that `hearth db status` shows as down";
+        let last_resort =
+            "if their data is lost, run `hearth db recover` (docs/runbooks/lost-database-replicas.md)";
+        let fix = outage_fix(facts, "flaredb-server", first_step, last_resort);
+        findings.push(LEADERLESS_REGIONS.cluster_finding(cause, fix));
     }
     if database.under_replicated_regions > 0 {
         findings.push(UNDER_REPLICATED_REGIONS.cluster_finding(

@@ -1,5 +1,8 @@
 //! Injects faults into the facts of a healthy cluster, and checks that each raises its own finding and no
 //! other.
+//!
+//! The cluster has the nodes a, b and c. Node a is the observer, which gathers the facts, and also has
+//! FlareDB's leader. Where a fault has side effects, they are injected too, and must raise no findings.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +28,7 @@ const PUBLIC_CERTIFICATE: usize = 2;
 // Indexes into the processes of `healthy_node`.
 const CHAINFIRE: usize = 0;
 const AEGIS: usize = 1;
+const PROCESS_COUNT: usize = 5;
 
 fn healthy_node(name: &str) -> NodeFacts {
     let process = |(role, name): (&str, String)| ProcessFacts {
@@ -109,9 +113,10 @@ fn healthy_node(name: &str) -> NodeFacts {
             network_probes: vec![NetworkProbe {
                 network: 0,
                 name: "the shared network".to_owned(),
+                // A node's name serves as its MAC address.
                 mac: name.to_owned(),
                 previous_replies: None,
-                replies: ["a", "b", "c"]
+                replies: NODES
                     .into_iter()
                     .filter(|other| *other != name)
                     .map(str::to_owned)
@@ -175,6 +180,7 @@ impl Cluster {
         self.each_node(|node| change(node.compute.as_mut().unwrap()));
     }
 
+    /// Changes a node's Chainfire member as every node sees it.
     fn update_member(&mut self, index: usize, change: impl Fn(&mut MemberFacts)) {
         self.each_node(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
     }
@@ -185,6 +191,14 @@ impl Cluster {
             let compute = self.compute(index);
             compute.missing_images.push(image.to_owned());
         }
+    }
+
+    fn dns(&mut self, index: usize) -> &mut DnsFacts {
+        self.node(index).dns.get_or_insert_default()
+    }
+
+    fn network_probe(&mut self, index: usize) -> &mut NetworkProbe {
+        &mut self.node(index).agents[0].network_probes[0]
     }
 
     fn database(&mut self) -> &mut FlareDbFacts {
@@ -214,6 +228,7 @@ impl Cluster {
             .push(format!("flaredb-1-{}", NODES[index]));
     }
 
+    /// Makes the agent of node b report a problem under the name `check`.
     fn add_network_problem(&mut self, check: &str) {
         let check = check.to_owned();
         let cause = "as the agent says".to_owned();
@@ -230,7 +245,7 @@ impl Cluster {
 type Injection = fn(&mut Cluster);
 
 /// Each row holds the expected findings as `CHECK@NODE`, a substring of the first finding's cause, and the
-/// fault to inject.
+/// fault to inject. `NODE` is empty for a finding that concerns the whole cluster.
 const FAULTS: &[(&str, &str, Injection)] = &[
     ("node-down@b", "b (10.0.0.2) is down", |cluster| {
         cluster.power_off(B)
@@ -245,18 +260,13 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.each_compute(|compute| compute.unprotected_ms = Some(3 * DAY_S * 1000))
     }),
     ("dns-zone-unserved@b", "example.org", |cluster| {
-        cluster.node(B).dns.get_or_insert_default().unserved.push(zone())
+        cluster.dns(B).unserved.push(zone())
     }),
     ("dns-zone-stale@b", "example.org", |cluster| {
-        cluster.node(B).dns.get_or_insert_default().stale.push(zone())
+        cluster.dns(B).stale.push(zone())
     }),
     ("dns-notify-rejected@b", "example.org", |cluster| {
-        cluster
-            .node(B)
-            .dns
-            .get_or_insert_default()
-            .rejected_notifies
-            .push(zone())
+        cluster.dns(B).rejected_notifies.push(zone())
     }),
     ("dns-ds-pending@", "example.org", |cluster| {
         cluster.each_node(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
@@ -282,7 +292,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         },
     ),
     ("services-stopped@c", "no service runs", |cluster| {
-        for process in 0..5 {
+        for process in 0..PROCESS_COUNT {
             cluster.stop_process(C, process);
         }
         cluster.update_member(C, |member| member.responding = false);
@@ -293,6 +303,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         "aegis is not running; its log ends with: error: no key",
         |cluster| {
             cluster.stop_process(B, AEGIS).last_error = Some("error: no key".to_owned());
+            // The API proxy waits for Aegis, and so gets no finding of its own.
             let mut proxy = ProcessFacts {
                 role: "api".to_owned(),
                 ..ProcessFacts::default()
@@ -314,6 +325,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.node(C).config_errors.push("line 3".to_owned())
     }),
     ("address-lost@a", "10.0.0.1", |cluster| {
+        // Without its address, the observer cannot tell whether b is really down.
         cluster.power_off(B);
         cluster.node(A).address_missing = true;
         cluster.stop_process(A, AEGIS);
@@ -326,6 +338,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.set_clock_offset_s(C, -1201)
     }),
     ("clock-skew@a", "20 min behind", |cluster| {
+        // Nodes b and c agree with each other, so the observer's own clock is the wrong one.
         cluster.set_clock_offset_s(B, 1200);
         cluster.set_clock_offset_s(C, 1201);
     }),
@@ -336,9 +349,11 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         "certificate-expired@a",
         "aegis, monitor expired 10 days ago",
         |cluster| {
+            // With expired certificates, the observer cannot tell whether b is really down.
             cluster.power_off(B);
             cluster.node(A).processes[AEGIS].health.ready = false;
-            for certificate in &mut cluster.node(A).certificates[..PUBLIC_CERTIFICATE] {
+            let process_certificates = &mut cluster.node(A).certificates[..PUBLIC_CERTIFICATE];
+            for certificate in process_certificates {
                 certificate.not_after_s = NOW_S - 10 * DAY_S;
             }
         },
@@ -406,10 +421,10 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         "guests-unreachable@b",
         "cannot reach those on a, c in the shared network",
         |cluster| {
-            for node in [A, B, C] {
-                cluster.node(node).agents[0].network_probes[0]
-                    .replies
-                    .retain(|mac| node != B && mac != "b");
+            // The replies between b and the others are missing in both directions.
+            cluster.network_probe(B).replies.clear();
+            for node in [A, C] {
+                cluster.network_probe(node).replies.retain(|mac| mac != "b");
             }
         },
     ),
@@ -417,12 +432,13 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.add_network_problem("port-forward-suspended")
     }),
     ("guests-unreachable@b", "cannot reach those on a in", |cluster| {
+        // Both a and c lack the reply of b, but only a lacked it in the previous probe too.
         for node in [A, B, C] {
-            let probe = &mut cluster.node(node).agents[0].network_probes[0];
+            let probe = cluster.network_probe(node);
             probe.previous_replies = Some(probe.replies.clone());
             probe.replies.retain(|mac| mac != "b");
         }
-        cluster.node(A).agents[0].network_probes[0].previous_replies = Some(vec![]);
+        cluster.network_probe(A).previous_replies = Some(vec![]);
     }),
     ("host-network@b", "as the agent says", |cluster| {
         cluster.add_network_problem("of-a-later-release")
@@ -491,11 +507,13 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         cluster.leave_single_copy("debian")
     }),
     ("volume-missing@b", "shop/on-b", |cluster| {
-        drop(cluster.node(B).agents[0].volumes.remove(0))
+        cluster.node(B).agents[0]
+            .volumes
+            .retain(|volume| volume != "on-b")
     }),
     ("volume-missing@", "shop/shared", |cluster| {
         cluster.each_node(|node| {
-            node.agents[0].volumes.pop();
+            node.agents[0].volumes.retain(|volume| volume != "shared");
             node.agents[0].shared_mounted = false;
         });
     }),
@@ -641,6 +659,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
 
 /// Unusual states that must not raise a finding.
 const HARMLESS: &[Injection] = &[
+    // No change at all.
     |_| {},
     // A clock offset, a sync latency and a time without backups that are below their thresholds.
     |cluster| cluster.set_clock_offset_s(B, 9),
@@ -687,11 +706,13 @@ fn report(inject: Injection) -> HealthReport {
     HealthReport::from_facts(&cluster.facts)
 }
 
+/// Formats the findings as `CHECK@NODE`, separated by spaces.
 fn names(findings: &[Finding]) -> String {
-    let names = findings
+    let names: Vec<_> = findings
         .iter()
-        .map(|finding| format!("{}@{}", finding.check, finding.node));
-    names.collect::<Vec<_>>().join(" ")
+        .map(|finding| format!("{}@{}", finding.check, finding.node))
+        .collect();
+    names.join(" ")
 }
 
 #[test]
@@ -710,6 +731,7 @@ fn each_fault_raises_exactly_its_expected_findings() {
         assert_eq!(names(&report.findings), *expected, "{cause}");
         let first = &report.findings[0];
         assert!(first.cause.contains(cause) && !first.fix.is_empty(), "{first:?}");
+        // Warnings do not make the cluster unhealthy.
         assert_eq!(report.healthy, first.severity == crate::Severity::Warning);
     }
 }
@@ -728,10 +750,14 @@ fn an_under_replicated_image_is_reported_in_its_project() {
 
 #[test]
 fn every_check_is_tested_and_documented() {
-    let tested = FAULTS.iter().flat_map(|(expected, ..)| expected.split(' '));
-    let mut tested: BTreeSet<_> = tested.filter_map(|finding| finding.split('@').next()).collect();
+    let expected_findings = FAULTS.iter().flat_map(|(expected, ..)| expected.split(' '));
+    let mut tested: BTreeSet<_> = expected_findings
+        .filter_map(|finding| finding.split('@').next())
+        .collect();
+    // Only clients run this check. It is covered by the test of API addresses below.
     tested.insert("api-unreachable");
     assert_eq!(tested, CHECKS.iter().map(|check| check.name).collect());
+
     let guide = include_str!("../../../../../docs/guides/health.md");
     for check in CHECKS {
         let row = format!("| `{}` | {} |", check.name, check.severity.as_str());
@@ -758,24 +784,29 @@ fn a_client_without_a_report_diagnoses_the_api_addresses() {
         waiting_for: text.split_once('|').map(|(_, header)| header.to_owned()),
         text: text.to_owned(),
     };
+    // Each result is the response of one API address, or the error of connecting to it.
     let check = |results: &[Result<&str, &str>]| {
         let endpoint = |result: &Result<&str, &str>| EndpointFacts {
             url: "https://a".to_owned(),
             readiness: result.map(response).map_err(str::to_owned),
         };
-        names(&diagnose_endpoints(
-            &results.iter().map(endpoint).collect::<Vec<_>>(),
-        ))
+        let endpoints: Vec<_> = results.iter().map(endpoint).collect();
+        names(&diagnose_endpoints(&endpoints))
     };
     let no_quorum = Ok("not ready: aegis is not ready; Chainfire has no quorum");
     assert_eq!(check(&[Ok("ok")]), "");
+
+    // If there is a header, it decides, whatever the text says.
     assert_eq!(check(&[Ok("reworded|aegis,quorum")]), "chainfire-no-quorum@");
     assert_eq!(check(&[Ok("aegis: no quorum|aegis")]), "process-not-ready@");
+
+    // The quorum counts as lost only if every address that responds says so.
     assert_eq!(
         check(&[no_quorum, Err("refused")]),
         "chainfire-no-quorum@ api-unreachable@"
     );
     assert_eq!(check(&[no_quorum, Ok("ok")]), "process-not-ready@");
+
     assert_eq!(
         check(&[Err("invalid peer certificate: certificate expired: at")]),
         "certificate-expired@"
@@ -817,6 +848,7 @@ fn only_lost_stores_get_advice_that_discards_data() {
         cluster.database().leaderless_regions = 1;
     }));
     assert!(!advises_data_loss(|cluster| {
+        // The store that seems down may only have a slow disk.
         cluster.database().leaderless_regions = 1;
         cluster.database().down_stores.push("flaredb-1-b".into());
         cluster

@@ -14,9 +14,16 @@ pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Findi
         return;
     };
     let is_finalized = status.level >= status.newest;
-    match status.outdated.as_slice() {
-        [] if is_finalized => {}
-        [] => {
+    let has_outdated_builds = !status.outdated.is_empty();
+    let outdated = format_list(&status.outdated);
+    match (is_finalized, has_outdated_builds) {
+        (true, false) => {}
+        (true, true) => {
+            let cause = format!("the build of {outdated} is older than the cluster's feature level");
+            let fix = "upgrade those machines; if the processes are gone for good, run `hearth cluster upgrade --finalize --force`";
+            findings.push(BUILD_OUTDATED.cluster_finding(cause, fix));
+        }
+        (false, false) => {
             let cause = format!(
                 "the cluster is at feature level {}, but its machines support level {}",
                 status.level, status.newest
@@ -24,16 +31,8 @@ pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Findi
             let fix = "once you need no rollback, run `hearth cluster upgrade --finalize`";
             findings.push(NOT_FINALIZED.cluster_finding(cause, fix));
         }
-        outdated if is_finalized => {
-            let cause = format!(
-                "the build of {} is older than the cluster's feature level",
-                format_list(outdated)
-            );
-            let fix = "upgrade those machines; if the processes are gone for good, run `hearth cluster upgrade --finalize --force`";
-            findings.push(BUILD_OUTDATED.cluster_finding(cause, fix));
-        }
-        outdated => {
-            let cause = format!("the upgrade has not reached {}", format_list(outdated));
+        (false, true) => {
+            let cause = format!("the upgrade has not reached {outdated}");
             let fix = "upgrade all machines, then run `hearth cluster upgrade --finalize`";
             findings.push(NOT_FINALIZED.cluster_finding(cause, fix));
         }
