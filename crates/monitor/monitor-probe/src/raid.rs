@@ -8,20 +8,30 @@ use monitor_core::facts::DegradedArray;
 pub(crate) const BLOCK_DEVICES: &str = "/sys/block";
 
 pub(crate) fn degraded_arrays(block_devices: &Path) -> Vec<DegradedArray> {
-    let devices = fs::read_dir(block_devices).into_iter().flatten().flatten();
-    let arrays = devices.filter_map(|device| {
-        let read = |name: &str| fs::read_to_string(device.path().join("md").join(name)).ok();
-        // Only redundant arrays have this file.
-        let missing_disks = read("degraded")?.trim().parse().ok().filter(|count| *count > 0)?;
-        Some(DegradedArray {
-            device: format!("/dev/{}", device.file_name().display()),
-            missing_disks,
-            rebuilding: read("sync_action").is_some_and(|action| action.trim() == "recover"),
-        })
-    });
-    let mut arrays: Vec<DegradedArray> = arrays.collect();
+    let Ok(devices) = fs::read_dir(block_devices) else {
+        return Vec::new();
+    };
+    let mut arrays: Vec<DegradedArray> = devices
+        .flatten()
+        .filter_map(|device| degraded_array(&device))
+        .collect();
     arrays.sort_by(|a, b| a.device.cmp(&b.device));
     arrays
+}
+
+/// Returns `None` if the block device is not a RAID array or has all of its disks.
+fn degraded_array(device: &fs::DirEntry) -> Option<DegradedArray> {
+    let read = |name: &str| fs::read_to_string(device.path().join("md").join(name)).ok();
+    // Only redundant arrays have this file.
+    let missing_disks: u32 = read("degraded")?.trim().parse().ok()?;
+    if missing_disks == 0 {
+        return None;
+    }
+    Some(DegradedArray {
+        device: format!("/dev/{}", device.file_name().display()),
+        missing_disks,
+        rebuilding: read("sync_action").is_some_and(|action| action.trim() == "recover"),
+    })
 }
 
 #[cfg(test)]

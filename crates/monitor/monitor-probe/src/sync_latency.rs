@@ -22,33 +22,34 @@ impl Probe {
     }
 
     async fn sync_latency(&self, process: &Process) -> Option<SyncLatency> {
+        let first_port_address = process.listen(0)?;
         let body = self
             .http
-            .text(process.listen(0)?, SYNC_LATENCY_PATH, NO_QUERY, READY_TIMEOUT)
+            .text(first_port_address, SYNC_LATENCY_PATH, NO_QUERY, READY_TIMEOUT)
             .await
             .ok()?;
         let directory = self.layout.state_dir(&process.name);
-        let device = device(&directory)
+        let device_suffix = block_device_name(&directory)
             .map(|name| format!(" (/dev/{name})"))
             .unwrap_or_default();
         Some(SyncLatency {
             role: process.role.name.to_owned(),
             process: process.name.clone(),
-            disk: format!("{}{device}", directory.display()),
+            disk: format!("{}{device_suffix}", directory.display()),
             latency_ms: body.parse().ok()?,
         })
     }
 }
 
 #[cfg(not(target_os = "linux"))]
-const fn device(_: &Path) -> Option<String> {
+const fn block_device_name(_: &Path) -> Option<String> {
     None
 }
 
 /// Returns the name of the block device that holds `directory`. Returns `None` for file systems without a
 /// block device of their own, such as ZFS.
 #[cfg(target_os = "linux")]
-fn device(directory: &Path) -> Option<String> {
+fn block_device_name(directory: &Path) -> Option<String> {
     let number = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(directory).ok()?);
     // Decode Linux's device number format.
     let major = (number >> 8) & 0xfff;

@@ -31,24 +31,27 @@ type Credential = ([u8; 32], Option<IpAddr>);
 pub(crate) struct CredentialCache(Mutex<HashMap<Credential, (Actor, u64)>>);
 
 impl CredentialCache {
-    /// Decides a request from `check`, the result of the regular authorization.
+    /// Decides a request from `regular_check`, the result of authorizing it against the current policy.
     ///
-    /// A success caches the credential, though never beyond its expiry. If the check was unavailable, a
-    /// cached credential is checked against the last known revocations and policy. Any other error evicts the
-    /// credential, so that one that was rejected cannot be used in a later outage.
+    /// - If that check passed, the credential is cached for the grace period, but not beyond its own expiry.
+    /// - If it was unavailable, a cached credential is checked against the last known revocations and policy.
+    /// - Any other error evicts the credential, so that a rejected credential cannot be used in a later
+    ///   outage.
     fn authorize(
         &self,
         authorizer: &Authorizer,
         credential: Credential,
-        check: Result<Actor, ApiError>,
+        regular_check: Result<Actor, ApiError>,
         now_s: u64,
     ) -> Result<(), ApiError> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|_, (_, until_s)| *until_s > now_s);
-        match check {
+        match regular_check {
             Ok(actor) => {
-                if entries.len() < MAX_CREDENTIALS || entries.contains_key(&credential) {
-                    let until_s = actor.expires_s().unwrap_or(u64::MAX).min(now_s + GRACE_S);
+                let has_room = entries.len() < MAX_CREDENTIALS || entries.contains_key(&credential);
+                if has_room {
+                    let expires_s = actor.expires_s().unwrap_or(u64::MAX);
+                    let until_s = expires_s.min(now_s + GRACE_S);
                     entries.insert(credential, (actor, until_s));
                 }
                 Ok(())
@@ -82,12 +85,13 @@ impl FromRequestParts<App> for HealthReader {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
-        let check = OpContext::from_request_parts(parts, app).await.and_then(|ctx| {
+        let regular_check = OpContext::from_request_parts(parts, app).await.and_then(|ctx| {
             ctx.check(ACTION, &ResourceRef::Root)?;
             Ok(ctx.actor().clone())
         });
         let Some(token) = parts.headers.get(AUTHORIZATION) else {
-            return check.map(|_| Self);
+            // Without a token, there is no credential to cache or to look up.
+            return regular_check.map(|_| Self);
         };
         let source = parts.extensions.get::<ConnectInfo<SocketAddr>>();
         let credential = (
@@ -95,8 +99,8 @@ impl FromRequestParts<App> for HealthReader {
             source.map(|peer| peer.0.ip()),
         );
         app.credential_cache
-            .authorize(&Authorizer::from_ref(app), credential, check, now_s())
-            .map(|()| Self)
+            .authorize(&Authorizer::from_ref(app), credential, regular_check, now_s())?;
+        Ok(Self)
     }
 }
 
@@ -117,38 +121,51 @@ mod tests {
         let authorizer = world.authorizer();
         let user = world.user("ada").unwrap();
         let binding = world.bind(user, Role::Viewer, Node::Root);
+        // Keys are identified by a number, which stands in for the digest of their token. `after_s` counts
+        // from the start of the test.
         let decide = |token: u8, check: Result<Actor, ErrorKind>, after_s: u64| {
             let check = check.map_err(|kind| ApiError::new(kind, ""));
             cache
                 .authorize(&authorizer, ([token; 32], None), check, start_s + after_s)
                 .is_ok()
         };
+        // Creates an API key, caches it through a successful check, and returns its ID.
         let accept = |token, lifetime_s: u64| {
             let (id, secret) = world.api_key(user, None, start_s + lifetime_s).unwrap();
             let actor = authorizer.authenticate(&secret, SystemTime::now()).unwrap();
             assert!(decide(token, Ok(actor), 0));
             id
         };
-        let in_outage = |token, after_s| decide(token, Err(ErrorKind::Unavailable), after_s);
+        let works_in_outage = |token, after_s| decide(token, Err(ErrorKind::Unavailable), after_s);
+        let long_lived = 1;
+        let short_lived = 2;
+        let rejected = 3;
+        let unseen = 4;
+        let revoked = 5;
+        let without_role = 6;
 
-        // Before the outage, four keys are accepted. Key 5 is then revoked, and key 3 rejected.
-        accept(1, 2 * GRACE_S);
-        accept(2, 1000);
-        accept(3, GRACE_S);
-        let revoked_key = accept(5, GRACE_S);
-        world.revoke_api_key(revoked_key);
-        assert!(!decide(3, Err(ErrorKind::Unauthenticated), 1));
+        // Before the outage, four keys are accepted. Then one of them is revoked, and another is rejected.
+        accept(long_lived, 2 * GRACE_S);
+        accept(short_lived, 1000);
+        accept(rejected, GRACE_S);
+        let revoked_id = accept(revoked, GRACE_S);
+        world.revoke_api_key(revoked_id);
+        assert!(!decide(rejected, Err(ErrorKind::Unauthenticated), 1));
 
-        assert!(in_outage(1, 999) && in_outage(2, 999));
-        assert!(!in_outage(3, 999), "rejected after it was accepted");
-        assert!(!in_outage(4, 999), "never seen");
-        assert!(!in_outage(5, 999), "revoked after its last use");
-        assert!(!in_outage(2, 1000), "expired");
-        assert!(in_outage(1, GRACE_S - 1) && !in_outage(1, GRACE_S));
+        assert!(works_in_outage(long_lived, 999) && works_in_outage(short_lived, 999));
+        assert!(!works_in_outage(rejected, 999), "rejected after it was accepted");
+        assert!(!works_in_outage(unseen, 999), "never seen");
+        assert!(!works_in_outage(revoked, 999), "revoked after its last use");
+        assert!(!works_in_outage(short_lived, 1000), "expired");
+        // The grace period also ends for a key that has not expired.
+        assert!(works_in_outage(long_lived, GRACE_S - 1) && !works_in_outage(long_lived, GRACE_S));
 
-        accept(6, GRACE_S);
+        accept(without_role, GRACE_S);
         world.unbind(binding);
-        assert!(!in_outage(6, 1), "lost its role after its last use");
+        assert!(
+            !works_in_outage(without_role, 1),
+            "lost its role after its last use"
+        );
     }
 
     fn outage() -> Result<Actor, ApiError> {
@@ -184,6 +201,7 @@ mod tests {
         let world = TestWorld::new().unwrap();
         let actor = viewer(&world, world.user("ada").unwrap());
         let cache = CredentialCache::default();
+        // All requests carry the same token. `host` is the last byte of their source address.
         let allows = |host: u8, check: Result<Actor, ApiError>| {
             let credential = ([1; 32], Some(IpAddr::from([192, 0, 2, host])));
             cache

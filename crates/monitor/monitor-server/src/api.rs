@@ -33,6 +33,8 @@ pub(crate) fn api() -> Api<App> {
         "The cluster's health, metrics, logs and notifications.",
         routes,
     )
+    // Every operation may use Chainfire's reserved space, so that it still works when Chainfire is nearly
+    // full.
     .essential(&["/"])
     .timestamp("delivered_ms", TimeUnit::Milliseconds, "delivered_at")
     .timestamp("ends_ms", TimeUnit::Milliseconds, "ends_at")
@@ -136,7 +138,9 @@ async fn list_log_entries(
     if query.since_ms.is_some_and(|since| since > MAX_SINCE_MS) {
         return invalid("`since_ms` is after the year 9999".to_owned());
     }
-    app.node.probe()?.logs(&query).await.map(Json).map_err(api_error)
+    let probe = app.node.probe()?;
+    let page = probe.logs(&query).await.map_err(api_error)?;
+    Ok(Json(page))
 }
 
 /// Get support bundle
@@ -159,6 +163,7 @@ async fn get_support_bundle(ctx: OpContext, State(app): State<App>) -> Result<Re
     Ok((headers, archive.0).into_response())
 }
 
+// This type exists so that the OpenAPI document describes the response body as binary.
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
 struct Archive(Vec<u8>);

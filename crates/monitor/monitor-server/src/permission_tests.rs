@@ -15,7 +15,8 @@ async fn every_request_needs_exactly_its_permissions() {
     let client = chainfire.client("service/monitor");
     let seal_key = chainfire.directory().join("seal.key");
     std::fs::write(&seal_key, [7; 32]).unwrap();
-    let notifier = Notifier::open(&client, seal_key, chainfire.directory(), false);
+    let is_restore_drill = false;
+    let notifier = Notifier::open(&client, seal_key, chainfire.directory(), is_restore_drill);
     let node = Node::new(
         chainfire.directory().join("no-node"),
         &chainfire.identity("service/monitor"),

@@ -22,9 +22,8 @@ impl<T: Send + Sync> SharedCheck<T> {
     pub(crate) async fn run(&self, check: impl Future<Output = T> + Send) -> Arc<T> {
         let requested_at = Instant::now();
         let mut last = self.0.lock().await;
-        if let Some((_, result)) = last
-            .as_ref()
-            .filter(|(finished_at, _)| *finished_at >= requested_at)
+        if let Some((finished_at, result)) = last.as_ref()
+            && *finished_at >= requested_at
         {
             return result.clone();
         }

@@ -48,14 +48,12 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let authorizer = Authorizer::start(chainfire.clone(), policy, &tasks).await?;
 
         let seal_key = settings.node_dir.join("pki/seal.key");
-        let notifier = Notifier::open(
-            &chainfire,
-            seal_key,
-            &config.service.data_dir,
-            identity.is_drill(),
-        );
+        let is_restore_drill = identity.is_drill();
+        let notifier = Notifier::open(&chainfire, seal_key, &config.service.data_dir, is_restore_drill);
         let node = Node::new(settings.node_dir, &identity);
-        if config.service.address.is_some() {
+        // Only a node in a cluster of several machines has an address of its own.
+        let is_multi_machine = config.service.address.is_some();
+        if is_multi_machine {
             spawn_until_stop(&tasks, "member cache", cache_members(node.clone()));
         }
 

@@ -18,10 +18,13 @@ pub(crate) struct ScrapeTargetGroup {
 }
 
 /// Returns one scrape target for each process, and one for the cluster's health on each control-plane node.
+///
+/// Prometheus scrapes only the monitors, which forward the requests to the processes.
 pub(crate) async fn scrape_targets(probe: &Probe) -> Vec<ScrapeTargetGroup> {
     let members = probe.members().await;
+    // A compute-only machine is scraped through the monitor of this control-plane machine.
     let relay = probe.metrics_relay(&members).await;
-    let group = |monitor: &Member, path: &str, labels: &[(&str, &str)]| {
+    let scrape_group = |monitor: &Member, path: &str, labels: &[(&str, &str)]| {
         let host = monitor.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
         let fixed = [("__scheme__", "https"), ("__metrics_path__", path)];
         let labels = fixed.iter().chain(labels);
@@ -42,7 +45,7 @@ pub(crate) async fn scrape_targets(probe: &Probe) -> Vec<ScrapeTargetGroup> {
         };
         if member.has_control_plane() {
             let instance = format!("{machine}/health");
-            groups.push(group(
+            groups.push(scrape_group(
                 monitor,
                 "/v1/monitoring/metrics",
                 &[("instance", &instance), ("role", "health")],
@@ -59,7 +62,7 @@ pub(crate) async fn scrape_targets(probe: &Probe) -> Vec<ScrapeTargetGroup> {
                 ("process", name),
                 ("role", role),
             ];
-            groups.push(group(monitor, &path, &labels));
+            groups.push(scrape_group(monitor, &path, &labels));
         }
     }
     groups

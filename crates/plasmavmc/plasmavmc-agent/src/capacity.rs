@@ -23,9 +23,13 @@ pub(crate) fn disk_bytes(path: &Path) -> u64 {
 pub(crate) fn numa_cells(dir: &Path) -> Vec<NumaCell> {
     let read_cell = |number: u32| {
         let read = |file: &str| std::fs::read_to_string(dir.join(format!("node{number}/{file}"))).ok();
+        let cpu_list = read("cpulist")?;
+        let vcpus = count_cpus(&cpu_list)?;
+        let meminfo = read("meminfo")?;
+        let memory_kib = parse_kib(&meminfo, "MemTotal:")?;
         Some(NumaCell {
-            vcpus: count_cpus(&read("cpulist")?)?,
-            memory_bytes: parse_kib(&read("meminfo")?, "MemTotal:")? << 10,
+            vcpus,
+            memory_bytes: memory_kib << 10,
         })
     };
     let cells: Vec<NumaCell> = (0..MAX_CELLS).map_while(read_cell).collect();
@@ -64,6 +68,7 @@ mod tests {
     fn numa_cells_are_parsed_from_sysfs() {
         let dir = tempfile::tempdir().unwrap();
         assert!(numa_cells(dir.path()).is_empty());
+        // Add one cell at a time, with five and four CPUs, and with 2 MiB of memory each.
         for (number, cpus) in ["0-3,8\n", "4-7\n"].into_iter().enumerate() {
             let cell = dir.path().join(format!("node{number}"));
             std::fs::create_dir(&cell).unwrap();

@@ -1,4 +1,5 @@
-//! Requests to a VM's task other than assignments.
+//! Commands to the task that manages a VM. The VM's desired state (its assignment) reaches the task
+//! separately.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,14 +21,14 @@ pub(crate) enum Command {
         to: PathBuf,
         done: oneshot::Sender<Result<bool, String>>,
     },
-    /// Lease the VM's disks to an export or import.
+    /// Reserve the VM's disks for an export or import.
     Lease(crate::transfer::LeaseCommand),
     /// Create the disks of a new VM as linked clones of this VM's disks.
     Clone {
         request: Box<crate::vm::CloneRequest>,
         done: oneshot::Sender<Result<(), String>>,
     },
-    /// Reset the guest if it runs in this epoch.
+    /// Reset the guest, but only if it belongs to the assignment with this epoch.
     Reset {
         epoch: u64,
         done: oneshot::Sender<Result<(), String>>,
@@ -45,8 +46,8 @@ pub(crate) enum StopOutcome {
     Forced,
 }
 
-/// Waits for the next command that interrupts a migration or a disk move. A lease request does not interrupt:
-/// it is deferred, and its export or import retries later.
+/// Waits for the next command that interrupts a migration or a disk move. Returns `None` if the channel is
+/// closed. A lease request does not interrupt: it is deferred, and its export or import retries later.
 pub(crate) async fn next_interruption(
     commands: &mut tokio::sync::mpsc::Receiver<Command>,
 ) -> Option<Command> {

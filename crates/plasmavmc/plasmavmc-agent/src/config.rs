@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
@@ -45,7 +45,8 @@ pub enum NetworkPreference {
 pub struct AgentConfig {
     /// Name of the node. The certificate must be issued for this node.
     pub node: Name,
-    /// `host:port` of each control-plane replica. The agent connects to any one of them.
+    /// `host:port` of each hub, which is the endpoint for agents on a control-plane replica. The agent
+    /// connects to any one of them.
     pub hubs: Vec<String>,
     /// Network mode of guests.
     #[serde(default)]
@@ -56,24 +57,26 @@ pub struct AgentConfig {
     /// Hypervisors in addition to QEMU, by name, each with its backend-specific settings.
     #[serde(default)]
     pub hypervisors: BTreeMap<String, serde_json::Value>,
-    /// A single FlashDNS server for guests' queries. It is tried before `resolvers`.
+    /// One more FlashDNS server for guests' queries. It is treated as the first entry of `resolvers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolver: Option<SocketAddr>,
-    /// FlashDNS servers for guests' queries, with failover in this order. A loopback address is queried directly. Any other
-    /// must be on a control-plane node, and is reached over mutual TLS through the PlasmaVMC server there.
+    /// FlashDNS servers for guests' queries, with failover in this order. A loopback address is queried
+    /// directly. Any other address must belong to a control-plane node. Queries for it travel over mutual TLS
+    /// to the PlasmaVMC server on that node, which passes them on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
-    /// Number of virtual CPUs available to guests. 0: the machine's number of CPUs.
+    /// Number of virtual CPUs available to guests. 0 selects the machine's number of CPUs.
     #[serde(default)]
     pub vcpus: u32,
-    /// Memory available to guests, in MiB. 0: the machine's memory less 1024 MiB.
+    /// Memory available to guests, in MiB. 0 selects the machine's memory minus 1024 MiB.
     #[serde(default)]
     pub memory_mib: u64,
-    /// Path of the tiny image, whose kernel is booted to test KVM when `accelerator = "auto"`.
+    /// Path of a minimal guest image. With `accelerator = "auto"`, its kernel is booted to test whether KVM
+    /// works.
     #[serde(default)]
     pub probe_image: Option<PathBuf>,
-    /// Directory for the result of the KVM test, which the agents of one machine may share. Default: the data
-    /// directory.
+    /// Directory in which the result (verdict) of that KVM test is cached. The agents of one machine may
+    /// share it. Default: the data directory.
     #[serde(default)]
     pub verdict_dir: Option<PathBuf>,
     /// Size limit of the image cache, in MiB. Above it, unused images are removed, least recently used first.
@@ -90,8 +93,8 @@ pub struct AgentConfig {
     /// can then also reach this machine's loopback services.
     #[serde(default)]
     pub user_outbound: bool,
-    /// Data directory of the node's guard, which is its fencing agent. Without it, no HA guest starts on this
-    /// node.
+    /// Data directory of the node's guard, the process that stops highly available (HA) guests when the node
+    /// loses its lease. Without this setting, no HA guest starts on this node.
     #[serde(default)]
     pub guard_dir: Option<PathBuf>,
     /// Directory for shared volumes, which must be the same on every node. It is used only while it contains
@@ -112,9 +115,10 @@ pub struct AgentConfig {
     /// The network link to the other machines, which carries guest traffic. Unset on a single machine.
     #[serde(default)]
     pub lan: Option<LanConfig>,
-    /// Address on which this node receives migrating guests. Port 0 selects any free port. Default: any free
-    /// port on the `lan` address or, without `lan`, on the address through which the node reaches the first
-    /// of `hubs`.
+    /// Address on which this node receives migrating guests. Port 0 selects any free port.
+    ///
+    /// The default is any free port on `lan.address`. If `lan` is not set either, the agent uses the local
+    /// address from which it reaches the first hub.
     #[serde(default)]
     pub migration_listen: Option<SocketAddr>,
     /// Labels of the node, for placement.
@@ -123,8 +127,8 @@ pub struct AgentConfig {
 }
 
 impl AgentConfig {
-    /// Restricts the configuration for a restore drill: guests get no access to the host's network, and
-    /// storage that other hosts use is disabled.
+    /// Restricts the configuration for a restore drill, a trial restore that must not disturb the original
+    /// cluster. Guests get no access to the host's network, and storage that other hosts use is disabled.
     pub(crate) fn confine_to_drill(&mut self) {
         self.network = NetworkPreference::User;
         self.user_outbound = false;
@@ -160,29 +164,35 @@ pub const MEMORY_RESERVE_MIB: u64 = 1024;
 fn deserialize_pools<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<Name, PathBuf>, D::Error> {
-    const MAX_POOLS: usize = 32;
     let pools = BTreeMap::<Name, PathBuf>::deserialize(deserializer)?;
     for (name, path) in &pools {
-        let reason = if name.as_str() == plasmavmc_client::storage::DEFAULT_POOL {
-            "that is the name of the data directory's pool".to_owned()
-        } else if !path.is_absolute() {
-            "its path must be absolute".to_owned()
-        } else if pools.len() > MAX_POOLS {
-            format!("a node has at most {MAX_POOLS} pools")
-        } else {
-            continue;
-        };
-        return Err(serde::de::Error::custom(format!(
-            "invalid storage pool `{name}`: {reason}"
-        )));
+        if let Err(reason) = check_pool(name, path, pools.len()) {
+            let message = format!("invalid storage pool `{name}`: {reason}");
+            return Err(serde::de::Error::custom(message));
+        }
     }
     Ok(pools)
+}
+
+fn check_pool(name: &Name, path: &Path, pool_count: usize) -> Result<(), String> {
+    const MAX_POOLS: usize = 32;
+    if name.as_str() == plasmavmc_client::storage::DEFAULT_POOL {
+        return Err("that is the name of the data directory's pool".to_owned());
+    }
+    if !path.is_absolute() {
+        return Err("its path must be absolute".to_owned());
+    }
+    if pool_count > MAX_POOLS {
+        return Err(format!("a node has at most {MAX_POOLS} pools"));
+    }
+    Ok(())
 }
 
 fn default_image_cache_mib() -> u64 {
     20 * 1024
 }
 
+/// The ports of SSH and of the echo service.
 fn default_forward_ports() -> Vec<u16> {
     vec![22, 7]
 }
@@ -203,15 +213,17 @@ mod tests {
         assert_eq!(config.agent.forward_ports, [22, 7]);
         assert_eq!(config.agent.network, NetworkPreference::Auto);
         assert_eq!(config.agent.all_resolvers(), ["127.0.0.1:5300".parse().unwrap()]);
+
+        // Add `resolvers`. Its second entry repeats `resolver`, which must come first and only once.
         let with_resolvers = text.replace(
             "\"vcpus\"",
             r#""resolvers": ["127.0.0.2:53", "127.0.0.1:5300"], "vcpus""#,
         );
-        let with_resolvers = serde_json::from_str::<Config>(&with_resolvers)
-            .unwrap()
-            .agent
-            .all_resolvers();
-        assert_eq!(format!("{with_resolvers:?}"), "[127.0.0.1:5300, 127.0.0.2:53]");
-        assert!(serde_json::from_str::<Config>(&text.replace("\"vcpus\"", "\"vcpu\"")).is_err());
+        let config: Config = serde_json::from_str(&with_resolvers).unwrap();
+        let resolvers = config.agent.all_resolvers();
+        assert_eq!(format!("{resolvers:?}"), "[127.0.0.1:5300, 127.0.0.2:53]");
+
+        let misspelled = text.replace("\"vcpus\"", "\"vcpu\"");
+        assert!(serde_json::from_str::<Config>(&misspelled).is_err());
     }
 }

@@ -41,6 +41,11 @@ struct Connection {
 }
 
 impl Connection {
+    /// Whether `sender` is this connection's output channel, which identifies the connection.
+    fn owns(&self, sender: &broadcast::Sender<Bytes>) -> bool {
+        self.output.same_channel(sender)
+    }
+
     fn publish(&mut self, chunk: Bytes) {
         self.history.extend(chunk.iter());
         let excess = self.history.len().saturating_sub(HISTORY_BYTES);
@@ -77,7 +82,7 @@ impl Console {
             // Clear the slot unless a newer connection has replaced this one.
             if slot
                 .as_ref()
-                .is_some_and(|connection| connection.output.same_channel(&output_sender))
+                .is_some_and(|connection| connection.owns(&output_sender))
             {
                 *slot = None;
             }
@@ -96,6 +101,7 @@ impl Console {
         })
     }
 
+    /// Copies bytes in both directions, until the guest disconnects or a newer connection replaces this one.
     async fn serve(
         &self,
         stream: Box<dyn ConsoleStream>,
@@ -110,9 +116,8 @@ impl Console {
                 let chunk = Bytes::copy_from_slice(buffer.get(..n).unwrap_or_default());
                 let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
                 match slot.as_mut() {
-                    Some(connection) if connection.output.same_channel(output_sender) => {
-                        connection.publish(chunk)
-                    }
+                    Some(connection) if connection.owns(output_sender) => connection.publish(chunk),
+                    // This connection has been replaced.
                     _ => break,
                 }
             }
@@ -151,11 +156,15 @@ mod tests {
         assert_eq!(console.attach().unwrap_err(), NoConsole);
         let (agent_end, mut guest) = UnixStream::pair().unwrap();
         console.connect(Box::new(agent_end), b"earlier ".to_vec(), &tasks);
+
+        // The first viewer receives output live. A later viewer finds the same output in its history.
         let mut first = console.attach().unwrap();
         guest.write_all(b"boot").await.unwrap();
         assert_eq!(read(&mut first).await, "boot");
         let mut second = console.attach().unwrap();
         assert_eq!(second.history, "earlier boot");
+
+        // Both viewers can type, and both see further output.
         for viewer in [&first, &second] {
             viewer.input.send(Bytes::from_static(b"x")).await.unwrap();
         }
@@ -164,6 +173,8 @@ mod tests {
         guest.write_all(b"login").await.unwrap();
         assert_eq!(read(&mut first).await, "login");
         assert_eq!(read(&mut second).await, "login");
+
+        // The console goes away once the guest disconnects.
         drop(guest);
         while console.attach().is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;

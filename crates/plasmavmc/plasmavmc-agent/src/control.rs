@@ -3,8 +3,8 @@
 //! * `GET /guests`: the observed state of every VM.
 //! * `GET /internal/health` and `GET /metrics`: for the monitor.
 //! * `GET /registered`: whether the cluster lists this node as ready.
-//! * `POST /stop-guests?deadline_s=30&total_s=1200`: shuts the guests down in order, and keeps them stopped until the agent
-//!   exits. `deadline_s` is for VMs without a shutdown timeout. The next run of the agent starts them again.
+//! * `POST /stop-guests?deadline_s=30&total_s=1200`: shuts the guests down in order, and keeps them stopped
+//!   until the agent exits. The next run of the agent starts them again. See [`StopQuery`] for the timeouts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -88,7 +88,9 @@ pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>, health: Healt
     axum::serve(listener, router)
         .with_graceful_shutdown(async move {
             tasks.stopping().await;
-            announce_shutdown(&node, node.vms.is_shutting_down(), EXIT_ANNOUNCE_TIMEOUT).await;
+            // If the guests have been stopped, the node's other services are about to stop too.
+            let whole_node = node.vms.is_shutting_down();
+            announce_shutdown(&node, whole_node, EXIT_ANNOUNCE_TIMEOUT).await;
         })
         .await
 }
@@ -99,6 +101,7 @@ async fn guests(State(node): State<Arc<Node>>) -> Json<Vec<GuestRow>> {
         dropped: MachineId::try_from(observed.vm_id.clone())
             .map(|id| node.dropped_packets(&id))
             .unwrap_or_default(),
+        // For example, `VM_STATE_RUNNING` becomes `running`.
         state: observed
             .state()
             .as_str_name()
@@ -127,13 +130,17 @@ async fn stop_guests(
     node.tasks
         .clone()
         .spawn("guest shutdown", Kind::Background, async move {
-            let vms = node.vms.assignments();
+            let assignments = node.vms.assignments();
             node.session
                 .published
                 .send_modify(|session| session.is_stopping = true);
-            let is_announced = announce_shutdown(&node, true, ANNOUNCE_TIMEOUT).await;
+            // Announce the shutdown first, so that the control plane waits for this node instead of failing
+            // its guests over.
+            let whole_node = true;
+            let is_announced = announce_shutdown(&node, whole_node, ANNOUNCE_TIMEOUT).await;
             let outcomes = node.vms.stop_guests(limits).await;
-            drop(done.send(shutdown::report(outcomes, &vms, is_announced)));
+            // Sending fails only if the client has disconnected.
+            drop(done.send(shutdown::report(outcomes, &assignments, is_announced)));
             Ok(())
         });
     report

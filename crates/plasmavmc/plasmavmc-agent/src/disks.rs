@@ -1,12 +1,13 @@
 //! Prepares the disks of a VM: root overlays over cached images, and volumes.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_client::agent::{ImageRef, VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::{layers, volume_file};
 use plasmavmc_hypervisor::space::RESERVE_BYTES;
-use plasmavmc_hypervisor::{DiskSpec, ImageFormat};
-use tokio::sync::oneshot;
+use plasmavmc_hypervisor::{DiskId, DiskSpec, ImageFormat};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::command::Command;
 use crate::error::VmError;
@@ -19,45 +20,53 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// Creates a volume as a copy of another. If a guest has the source open, its hypervisor makes the copy.
 async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
-    let copy_plan = node.volumes.claim_for_copy(volume).await?;
-    let copied_by_ceph = node.volumes.copy_rbd(volume, &copy_plan).await?;
+    let paths = node.volumes.claim_for_copy(volume).await?;
+    let copied_by_ceph = node.volumes.copy_rbd(volume, &paths).await?;
     if copied_by_ceph {
         return Ok(());
     }
     // Freeing space is best effort: the copy itself fails if the source is unreadable or the disk is full.
-    if let (Ok(bytes), Some(directory)) = (
-        layers::largest_layer_bytes(&copy_plan.source_path),
-        copy_plan.partial_path.parent(),
-    ) {
+    if let Ok(bytes) = layers::largest_layer_bytes(&paths.source_path)
+        && let Some(directory) = paths.partial_path.parent()
+    {
         trash::ensure_free_space(node, directory, bytes + RESERVE_BYTES).await;
     }
     let copied_by_hypervisor = match node.vms.commands_for_volume(&volume.source_id) {
-        None => false,
         Some(commands) => {
-            let (done, reply) = oneshot::channel();
-            let source = copy_plan.source.clone();
-            let to = copy_plan.partial_path.clone();
-            let guest_stopped = |_| VmError::Spec("the guest stopped during the copy".to_owned());
-            let send_result = commands.send(Command::Copy { source, to, done }).await;
-            send_result.map_err(|_| {
-                VmError::Spec("the VM that uses the source volume is being deleted".to_owned())
-            })?;
-            let reply = tokio::time::timeout(COPY_TIMEOUT, reply).await;
-            let timed_out = |_| VmError::Spec("the copy timed out".to_owned());
-            reply
-                .map_err(timed_out)?
-                .map_err(guest_stopped)?
-                .map_err(VmError::Spec)?
+            copy_through_hypervisor(&commands, paths.source.clone(), paths.partial_path.clone()).await?
         }
+        // The source is not attached to a VM.
+        None => false,
     };
     if !copied_by_hypervisor {
-        volume_file::copy(&copy_plan.source_path, &copy_plan.partial_path).await?;
+        volume_file::copy(&paths.source_path, &paths.partial_path).await?;
     }
+    // Tests use this point to simulate a crash between the copy and its completion.
     node.fail_points.reach("agent.volume.copied").await;
-    Ok(node.volumes.finish_copy(volume, &copy_plan).await?)
+    Ok(node.volumes.finish_copy(volume, &paths).await?)
 }
 
-/// Prepares the root disk: an overlay over the image, an empty disk, or the claimed boot volume.
+/// Asks the task of the VM that `source` is attached to for a copy. Returns `false` if no copy was made
+/// because the guest does not have the volume open.
+async fn copy_through_hypervisor(
+    commands: &mpsc::Sender<Command>,
+    source: DiskId,
+    to: PathBuf,
+) -> Result<bool, VmError> {
+    let failure = |reason: &str| VmError::Spec(reason.to_owned());
+    let (done, reply) = oneshot::channel();
+    if commands.send(Command::Copy { source, to, done }).await.is_err() {
+        return Err(failure("the VM that uses the source volume is being deleted"));
+    }
+    match tokio::time::timeout(COPY_TIMEOUT, reply).await {
+        Ok(Ok(copied)) => copied.map_err(VmError::Spec),
+        Ok(Err(_channel_closed)) => Err(failure("the guest stopped during the copy")),
+        Err(_elapsed) => Err(failure("the copy timed out")),
+    }
+}
+
+/// Prepares the root disk: an overlay over the image, an empty disk, or a boot volume. In the last case, the
+/// claimed volume is returned too.
 pub(crate) async fn root_disk(
     node: &Node,
     spec: &VmSpec,
@@ -88,7 +97,7 @@ pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<Dis
 }
 
 /// Returns the path of an image in the cache, downloading it if necessary.
-pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::path::PathBuf, VmError> {
+pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<PathBuf, VmError> {
     let mut in_use = node.vms.images_in_use();
     if !node.images.contains(image) {
         let reserve =
@@ -99,7 +108,8 @@ pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::p
             image.size_bytes.saturating_add(reserve),
         )
         .await;
-        // A download may evict other images, so also protect those that disks in the trash need.
+        // A download may evict other images. Extend the protected set by the images that disks in the trash
+        // need.
         in_use = trash::images_in_use(node);
     }
     Ok(node.images.ensure(image, &in_use).await?)
@@ -113,17 +123,20 @@ async fn overlay(node: &Node, image: &ImageRef, size_bytes: u64) -> Result<DiskS
     })
 }
 
-/// Claims a volume in its epoch, creating it from its image or source if it has never existed.
+/// Claims a volume for this node. A volume that has never existed is first created: as a copy of its source
+/// volume, from its image, or empty.
 pub(crate) async fn prepare_volume(node: &Node, volume: &Volume) -> Result<ReadyVolume, VmError> {
-    let restored_from_trash = Box::pin(node.volumes.restore(volume, None)).await?;
+    let attached_vm = None;
+    let restored_from_trash = Box::pin(node.volumes.restore(volume, attached_vm)).await?;
     if restored_from_trash {
         node.trash.request_sync();
     }
-    if !volume.source_id.is_empty() && node.volumes.is_new(volume)? {
+    let is_copy = !volume.source_id.is_empty();
+    if is_copy && node.volumes.is_new(volume)? {
         copy_volume(node, volume).await?;
     }
     let image = match &volume.image {
-        Some(image) if volume.source_id.is_empty() && node.volumes.is_new(volume)? => {
+        Some(image) if !is_copy && node.volumes.is_new(volume)? => {
             let path = cached_image(node, image).await?;
             Some((path, image_format(&image.format)?))
         }
@@ -133,7 +146,7 @@ pub(crate) async fn prepare_volume(node: &Node, volume: &Volume) -> Result<Ready
     Ok(node.volumes.prepare(volume, image).await?)
 }
 
-/// Parses an image format as the agent protocol names it.
+/// Parses an image format as the agent protocol names it. An unset format means qcow2.
 pub(crate) fn image_format(name: &str) -> Result<ImageFormat, VmError> {
     match name {
         "qcow2" | "" => Ok(ImageFormat::Qcow2),

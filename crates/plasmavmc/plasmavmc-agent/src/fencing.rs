@@ -27,12 +27,16 @@ pub(crate) fn boot_ms() -> u64 {
     let Ok(now) = clock_gettime(ClockId::CLOCK_BOOTTIME) else {
         return u64::MAX;
     };
-    u64::try_from(now.tv_sec()).unwrap_or(0) * 1000 + u64::try_from(now.tv_nsec()).unwrap_or(0) / 1_000_000
+    let seconds = u64::try_from(now.tv_sec()).unwrap_or(0);
+    let nanoseconds = u64::try_from(now.tv_nsec()).unwrap_or(0);
+    seconds * 1000 + nanoseconds / 1_000_000
 }
 
-/// Checks the guard's state file. `assigned_ms` is when the control plane last assigned the guest.
+/// Checks the guard's state file. `assigned_ms` is when the control plane last assigned the guest, on the
+/// clock of [`boot_ms`].
 pub(crate) fn check_start(guard_dir: Option<&Path>, assigned_ms: Option<u64>) -> Result<(), FencingError> {
-    let state = read_state(guard_dir.ok_or(FencingError::NoGuard)?).ok_or(FencingError::NoLease)?;
+    let guard_dir = guard_dir.ok_or(FencingError::NoGuard)?;
+    let state = read_state(guard_dir).ok_or(FencingError::NoLease)?;
     check_guard_state(&state, &host_boot_id(), boot_ms(), assigned_ms)
 }
 
@@ -42,6 +46,7 @@ fn check_guard_state(
     now_ms: u64,
     assigned_ms: Option<u64>,
 ) -> Result<(), FencingError> {
+    // The times in the state count from boot, so a state from an earlier boot is meaningless.
     let holds_lease = state.boot_id == boot_id && state.start_until_ms.is_some_and(|until| now_ms < until);
     if !holds_lease {
         return Err(FencingError::NoLease);
@@ -58,6 +63,7 @@ mod tests {
 
     #[test]
     fn start_requires_held_lease_and_newer_assignment() {
+        // In the boot `b`, the guard has held its lease since 1000 ms, and allows starts until 5000 ms.
         let state = GuardState {
             boot_id: "b".to_owned(),
             start_until_ms: Some(5000),
@@ -65,6 +71,7 @@ mod tests {
             ..GuardState::default()
         };
         assert_eq!(check_guard_state(&state, "b", 4999, Some(1000)), Ok(()));
+        // The deadline has passed, or the state is from another boot.
         assert_eq!(
             check_guard_state(&state, "b", 5000, Some(1000)),
             Err(FencingError::NoLease)
@@ -73,6 +80,7 @@ mod tests {
             check_guard_state(&state, "a", 4999, Some(1000)),
             Err(FencingError::NoLease)
         );
+        // The guest was assigned before the lease was acquired, or not at all.
         assert_eq!(
             check_guard_state(&state, "b", 4999, Some(999)),
             Err(FencingError::NotAssignedSince)
@@ -81,6 +89,7 @@ mod tests {
             check_guard_state(&state, "b", 4999, None),
             Err(FencingError::NotAssignedSince)
         );
+        // The node has no guard, or the guard has not written its state.
         assert_eq!(check_start(None, Some(1)), Err(FencingError::NoGuard));
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(check_start(Some(dir.path()), Some(1)), Err(FencingError::NoLease));

@@ -8,7 +8,8 @@ use crate::disks::image_format;
 use crate::error::VmError;
 use crate::node::Node;
 
-/// Returns the hardware that a guest starts with. `media` is the result of [`fetch_media`].
+/// Returns the hardware that a guest starts with. `media` is the result of [`fetch_media`]. The caller adds
+/// the secondary NICs.
 pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, VmError> {
     // A rescue image boots on default hardware: it is independent of the VM's settings, and must not see the
     // VM's TPM.
@@ -22,14 +23,25 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
         wire::BootDevice::Cdrom => BootDevice::Cdrom,
         _ => BootDevice::Disk,
     };
+    // `settings.devices` lists the passthrough devices that the user asked for, and `spec.devices` lists the
+    // host devices that the control plane has assigned for them.
     if spec.devices.len() != settings.devices.len() {
         return Err(VmError::Spec(
             "the VM has no passthrough devices on this node; set them again with `hearth vm update --device`"
                 .into(),
         ));
     }
-    let has_ignition =
-        matches!(spec.hypervisor.as_str(), "" | "kvm") && plasmavmc_core::is_ignition(&spec.user_data);
+    // An empty name selects the default hypervisor, which is QEMU with KVM.
+    let is_kvm = matches!(spec.hypervisor.as_str(), "" | "kvm");
+    let has_ignition = is_kvm && plasmavmc_core::is_ignition(&spec.user_data);
+    let firmware = if settings.has_secure_boot() {
+        Firmware::SecureBoot
+    } else if settings.has_uefi() {
+        Firmware::Uefi
+    } else {
+        Firmware::Bios
+    };
+    let drive_count: usize = settings.cdrom_drives.unwrap_or(0).into();
     Ok(Hardware {
         root_bus: settings.disk_bus.map(hypervisor_bus).unwrap_or_default(),
         volume_buses: settings
@@ -50,25 +62,19 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
             .collect(),
         ignition: has_ignition.then(|| spec.user_data.clone()),
         nics: Vec::new(),
-        firmware: match (settings.has_uefi(), settings.has_secure_boot()) {
-            (_, true) => Firmware::SecureBoot,
-            (true, false) => Firmware::Uefi,
-            (false, false) => Firmware::Bios,
-        },
+        firmware,
         tpm: settings.tpm == Some(true),
+        // This repeats `root_bus` for older releases, which read only `sata`.
         sata: settings.disk_bus == Some(DiskBus::Sata),
         e1000: settings.nic_model == Some(NicModel::E1000),
         windows: settings.os == Some(GuestOs::Windows),
         boot_order: settings.boot_order.iter().map(boot_device).collect(),
-        cdroms: media
-            .iter()
-            .take(settings.cdrom_drives.unwrap_or(0).into())
-            .cloned()
-            .collect(),
+        cdroms: media.iter().take(drive_count).cloned().collect(),
     })
 }
 
-/// Returns the media of all CD-ROM drives. Downloading them may take minutes.
+/// Returns the medium in each CD-ROM drive, or `None` for an empty drive. In rescue mode, all drives are
+/// empty. Downloading the media may take minutes.
 pub(crate) async fn fetch_media(node: &Node, spec: &VmSpec) -> Result<Vec<Option<Medium>>, VmError> {
     let mut media = Vec::new();
     for drive in 0..MAX_CDROMS {
@@ -107,5 +113,6 @@ const fn hypervisor_bus(bus: DiskBus) -> Bus {
 
 /// Whether the guest gets cloud-init data. A rescue image always does, because it needs the SSH keys.
 pub(crate) fn has_cloud_init(spec: &VmSpec) -> bool {
-    spec.rescue.is_some() || !spec.settings().is_ok_and(|settings| settings.no_cloud_init)
+    let is_disabled = spec.settings().is_ok_and(|settings| settings.no_cloud_init);
+    spec.rescue.is_some() || !is_disabled
 }

@@ -20,7 +20,7 @@ struct StorageScan {
     /// The ids of the volumes that have all their layers.
     intact_volumes: Vec<String>,
     shared_mounted: bool,
-    /// Why the shared directory is not permanent storage.
+    /// Set if the directory for shared volumes is not on permanent storage. Holds the reason.
     shared_volatility: Option<String>,
     pools: Vec<PoolUsage>,
 }
@@ -30,7 +30,8 @@ fn scan_storage(node: &Node) -> StorageScan {
     let mut intact_volumes = Vec::new();
     for root in &roots {
         for volume in scan_volumes(&root.class, &root.dir) {
-            if check_layers(&root.dir.join(&volume.volume_id).join(DISK_FILE)).is_ok() {
+            let disk_file = root.dir.join(&volume.volume_id).join(DISK_FILE);
+            if check_layers(&disk_file).is_ok() {
                 intact_volumes.push(volume.volume_id);
             }
         }
@@ -86,8 +87,9 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
 
 /// Lists the RBD volumes. Returns `None` if Ceph is not configured or does not respond.
 async fn rbd_volumes(node: &Node) -> Option<Vec<plasmavmc_hypervisor::DiskId>> {
-    tokio::time::timeout(CEPH_TIMEOUT, node.volumes.ceph.as_ref()?.pool.volume_ids())
+    let ceph = node.volumes.ceph.as_ref()?;
+    let listing = tokio::time::timeout(CEPH_TIMEOUT, ceph.pool.volume_ids())
         .await
-        .ok()?
-        .ok()
+        .ok()?;
+    listing.ok()
 }

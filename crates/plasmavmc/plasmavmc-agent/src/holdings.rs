@@ -1,8 +1,13 @@
 //! Reports the VMs and volumes that exist on this node ("holdings") to the control plane, before receiving
 //! assignments.
 //!
-//! This matters after a restore of Chainfire: the control plane then lacks the newer VMs and volumes, and has
-//! outdated epochs for the others. A VM or volume that it has no record of is an orphan.
+//! This matters after a restore of Chainfire. The control plane then lacks the newer VMs and volumes, and has
+//! outdated epochs (fencing tokens) for the others.
+//!
+//! A VM or volume that the control plane has no record of is an *orphan*. A record may also be missing
+//! because the VM or volume was being deleted while the report was on its way. The control plane therefore
+//! first replies that it is *unconfirmed*. If the next report still contains it, it is *confirmed* as an
+//! orphan.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -33,7 +38,9 @@ const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 /// Fails if the control plane is unavailable. An older control plane that does not accept reports is not an
 /// error.
 pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Status> {
-    send_reports(node, channel.clone(), None).await?;
+    // Leave out the RBD volumes at first. They follow in the background.
+    let without_ceph = None;
+    send_reports(node, channel.clone(), without_ceph).await?;
     if node.volumes.ceph.is_some() {
         let task_node = node.clone();
         node.tasks.spawn("ceph inventory", Kind::Background, async move {
@@ -48,26 +55,33 @@ pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Sta
 }
 
 /// Reports again, including the RBD volumes. This runs in the background, so that a slow or unavailable Ceph
-/// does not delay the session. Until it succeeds, the owner records in Ceph reject any epoch that a restore
-/// has rolled back.
+/// does not delay the session with the control plane. The delay is safe: if a restore has rolled back a
+/// volume's epoch, the owner records in Ceph still reject that epoch.
 async fn report_with_ceph(node: &Arc<Node>, channel: Channel) {
     let Some(ceph) = &node.volumes.ceph else { return };
-    let session = ceph.inventories.fetch_add(1, Ordering::Relaxed) + 1;
+    let report_number = ceph.inventories.fetch_add(1, Ordering::Relaxed) + 1;
     // Stop retrying once a newer session has started its own report.
-    while ceph.inventories.load(Ordering::Relaxed) == session {
-        let result = match node.volumes.prune_rbd(ceph).await {
-            Ok(()) => send_reports(node, channel.clone(), Some(ceph))
-                .await
-                .map_err(|status| status.message().to_owned()),
-            Err(error) => Err(chain(&error)),
+    while ceph.inventories.load(Ordering::Relaxed) == report_number {
+        let Err(error) = prune_and_report(node, &channel, ceph).await else {
+            return;
         };
-        let Err(error) = result else { return };
         tracing::warn!(error, "cannot report the RBD volumes; retrying");
         tokio::time::sleep(REPORT_TIMEOUT).await;
     }
 }
 
+async fn prune_and_report(node: &Arc<Node>, channel: &Channel, ceph: &Ceph) -> Result<(), String> {
+    node.volumes
+        .prune_rbd(ceph)
+        .await
+        .map_err(|error| chain(&error))?;
+    send_reports(node, channel.clone(), Some(ceph))
+        .await
+        .map_err(|status| status.message().to_owned())
+}
+
 /// Repeats the report while the reply lists unconfirmed orphans. Each report confirms those listed so far.
+/// The RBD volumes are included only if `ceph` is given.
 async fn send_reports(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Result<(), Status> {
     let mut client = NodeHoldingsClient::new(channel);
     let mut confirmed = Vec::new();
@@ -99,7 +113,8 @@ async fn send_reports(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -
     Ok(())
 }
 
-/// Builds a report. SSH keys and user data are included only for the VMs in `confirmed`.
+/// Builds a report. SSH keys and user data are included only for the VMs in `confirmed`, because the control
+/// plane has its own copy for every VM that is not an orphan.
 async fn collect_holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status> {
     let mut vms = node.vms.assignments();
     for vm in vms.iter_mut().filter(|vm| !confirmed.contains(&vm.vm_id)) {
@@ -114,7 +129,8 @@ async fn collect_holdings(node: &Node, confirmed: &[String]) -> Result<Holdings,
         let mut volumes = Vec::new();
         for root in roots {
             for volume in scan_volumes(&root.class, &root.dir) {
-                // A copy that a move has not confirmed yet does not count as the volume.
+                // The marker identifies the copy that an unfinished disk move has made. That copy is not yet
+                // the volume.
                 let marker = root
                     .dir
                     .join(&volume.volume_id)
@@ -136,7 +152,7 @@ async fn collect_holdings(node: &Node, confirmed: &[String]) -> Result<Holdings,
     })
 }
 
-/// Powers off guests that must not stay on the network. Their disks are kept.
+/// Powers off the orphans whose address or network now belongs to someone else. Their disks are kept.
 fn stop_orphans(node: &Arc<Node>, ids: &[String]) {
     for mut vm in node.vms.assignments() {
         if ids.contains(&vm.vm_id) && vm.power() == Power::On {
@@ -154,21 +170,29 @@ fn stop_orphans(node: &Arc<Node>, ids: &[String]) {
 
 /// Lists the volumes in the directory `root`, with their sizes and epochs.
 pub(crate) fn scan_volumes(class: &str, root: &Path) -> Vec<HeldVolume> {
-    let directories = fs::read_dir(root).into_iter().flatten().flatten();
-    let volumes = directories.filter_map(|directory| {
-        let path = directory.path();
-        let size_bytes = virtual_size(&path.join(DISK_FILE))?;
-        let owner = read_owner_record(&path).ok().flatten();
-        Some(HeldVolume {
-            volume_id: directory.file_name().into_string().ok()?,
-            class: class.to_owned(),
-            pool: String::new(),
-            size_bytes,
-            epoch: owner.as_ref().map_or(0, |owner| owner.epoch),
-            opened_by: owner.map(|owner| owner.node).unwrap_or_default(),
-        })
-    });
-    volumes.collect()
+    let Ok(directories) = fs::read_dir(root) else {
+        return Vec::new();
+    };
+    directories
+        .flatten()
+        .filter_map(|directory| read_volume(class, &directory))
+        .collect()
+}
+
+/// Returns `None` if the directory has no readable qcow2 disk. The caller fills in the pool.
+fn read_volume(class: &str, directory: &fs::DirEntry) -> Option<HeldVolume> {
+    let path = directory.path();
+    let size_bytes = virtual_size(&path.join(DISK_FILE))?;
+    // An unreadable owner record is treated like a missing one.
+    let owner = read_owner_record(&path).ok().flatten();
+    Some(HeldVolume {
+        volume_id: directory.file_name().into_string().ok()?,
+        class: class.to_owned(),
+        pool: String::new(),
+        size_bytes,
+        epoch: owner.as_ref().map_or(0, |owner| owner.epoch),
+        opened_by: owner.map(|owner| owner.node).unwrap_or_default(),
+    })
 }
 
 /// Reads the virtual size from a qcow2 header. `qemu-img` cannot be used, because a running guest locks the
@@ -207,6 +231,7 @@ mod tests {
             ..Volume::default()
         };
         volumes.prepare(&volume(CREATED_VOLUME_ID), None).await.unwrap();
+        // A volume that is only claimed has no disk yet, so the scan must not find it.
         volumes.claim(&volume(CLAIMED_VOLUME_ID)).await.unwrap();
         let roots = volumes.roots();
         let all_volumes: Vec<_> = roots
@@ -249,6 +274,7 @@ mod tests {
         spec.ssh_keys = vec!["key".to_owned()];
         spec.user_data = "secret".to_owned();
         node.vms.assign(assignment, &node.observations).unwrap();
+        // The node's only VM is `vm-1`.
         for (confirmed, is_withheld) in [("vm-1", false), ("vm-2", true)] {
             let report = collect_holdings(&node, &[confirmed.to_owned()]).await.unwrap();
             let sent = report.vms[0].spec.as_ref().unwrap();

@@ -68,7 +68,8 @@ pub(crate) fn running_platform(machine: &dyn Machine) -> Option<RunningPlatform>
     })
 }
 
-/// Returns the platform to start a guest on. A machine type that the user has set overrides the pinned one.
+/// Returns the platform to start a guest on. Unless the user has set a machine type, the guest keeps the one
+/// that it last ran with (the pinned one).
 pub(crate) fn platform(spec: &VmSpec) -> Platform {
     let settings = spec.settings().unwrap_or_default();
     Platform {

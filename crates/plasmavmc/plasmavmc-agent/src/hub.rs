@@ -1,6 +1,9 @@
-//! The session with the control plane: a bidirectional gRPC stream that carries assignments to the agent and
-//! observations back. The agent connects to the hub (the endpoint for agents) of any control-plane replica,
-//! and reconnects with backoff.
+//! The session with the control plane: a bidirectional gRPC stream. The agent connects to the hub (the
+//! endpoint for agents) of any control-plane replica, and reconnects with backoff.
+//!
+//! The hub sends *assignments*, each the desired state of one VM. The agent sends back *observations*, each
+//! the actual state of one VM. A session starts with the *inventory*, which holds the observations of all
+//! VMs.
 
 mod requests;
 
@@ -33,8 +36,8 @@ use crate::volume_reconciler::VolumeReconciler;
 const PROTOCOL_VERSION: u32 = 1;
 /// Features that this agent supports only on a routed network.
 const ROUTED_FEATURES: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
-/// Features that this agent supports on every host. None may be removed: servers of release 42771329 check
-/// each of them, and VM records refer to some.
+/// Features that this agent supports on every host. None may be removed, because servers of the older release
+/// `42771329` check each of them, and VM records refer to some.
 const FEATURES: &[&str] = &[
     plasmavmc_client::devices::FEATURE,
     plasmavmc_client::hardware::EXTENDED_FEATURE,
@@ -90,7 +93,7 @@ enum SessionError {
     Status(#[from] Status),
 }
 
-/// Keeps a stream open until the agent stops.
+/// Keeps a stream open until the agent stops. `incarnation` identifies this run of the agent process.
 pub(crate) async fn keep_connected(
     node: Arc<Node>,
     identity: Option<Identity>,
@@ -100,12 +103,8 @@ pub(crate) async fn keep_connected(
     let tasks = node.tasks.clone();
     let volumes = Arc::new(VolumeReconciler::new(node.clone()));
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    for attempt in 0_usize.. {
-        // Each attempt uses the next hub in the list.
-        let hubs = &node.config.hubs;
-        let Some(hub) = hubs.get(attempt % hubs.len().max(1)) else {
-            return;
-        };
+    // Each attempt uses the next hub in the list.
+    for hub in node.config.hubs.iter().cycle() {
         let started = Instant::now();
         let session = Session {
             node: &node,
@@ -124,7 +123,10 @@ pub(crate) async fn keep_connected(
             .has_synced
             .store(false, std::sync::atomic::Ordering::Relaxed);
         let duration = started.elapsed();
-        let reason = result.err().map_or_else(String::new, |e| chain(&e));
+        let reason = match result {
+            Ok(()) => String::new(),
+            Err(error) => chain(&error),
+        };
         tracing::warn!(
             hub,
             reason,
@@ -144,7 +146,9 @@ pub(crate) async fn keep_connected(
 /// Identifies one observation of a VM, so that a session sends it only once.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ObservationVersion {
+    /// The epoch of the assignment that was observed. It rises when the VM changes node.
     epoch: u64,
+    /// The sequence number of the observation.
     seq: u64,
 }
 
@@ -163,6 +167,7 @@ fn message(kind: agent_message::Kind) -> AgentMessage {
 }
 
 impl Session<'_> {
+    /// Runs the session until it fails or the hub closes the stream.
     async fn run(&self, identity: Option<&Identity>) -> Result<(), SessionError> {
         let channel = dial(self.hub, identity)?;
         // A control plane that was restored from a backup must learn which VMs and volumes exist here before
@@ -177,20 +182,24 @@ impl Session<'_> {
         let mut host_network = self.node.network.host_status();
         host_network.mark_unchanged();
         let mut storage = self.node.storage.subscribe();
-        let mut sent_reports = BTreeMap::new();
         let mut volume_results = self.volumes.subscribe();
-        // The status of the edge, which serves public addresses. The stream is empty on a node without one.
-        let edge = self.node.network.edge().map(Edge::status);
-        let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
-        let mut sent_observations = BTreeMap::new();
-        let mut sent_results = BTreeMap::new();
+        // The edge is the part of a node that serves public addresses. On a node without one, `edge_status`
+        // is `None`, which gives an empty stream.
+        let edge_status = self.node.network.edge().map(Edge::status);
+        let mut edge_reports = futures::stream::iter(edge_status).flat_map(WatchStream::new);
 
+        // These maps hold what this session has sent, so that only changes are sent.
+        let mut sent_observations = BTreeMap::new();
+        let mut sent_storage_reports = BTreeMap::new();
+        let mut sent_volume_results = BTreeMap::new();
+
+        // Queue the first messages, and then open the stream that delivers them.
         self.send_hello_and_inventory(&outbound, &mut sent_observations)
             .await?;
-        let mut inbound = timeout(HUB_TIMEOUT, client.session(ReceiverStream::new(queue)))
-            .await
-            .map_err(|_| SessionError::Timeout)??
-            .into_inner();
+        let Ok(response) = timeout(HUB_TIMEOUT, client.session(ReceiverStream::new(queue))).await else {
+            return Err(SessionError::Timeout);
+        };
+        let mut inbound = response?.into_inner();
         let slots = Arc::new(Semaphore::new(MAX_REQUEST_TASKS));
         let context = RequestContext {
             node: self.node.clone(),
@@ -204,38 +213,54 @@ impl Session<'_> {
         tracing::info!(hub = self.hub, "connected to the control plane");
 
         // Handle the hub's messages and forward this node's changes until the stream ends.
-        let mut status = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
+        let mut status_ticks = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
         loop {
             tokio::select! {
                 received = inbound.message() => match received? {
                     Some(HubMessage { kind: Some(kind) }) => self.handle(kind, &context).await?,
-                    Some(HubMessage { kind: None }) => tracing::debug!("a message of a kind that is not known here"),
+                    Some(HubMessage { kind: None }) => {
+                        tracing::debug!("a message of a kind that is not known here");
+                    }
                     None => return Err(SessionError::Ended),
                 },
-                _ = observation_changes.changed() => self.send_observations(&outbound, &mut sent_observations).await?,
-                Some(report) = edge.next() => send(&outbound, agent_message::Kind::EdgeStatus(report)).await?,
-                _ = storage.changed() => for report in self.node.storage.unsent(&mut sent_reports) {
-                    send(&outbound, agent_message::Kind::StorageReport(report)).await?;
-                },
-                _ = volume_results.changed() => self.send_results(&outbound, &mut sent_results).await?,
-                Ok(()) = host_network.changed() => send(&outbound, agent_message::Kind::Status(self.node.status())).await?,
-                _ = status.tick() => send(&outbound, agent_message::Kind::Status(self.node.status())).await?,
+                _ = observation_changes.changed() => {
+                    self.send_observations(&outbound, &mut sent_observations).await?;
+                }
+                Some(report) = edge_reports.next() => {
+                    send(&outbound, agent_message::Kind::EdgeStatus(report)).await?;
+                }
+                _ = storage.changed() => {
+                    for report in self.node.storage.unsent(&mut sent_storage_reports) {
+                        send(&outbound, agent_message::Kind::StorageReport(report)).await?;
+                    }
+                }
+                _ = volume_results.changed() => {
+                    self.send_volume_results(&outbound, &mut sent_volume_results).await?;
+                }
+                Ok(()) = host_network.changed() => self.send_status(&outbound).await?,
+                _ = status_ticks.tick() => self.send_status(&outbound).await?,
             }
         }
+    }
+
+    async fn send_status(&self, outbound: &mpsc::Sender<AgentMessage>) -> Result<(), SessionError> {
+        send(outbound, agent_message::Kind::Status(self.node.status())).await
     }
 
     /// Returns the names of the protocol features that this agent supports on this host.
     fn features(&self) -> Vec<String> {
         let network = &self.node.network;
         let mut features = FEATURES.to_vec();
-        if network.has_firewall() {
+        // Only a routed network has a firewall.
+        let is_routed = network.has_firewall();
+        if is_routed {
             features.extend(ROUTED_FEATURES);
         }
         if network.edge().is_some() {
             features.push(plasmavmc_client::edge::FEATURE);
             features.push(plasmavmc_client::edge::NODE_ADDRESS_FEATURE);
         }
-        if network.has_firewall() {
+        if is_routed {
             features.push(plasmavmc_client::nics::BRIDGED_FEATURE);
         }
         if network.has_ipv6() {
@@ -248,7 +273,8 @@ impl Session<'_> {
         features.into_iter().map(str::to_owned).collect()
     }
 
-    /// Queues the `Hello` message, followed by the inventory of this node's VMs.
+    /// Queues the `Hello` message, followed by the inventory of this node's VMs. Records the inventory's
+    /// observations in `sent`.
     async fn send_hello_and_inventory(
         &self,
         outbound: &mpsc::Sender<AgentMessage>,
@@ -288,9 +314,12 @@ impl Session<'_> {
         let all_observed = async {
             loop {
                 let observations = self.node.observations.all();
-                if self.node.vms.ids().iter().all(|id| observations.contains_key(id))
-                    || changed.changed().await.is_err()
-                {
+                let is_complete = self.node.vms.ids().iter().all(|id| observations.contains_key(id));
+                if is_complete {
+                    break;
+                }
+                let is_channel_closed = changed.changed().await.is_err();
+                if is_channel_closed {
                     break;
                 }
             }
@@ -323,7 +352,7 @@ impl Session<'_> {
     }
 
     /// Sends the results of volume work that differ from those in `sent`.
-    async fn send_results(
+    async fn send_volume_results(
         &self,
         outbound: &mpsc::Sender<AgentMessage>,
         sent: &mut BTreeMap<String, VolumeWorkResult>,

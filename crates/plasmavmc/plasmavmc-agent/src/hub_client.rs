@@ -1,4 +1,5 @@
-//! Calls to the control plane outside the session stream: images and VM tokens.
+//! Calls to the control plane outside the session stream: images and VM tokens. A *hub* is the endpoint for
+//! agents on a control-plane replica.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -55,12 +56,12 @@ impl CurrentHub {
     /// Requests a token that proves a VM's identity.
     pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
         let unreachable_error = || tonic::Status::unavailable("the control plane is unreachable");
-        let mut hub = AgentHubClient::new(self.get().ok_or_else(unreachable_error)?);
-        Ok(timeout(HUB_TIMEOUT, hub.vm_token(request))
+        let channel = self.get().ok_or_else(unreachable_error)?;
+        let mut hub = AgentHubClient::new(channel);
+        let response = timeout(HUB_TIMEOUT, hub.vm_token(request))
             .await
-            .map_err(|_| unreachable_error())??
-            .into_inner()
-            .token)
+            .map_err(|_| unreachable_error())?;
+        Ok(response?.into_inner().token)
     }
 
     pub(crate) fn set(&self, channel: Option<Channel>) {
@@ -84,6 +85,7 @@ impl ImageSource for CurrentHub {
         async move {
             let channel = self.get().ok_or("no control plane is connected")?;
             let mut response = AgentHubClient::new(channel).fetch_image(request.clone()).await;
+            // With only one replica, there is no other to try.
             let fallback_hubs = if self.hubs.len() > 1 { &*self.hubs } else { &[] };
             for hub in fallback_hubs {
                 if response.is_ok() {
@@ -93,8 +95,10 @@ impl ImageSource for CurrentHub {
                     continue;
                 };
                 let fallback_response = AgentHubClient::new(channel).fetch_image(request.clone()).await;
-                // If no replica has the image, report the first error.
-                response = fallback_response.or(response);
+                // If no replica has the image, the error of the current hub is reported.
+                if fallback_response.is_ok() {
+                    response = fallback_response;
+                }
             }
             let stream = response.map_err(|s| s.message().to_owned())?.into_inner();
             Ok(Box::new(stream) as Box<dyn ImageStream>)

@@ -124,6 +124,8 @@ impl ImageCache {
 
     /// Returns the path of a verified image, downloading it if necessary. Concurrent callers share one
     /// download, which continues as long as any of them is waiting.
+    ///
+    /// After a download, the cache is trimmed to its limit. The images with the digests `in_use` are kept.
     pub(crate) async fn ensure(
         &self,
         image: &ImageRef,
@@ -142,50 +144,61 @@ impl ImageCache {
                 image.size_bytes
             )));
         }
-        let target = self.dir.join(&sha256);
-        if target.is_file() {
-            touch(&target);
-            return Ok(target);
+        let path = self.dir.join(&sha256);
+        if path.is_file() {
+            touch(&path);
+            return Ok(path);
         }
 
-        // Join the download in progress, or start one.
-        let fetch = {
-            let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
-            downloads
-                .entry(sha256.clone())
-                .or_insert_with(|| {
-                    let download = Download {
-                        source: self.source.clone(),
-                        dir: self.dir.clone(),
-                        sha256: sha256.clone(),
-                        size: image.size_bytes,
-                    };
-                    download.run().boxed().shared()
-                })
-                .clone()
-        };
-        let result = fetch.clone().await;
-        {
-            let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
-            if downloads.get(&sha256).is_some_and(|f| f.ptr_eq(&fetch)) {
-                downloads.remove(&sha256);
-            }
-        }
+        let download = self.join_or_start_download(&sha256, image.size_bytes);
+        let result = download.clone().await;
+        self.forget_download(&sha256, &download);
 
         if result.is_ok() {
             let mut keep = in_use.clone();
             keep.insert(sha256);
-            // Enforce only the cache's limit, without freeing any further bytes.
-            if let Err(error) = self.evict(&keep, 0) {
+            // Enforce only the cache's limit.
+            let bytes_to_free = 0;
+            if let Err(error) = self.evict(&keep, bytes_to_free) {
                 tracing::warn!(%error, "cannot clean the image cache");
             }
         }
         result
     }
 
+    fn join_or_start_download(&self, sha256: &str, size_bytes: u64) -> SharedDownload {
+        let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(in_progress) = downloads.get(sha256) {
+            return in_progress.clone();
+        }
+        let download = Download {
+            source: self.source.clone(),
+            dir: self.dir.clone(),
+            sha256: sha256.to_owned(),
+            size_bytes,
+        };
+        let shared = download.run().boxed().shared();
+        downloads.insert(sha256.to_owned(), shared.clone());
+        shared
+    }
+
+    /// Removes a finished download from `downloads`, unless a newer download of the image has taken its
+    /// place.
+    fn forget_download(&self, sha256: &str, finished: &SharedDownload) {
+        let mut downloads = self.downloads.lock().unwrap_or_else(PoisonError::into_inner);
+        if downloads
+            .get(sha256)
+            .is_some_and(|current| current.ptr_eq(finished))
+        {
+            downloads.remove(sha256);
+        }
+    }
+
     /// Removes the images that are not in `keep`, least recently used first, until the cache fits its limit
-    /// and `bytes_to_free` bytes have been freed.
+    /// and `bytes_to_free` bytes have been freed. An image that was used within [`MIN_IDLE`] is removed only
+    /// to meet the limit.
     pub(crate) fn evict(&self, keep: &BTreeSet<String>, bytes_to_free: u64) -> io::Result<()> {
+        // Each entry holds an image's time of last use, its size and its path, so the oldest sorts first.
         let mut files: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
@@ -195,13 +208,13 @@ impl ImageCache {
                 files.push((meta.modified()?, meta.len(), entry.path()));
             }
         }
-        let mut total: u64 = files.iter().map(|(_, size, _)| size).sum();
+        let mut total_bytes: u64 = files.iter().map(|(_, size, _)| size).sum();
         files.sort();
-        let target_bytes = total.saturating_sub(bytes_to_free);
+        let wanted_total_bytes = total_bytes.saturating_sub(bytes_to_free);
         for (used_at, size, path) in files {
             let is_idle = used_at.elapsed().is_ok_and(|idle| idle > MIN_IDLE);
-            let is_over_limit = total > self.limit_bytes;
-            let is_needed_for_space = total > target_bytes && is_idle;
+            let is_over_limit = total_bytes > self.limit_bytes;
+            let is_needed_for_space = total_bytes > wanted_total_bytes && is_idle;
             if !is_over_limit && !is_needed_for_space {
                 break;
             }
@@ -212,7 +225,7 @@ impl ImageCache {
             if !is_in_use {
                 fs::remove_file(&path)?;
                 tracing::info!(image = %path.display(), "removed an unused image");
-                total = total.saturating_sub(size);
+                total_bytes = total_bytes.saturating_sub(size);
             }
         }
         Ok(())
@@ -240,7 +253,7 @@ struct Download {
     source: Arc<dyn ImageSource>,
     dir: PathBuf,
     sha256: String,
-    size: u64,
+    size_bytes: u64,
 }
 
 impl Download {
@@ -258,14 +271,17 @@ impl Download {
         let mut file = File::create(part).map_err(self.io_error("make"))?;
         let mut digest = Sha256::new();
         let mut received = 0;
+        // Each attempt opens a new stream at the offset `received`.
         let mut last_error = String::new();
         for attempt in 0..MAX_ATTEMPTS {
             if attempt > 0 {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             match self.receive_stream(&mut file, &mut digest, &mut received).await? {
-                StreamEnd::Closed if received == self.size => return self.finish(&file, part, digest),
-                StreamEnd::Closed => last_error = format!("it ended after {received} of {} bytes", self.size),
+                StreamEnd::Closed if received == self.size_bytes => return self.finish(&file, part, digest),
+                StreamEnd::Closed => {
+                    last_error = format!("it ended after {received} of {} bytes", self.size_bytes)
+                }
                 StreamEnd::Interrupted(reason) => last_error = reason,
             }
         }
@@ -275,7 +291,9 @@ impl Download {
         })
     }
 
-    /// Appends the data of one stream to `file`. An error is not retryable.
+    /// Appends the data of one stream to `file`, and updates `digest` and the byte count `received`. A
+    /// failure that another attempt may overcome is returned as [`StreamEnd::Interrupted`]. An `Err` is
+    /// final.
     async fn receive_stream(
         &self,
         file: &mut File,
@@ -296,20 +314,20 @@ impl Download {
                 Err(_) => return Ok(StreamEnd::Interrupted("the download stalled".to_owned())),
             };
             *received += chunk.len() as u64;
-            if *received > self.size {
-                let reason = format!("it is longer than {} bytes", self.size);
+            if *received > self.size_bytes {
+                let reason = format!("it is longer than {} bytes", self.size_bytes);
                 return Err(ImageError::Mismatch {
                     sha256: self.sha256.clone(),
                     reason,
                 });
             }
             digest.update(&chunk);
-            file.write_all(&chunk)
-                .and_then(|()| hearth_disk::check_free_space(&self.dir))
-                .map_err(self.io_error("write"))?;
+            file.write_all(&chunk).map_err(self.io_error("write"))?;
+            hearth_disk::check_free_space(&self.dir).map_err(self.io_error("write"))?;
         }
     }
 
+    /// Verifies the digest, and publishes the file read-only under its final name.
     fn finish(&self, file: &File, part: &Path, digest: Sha256) -> Result<PathBuf, ImageError> {
         let actual = hex::encode(digest.finalize());
         if actual != self.sha256 {
@@ -330,7 +348,7 @@ impl Download {
 
     fn io_error(&self, action: &'static str) -> impl FnOnce(io::Error) -> ImageError {
         let sha256 = self.sha256.clone();
-        let size_bytes = self.size;
+        let size_bytes = self.size_bytes;
         move |source| {
             if source.kind() == io::ErrorKind::StorageFull {
                 ImageError::DiskFull { sha256, size_bytes }
@@ -350,6 +368,8 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    const LIMIT_MIB: u64 = 1;
+
     /// Serves `data` in chunks of 10 bytes. The first `failing_streams` streams fail after two chunks.
     #[derive(Debug)]
     struct FakeSource {
@@ -359,6 +379,7 @@ mod tests {
     }
 
     struct FakeStream {
+        /// In reverse order: the last element is served next.
         remaining_chunks: Vec<Bytes>,
         fails_at_end: bool,
     }
@@ -380,11 +401,11 @@ mod tests {
 
     impl ImageSource for FakeSource {
         fn open(&self, _: &str, offset: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
-            let n = self.open_count.fetch_add(1, Ordering::SeqCst);
+            let earlier_streams = self.open_count.fetch_add(1, Ordering::SeqCst);
             let from = usize::try_from(offset).unwrap();
             let mut remaining_chunks: Vec<Bytes> =
                 self.data[from..].chunks(10).map(Bytes::copy_from_slice).collect();
-            let fails_at_end = n < self.failing_streams;
+            let fails_at_end = earlier_streams < self.failing_streams;
             if fails_at_end {
                 remaining_chunks.truncate(2);
             }
@@ -427,8 +448,9 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_share_one_download_that_resumes_after_errors() {
         let dir = tempfile::tempdir().unwrap();
-        let (source, image) = fake_source(&[5; 95], 2);
-        let cache = ImageCache::open(dir.path(), 1, source.clone()).unwrap();
+        let failing_streams = 2;
+        let (source, image) = fake_source(&[5; 95], failing_streams);
+        let cache = ImageCache::open(dir.path(), LIMIT_MIB, source.clone()).unwrap();
         let in_use = BTreeSet::new();
         let results = futures::future::join_all((0..20).map(|_| cache.ensure(&image, &in_use))).await;
         for path in results {
@@ -440,6 +462,8 @@ mod tests {
             "one download opens two failing streams and one complete stream"
         );
         assert_eq!(file_names(dir.path()), std::slice::from_ref(&image.sha256));
+
+        // A later request is served from the cache.
         cache.ensure(&image, &in_use).await.unwrap();
         assert_eq!(source.open_count.load(Ordering::SeqCst), 3);
     }
@@ -448,7 +472,7 @@ mod tests {
     async fn mismatching_image_is_rejected_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let (source, mut image) = fake_source(b"a good image", 0);
-        let cache = ImageCache::open(dir.path(), 1, source).unwrap();
+        let cache = ImageCache::open(dir.path(), LIMIT_MIB, source).unwrap();
         image.sha256 = "0".repeat(64);
         let error = cache.ensure(&image, &BTreeSet::new()).await.unwrap_err();
         assert!(error.to_string().contains("its sha256 is"), "{error}");
@@ -467,6 +491,7 @@ mod tests {
     #[test]
     fn full_disk_is_reported_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
+        // `$0` is this test binary, and `$1` is the mount point.
         let script = "mount -t tmpfs -o size=64k none \"$1\" && cd \"$1\" && \
                       exec \"$0\" --exact images::tests::full_disk_in_mount_namespace --ignored";
         let exe = std::env::current_exe().unwrap();
@@ -493,7 +518,7 @@ mod tests {
         let dir = std::env::current_dir().unwrap();
         // The image would fit only by using the disk's reserve.
         let (source, image) = fake_source(&[9; 56_000], 0);
-        let cache = ImageCache::open(&dir.join("images"), 1, source).unwrap();
+        let cache = ImageCache::open(&dir.join("images"), LIMIT_MIB, source).unwrap();
         let error = cache.ensure(&image, &BTreeSet::new()).await.unwrap_err();
         assert!(
             error.to_string().starts_with("the disk of this node is full"),
@@ -506,6 +531,7 @@ mod tests {
     async fn only_unused_images_are_evicted() {
         let dir = tempfile::tempdir().unwrap();
         let (source, image) = fake_source(b"newest", 0);
+        // Two old images of 1 MiB each put the cache over its limit.
         for (name, age_s) in [("old-used", 300), ("old-unused", 200)] {
             let path = dir.path().join(name);
             fs::write(&path, vec![0; 1 << 20]).unwrap();
@@ -518,13 +544,17 @@ mod tests {
                 .unwrap();
         }
         fs::write(dir.path().join("half.part"), b"x").unwrap();
-        let cache = ImageCache::open(dir.path(), 1, source).unwrap();
+
+        // Opening the cache removes the partial download. The new download then evicts the unused image.
+        let cache = ImageCache::open(dir.path(), LIMIT_MIB, source).unwrap();
         let used = BTreeSet::from(["old-used".to_owned()]);
         cache.ensure(&image, &used).await.unwrap();
         assert_eq!(
             file_names(dir.path()),
             [image.sha256.clone(), "old-used".to_owned()]
         );
+
+        // Without a limit, images are evicted only to free disk space.
         let cache = ImageCache {
             limit_bytes: u64::MAX,
             ..cache
@@ -552,7 +582,7 @@ mod tests {
             return;
         };
         let (source, image) = fake_source(&[5; 95], 0);
-        let cache = ImageCache::open(&scenario.dir().join("images"), 1, source).unwrap();
+        let cache = ImageCache::open(&scenario.dir().join("images"), LIMIT_MIB, source).unwrap();
         cache.ensure(&image, &BTreeSet::new()).await.unwrap();
         scenario.acknowledge("fetch");
     }

@@ -59,8 +59,8 @@ pub(crate) struct Entry {
     pub(crate) highest_epoch: u64,
     /// The last accepted assignment.
     pub(crate) assignment: Option<Assignment>,
-    /// The epoch and power generation in which the guest stopped by itself. It is not restarted until one of
-    /// them changes.
+    /// Set if the guest has shut itself down. Holds the epoch and the power generation of the assignment at
+    /// that time. The guest stays off until an assignment changes one of them, as a request to start it does.
     pub(crate) guest_off: Option<(u64, u64)>,
     /// Whether the VM has been removed from this node. The record remains only for its epoch.
     pub(crate) gone: bool,
@@ -107,11 +107,7 @@ impl Journal {
         let mut entries = Vec::new();
         for file in fs::read_dir(dir).map_err(dir_error)? {
             let path = file.map_err(dir_error)?.path();
-            let id = path
-                .file_name()
-                .and_then(|n| n.to_str())
-                .and_then(|n| n.strip_suffix(".vm"));
-            let Some(id) = id.and_then(|id| MachineId::try_from(id.to_owned()).ok()) else {
+            let Some(id) = vm_id_of_file(&path) else {
                 continue;
             };
             let entry = read_entry(&path).map_err(|source| JournalError {
@@ -130,13 +126,11 @@ impl Journal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => VecDeque::new(),
             Err(error) => return Err(dir_error(error)),
         };
-        Ok((
-            Self {
-                dir: dir.to_owned(),
-                actions: Mutex::new(actions),
-            },
-            entries,
-        ))
+        let journal = Self {
+            dir: dir.to_owned(),
+            actions: Mutex::new(actions),
+        };
+        Ok((journal, entries))
     }
 
     /// Stores the record of a VM. It is durable when this returns.
@@ -181,12 +175,18 @@ impl Journal {
     }
 }
 
+/// Returns the VM whose record is at `path`, or `None` if the file is not named `VM_ID.vm`.
+fn vm_id_of_file(path: &Path) -> Option<MachineId> {
+    let file_name = path.file_name()?.to_str()?;
+    let id = file_name.strip_suffix(".vm")?;
+    MachineId::try_from(id.to_owned()).ok()
+}
+
 fn is_past_retention(path: &Path) -> bool {
-    let age = fs::metadata(path)
-        .and_then(|m| m.modified())
-        .ok()
-        .and_then(|t| t.elapsed().ok());
-    age.is_some_and(|age| age > REMOVED_VM_RETENTION)
+    let Ok(modified_at) = fs::metadata(path).and_then(|metadata| metadata.modified()) else {
+        return false;
+    };
+    modified_at.elapsed().is_ok_and(|age| age > REMOVED_VM_RETENTION)
 }
 
 fn invalid_data(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
@@ -195,7 +195,9 @@ fn invalid_data(error: impl std::error::Error + Send + Sync + 'static) -> io::Er
 
 fn read_entry(path: &Path) -> io::Result<Entry> {
     let bytes = fs::read(path)?;
-    Format::new("the journal entry", FORMAT_VERSION).check_json("", "format", &bytes)?;
+    // The caller adds the path to the error.
+    let location = "";
+    Format::new("the journal entry", FORMAT_VERSION).check_json(location, "format", &bytes)?;
     let stored: StoredEntry = serde_json::from_slice(&bytes).map_err(invalid_data)?;
     let assignment = match stored.assignment {
         Some(text) => {
@@ -267,6 +269,7 @@ mod tests {
         assert_eq!(entries, [(id, entry)]);
         assert_eq!(journal.action("a"), Some(record));
 
+        // Fill the list in memory, which avoids a write for each action. One more action then evicts `a`.
         for n in 0..MAX_ACTIONS {
             let actions = &mut *journal.actions.lock().unwrap();
             actions.push_back(ActionRecord {
@@ -290,15 +293,11 @@ mod tests {
         let (journal, _) = Journal::open(dir.path()).unwrap();
         for id in &ids {
             let gone = id.as_str().ends_with("gone");
-            journal
-                .put(
-                    id,
-                    &Entry {
-                        gone,
-                        ..Entry::default()
-                    },
-                )
-                .unwrap();
+            let entry = Entry {
+                gone,
+                ..Entry::default()
+            };
+            journal.put(id, &entry).unwrap();
             if id.as_str().starts_with("old") {
                 let file = fs::File::options()
                     .write(true)

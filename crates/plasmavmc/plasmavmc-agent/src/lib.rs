@@ -1,8 +1,10 @@
 //! The node agent: runs the VMs that the control plane assigns to this node, and reports their actual state.
 //!
 //! The agent does not know where VMs should run, who may request them, or where cluster state is stored. It
-//! uses Chainfire only for its own node's lease. Hypervisor details are in `plasmavmc-hypervisor`. A "hub" is
-//! the control-plane endpoint that agents connect to.
+//! uses Chainfire only for its own node's lease. Hypervisor details are in `plasmavmc-hypervisor`.
+//!
+//! A "hub" is the control-plane endpoint that agents connect to. It sends an "assignment" for each VM, which
+//! is the VM's desired state. An assignment's "epoch" is a fencing token that rises when the VM changes node.
 //!
 //! Entry points: [`Config`], [`run`]; while the agent is stopped, [`stop_guests`] and [`restore_host`].
 //!
@@ -156,6 +158,7 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             return Err(AgentError::NoResolvers);
         }
         let identity = Identity::load(&config.tls)?;
+        // A drill is a trial restore of a cluster, which must not disturb the original.
         if identity.is_drill() {
             config.agent.confine_to_drill();
         }
@@ -177,7 +180,7 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         durable::create_dir_all(&data_dir, durable::DEFAULT_DIR_MODE).map_err(data_dir_error)?;
         let data_dir = data_dir.canonicalize().map_err(data_dir_error)?;
         let _lock = lock_data_dir(&data_dir)?;
-        let control = control::bind(&data_dir).map_err(data_dir_error)?;
+        let control_listener = control::bind(&data_dir).map_err(data_dir_error)?;
 
         let lock_watcher = lifecycle::watch_lock(data_dir.join(LOCK_FILE), tasks.clone());
         tasks.spawn("data directory", Kind::Critical, lock_watcher);
@@ -185,8 +188,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         // Open the node's resources, and start the tasks of the journaled VMs.
         let current_hub = CurrentHub::new(&config.agent.hubs, &identity);
         let (node, health) = open_node(&config, &data_dir, &identity, &current_hub, &tasks).await?;
-        let incarnation = node.incarnation.clone();
         trash::start(&node, &current_hub);
+
         if let Some(address) = config.agent.metrics_listen {
             let listener = Listener::bind(address).await?;
             let options = ServeOptions {
@@ -197,16 +200,19 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                 drain: DRAIN_TIMEOUT,
             };
             let router = hearth_service::health::router(health.clone());
-            let group = tasks.clone();
+            let server_tasks = tasks.clone();
             tasks.spawn("metrics", Kind::Background, async move {
-                Ok(serve(listener, router, options, group).await?)
+                Ok(serve(listener, router, options, server_tasks).await?)
             });
         }
 
         // Hold the node's lease, which shows the cluster that the node is alive.
         let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        // The incarnation identifies this run of the agent process.
+        let incarnation = node.incarnation.clone();
+        // The edge serves public addresses. Only some nodes have one.
         let edge = node.network.edge().cloned();
-        let session = session::hold(
+        let hold_lease = session::hold(
             chainfire,
             node_name,
             incarnation.clone(),
@@ -216,8 +222,9 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         );
         let lease_node = node.clone();
         tasks.spawn("node lease", Kind::Critical, async move {
+            // The tracker never returns, so this task ends when `hold_lease` does.
             tokio::select! {
-                () = session => {}
+                () = hold_lease => {}
                 () = lease_node.session.track_ha_guests(&lease_node.observations) => {}
             }
             Ok(())
@@ -239,7 +246,7 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             host_probe.await;
             Ok(())
         });
-        let control_server = control::serve(control, node.clone(), health.clone());
+        let control_server = control::serve(control_listener, node.clone(), health.clone());
         tasks.spawn("control socket", Kind::Critical, async move {
             Ok(control_server.await?)
         });
@@ -287,6 +294,8 @@ fn lock_data_dir(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, AgentEr
         .map_err(|_| AgentError::Locked(data_dir.to_owned()))
 }
 
+/// Opens the hypervisors, the image cache, the network and the journal, and starts the tasks of the VMs in
+/// the journal.
 async fn open_node(
     config: &Config,
     data_dir: &Path,
@@ -295,12 +304,12 @@ async fn open_node(
     tasks: &Tasks,
 ) -> Result<(Arc<Node>, Health), AgentError> {
     let agent = config.agent.clone();
-    let verdict_dir = agent.verdict_dir.clone().unwrap_or_else(|| data_dir.to_owned());
+    let probe_cache_dir = agent.verdict_dir.clone().unwrap_or_else(|| data_dir.to_owned());
     let host = HostSettings {
         data_dir: data_dir.to_owned(),
         accelerator: agent.accelerator,
         probe_image: agent.probe_image.clone(),
-        probe_cache_dir: verdict_dir,
+        probe_cache_dir,
     };
     let registry = HypervisorRegistry::open(&host, &agent.hypervisors).await?;
     for hypervisor in registry.iter() {

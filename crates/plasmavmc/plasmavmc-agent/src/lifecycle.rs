@@ -17,7 +17,8 @@ use crate::node::Node;
 pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Notifies the control plane of a planned shutdown. Returns whether any replica recorded it within `limit`.
+/// Notifies the control plane of a planned shutdown. `whole_node` means that the node's other services stop
+/// too. Returns whether any replica recorded the shutdown within `limit`.
 pub(crate) async fn announce_shutdown(node: &Node, whole_node: bool, limit: Duration) -> bool {
     let request = Shutdown {
         incarnation: node.incarnation.clone(),
@@ -26,6 +27,8 @@ pub(crate) async fn announce_shutdown(node: &Node, whole_node: bool, limit: Dura
     announce(&node.config.hubs, node.identity.as_ref(), &request, limit).await
 }
 
+/// Sends `request` to all `hubs` (control-plane replicas) at once, and returns whether any of them recorded
+/// it.
 pub(crate) async fn announce(
     hubs: &[String],
     identity: Option<&Identity>,
@@ -39,8 +42,13 @@ pub(crate) async fn announce(
         })
     });
     let calls: Vec<_> = calls.collect();
-    let recorded =
-        !calls.is_empty() && matches!(timeout(limit, futures::future::select_ok(calls)).await, Ok(Ok(_)));
+    let recorded = if calls.is_empty() {
+        // `select_ok` panics on an empty list.
+        false
+    } else {
+        let first_success = futures::future::select_ok(calls);
+        matches!(timeout(limit, first_success).await, Ok(Ok(_)))
+    };
     if !recorded {
         tracing::warn!("cannot announce the shutdown to the control plane");
     }

@@ -14,6 +14,8 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use crate::node::{DEFAULT_HYPERVISOR, Node};
 
+type Labels = Vec<(String, String)>;
+
 /// Collects the metrics of the node and its guests.
 #[derive(Debug)]
 struct NodeCollector(Weak<Node>);
@@ -28,27 +30,26 @@ impl Collector for NodeCollector {
         encode_host_features(&node, &mut encoder)?;
         encode_dropped_packets(&node, &mut encoder)?;
 
+        // An empty list of VMs selects the counters of the node and of all its running VMs.
+        let counters = crate::usage::counters(&node, &[]);
         let mut usage = plasmavmc_client::metrics::Exposition::default();
-        usage.add(node.config.node.as_str(), crate::usage::counters(&node, &[]));
+        usage.add(node.config.node.as_str(), counters);
         usage.encode(encoder)
     }
 }
 
 fn encode_vm_states(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
+    let name_of = |state: VmState| state.as_str_name().trim_start_matches("VM_STATE_");
     let mut states: BTreeMap<&str, i64> = BTreeMap::new();
     for observed in node.observations.all().values() {
-        *states
-            .entry(observed.state().as_str_name().trim_start_matches("VM_STATE_"))
-            .or_default() += 1;
+        *states.entry(name_of(observed.state())).or_default() += 1;
     }
 
     // Export these states even if no VM is in them.
     for state in [VmState::Running, VmState::Stopped, VmState::Failed] {
-        states
-            .entry(state.as_str_name().trim_start_matches("VM_STATE_"))
-            .or_default();
+        states.entry(name_of(state)).or_default();
     }
-    let family = Family::<Vec<(String, String)>, Gauge>::default();
+    let family = Family::<Labels, Gauge>::default();
     for (state, count) in states {
         family
             .get_or_create(&vec![("state".to_owned(), state.to_ascii_lowercase())])
@@ -75,7 +76,7 @@ fn encode_memory(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::
 }
 
 fn encode_host_features(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
-    let features = Family::<Vec<(String, String)>, Gauge>::default();
+    let features = Family::<Labels, Gauge>::default();
     let host = node
         .registry
         .get(DEFAULT_HYPERVISOR)
@@ -83,21 +84,17 @@ fn encode_host_features(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std
         .and_then(|qemu| qemu.host_info());
     for feature in host.iter().flat_map(|host| &host.features) {
         let labels = vec![("feature".to_owned(), feature.name.to_owned())];
-        features
-            .get_or_create(&labels)
-            .set(feature.missing.is_none().into());
+        let is_available = feature.missing.is_none();
+        features.get_or_create(&labels).set(is_available.into());
     }
     let help = "Whether new guests get a host feature, such as KVM or confinement";
-    features.encode(encoder.encode_descriptor(
-        "hearth_agent_host_feature",
-        help,
-        None,
-        features.metric_type(),
-    )?)
+    let metric =
+        encoder.encode_descriptor("hearth_agent_host_feature", help, None, features.metric_type())?;
+    features.encode(metric)
 }
 
 fn encode_dropped_packets(node: &Node, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
-    let dropped = Family::<Vec<(String, String)>, Counter>::default();
+    let dropped = Family::<Labels, Counter>::default();
     for vm in node.vms.ids() {
         for (reason, packets) in node.dropped_packets(&vm) {
             let labels = vec![

@@ -31,27 +31,31 @@ pub(super) async fn send(target: &Target, message: &Message) -> Result<(), Strin
         return server.send(mail).await;
     }
     let endpoint = target.endpoint.as_ref().ok_or("the target has no URL")?;
+    // The description of an error is cut off after 300 characters.
     let describe = |error: reqwest::Error| format!("{:.300}", chain(&error.without_url()));
     let client = build_client(endpoint).map_err(describe)?;
     let mut request = build_request(&client, &endpoint.url, target.kind, message);
     if let Some(token) = &endpoint.token {
         request = request.bearer_auth(token);
     }
-    match request.send().await.map_err(describe)?.status() {
-        status if status.is_success() => Ok(()),
-        status => Err(format!("the server responded with {status}")),
+    let response = request.send().await.map_err(describe)?;
+    let status = response.status();
+    if !status.is_success() {
+        return Err(format!("the server responded with {status}"));
     }
+    Ok(())
 }
 
 fn build_client(endpoint: &NotificationEndpoint) -> reqwest::Result<Client> {
     let builder = http_client::direct().user_agent("Hearth").timeout(TIMEOUT);
-    match &endpoint.ca {
+    let builder = match &endpoint.ca {
         Some(ca) => builder.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes())?),
-        // Plain HTTP must also work on a host without CA certificates.
+        // Trusting no certificates avoids loading the system's, so plain HTTP also works on a host without
+        // any.
         None if endpoint.url.starts_with("http:") => builder.tls_certs_only([]),
         None => builder,
-    }
-    .build()
+    };
+    builder.build()
 }
 
 fn build_request(client: &Client, url: &str, kind: NotificationKind, message: &Message) -> RequestBuilder {
@@ -73,6 +77,7 @@ fn build_request(client: &Client, url: &str, kind: NotificationKind, message: &M
                 .header("Tags", tag)
                 .body(truncate_for_chat(&message.text))
         }
+        // A mail target does not get here, because `send` hands its messages to the SMTP server.
         NotificationKind::Webhook | NotificationKind::Mail => client.post(url).json(message),
     }
 }

@@ -1,5 +1,9 @@
-//! The notification loop. Each round exchanges ledgers with the other monitors, checks the cluster, and sends
-//! the messages that are due. A ledger records the alerts and what each target has received.
+//! The notification loop, which runs in every monitor. Each round exchanges ledgers with the other monitors,
+//! checks the cluster, and sends the messages that are due.
+//!
+//! A target is a destination of notifications, such as a webhook. A ledger records the alerts and what each
+//! target has received. A heartbeat target receives no alerts, only a periodic request that shows an outside
+//! service that the cluster is alive.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,9 +44,10 @@ pub(crate) struct Notifier {
     pub(crate) store: Store,
     ledger: Mutex<Ledger>,
     ledger_file: LocalFile,
-    last_round: Mutex<Instant>,
+    /// When the last successful round ended. Before the first round, this is the time of startup.
+    last_round_at: Mutex<Instant>,
     /// Whether the cluster is a trial restore, which sends no notifications.
-    is_drill: bool,
+    is_restore_drill: bool,
 }
 
 /// This monitor's position, by node name, among the monitors that can send. The one at position 0 checks the
@@ -54,7 +59,9 @@ struct Rank {
 }
 
 impl Rank {
-    /// Whether this monitor sends to a target after this many consecutive failures. Monitors take turns.
+    /// Whether this monitor is the sender for a target whose last `failures` deliveries failed. Normally the
+    /// monitor at position 0 sends. Each failure passes the target to the next monitor, whose node may have a
+    /// route to it.
     const fn is_sender_after(self, failures: u32) -> bool {
         failures % self.monitor_count == self.position
     }
@@ -69,7 +76,7 @@ struct PeerState {
 }
 
 pub(crate) fn spawn(app: &App, tasks: &Tasks) {
-    if app.notifier.is_drill {
+    if app.notifier.is_restore_drill {
         return;
     }
     let app = app.clone();
@@ -80,7 +87,7 @@ pub(crate) fn spawn(app: &App, tasks: &Tasks) {
             store.sync_local_copy(),
             store.local_copy.write_changes(),
             notifier.ledger_file.write_changes(),
-            notifier.run(&app)
+            notifier.run_rounds(&app)
         );
     });
 }
@@ -91,7 +98,12 @@ fn cluster_name(probe: &Probe) -> String {
 }
 
 impl Notifier {
-    pub(crate) fn open(client: &Client, seal_key: PathBuf, data_dir: &Path, is_drill: bool) -> Arc<Self> {
+    pub(crate) fn open(
+        client: &Client,
+        seal_key: PathBuf,
+        data_dir: &Path,
+        is_restore_drill: bool,
+    ) -> Arc<Self> {
         let ledger_file = LocalFile::open(data_dir.join("alerts.json"));
         Arc::new(Self {
             store: Store::new(
@@ -101,8 +113,8 @@ impl Notifier {
             ),
             ledger: Mutex::new(serde_json::from_slice(&ledger_file.get()).unwrap_or_default()),
             ledger_file,
-            last_round: Mutex::new(Instant::now()),
-            is_drill,
+            last_round_at: Mutex::new(Instant::now()),
+            is_restore_drill,
         })
     }
 
@@ -118,7 +130,7 @@ impl Notifier {
         work(&mut self.ledger.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn save(&self) {
+    fn save_ledger(&self) {
         if let Ok(bytes) = self.with_ledger(|ledger| serde_json::to_vec(ledger)) {
             self.ledger_file.set(bytes);
         }
@@ -128,7 +140,7 @@ impl Notifier {
         self.with_ledger(|ledger| ledger.delivery(&target.id))
     }
 
-    async fn run(&self, app: &App) {
+    async fn run_rounds(&self, app: &App) {
         // Skip the first interval, so that the node's other processes can start and the current sender can
         // notice this monitor.
         let mut ticks =
@@ -137,7 +149,7 @@ impl Notifier {
         loop {
             ticks.tick().await;
             match Box::pin(self.round(app)).await {
-                Ok(()) => *self.last_round.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now(),
+                Ok(()) => *self.last_round_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now(),
                 Err(error) => tracing::error!(error = chain(&error), "cannot send notifications"),
             }
         }
@@ -150,16 +162,20 @@ impl Notifier {
         }
         let probe = app.node.probe()?;
         let rank = self.sync_with_peers(&probe, &settings).await;
+
+        // The first monitor checks the cluster. The others learn the alerts from its ledger.
         let wants_alerts = |target: &Target| target.enabled && target.kind != NotificationKind::Heartbeat;
         let is_first_monitor = rank.position == 0;
         if is_first_monitor && settings.targets.values().any(wants_alerts) {
             let (facts, report) = &*app.health().await?;
             self.with_ledger(|ledger| ledger.observe(facts, &report.findings));
         }
-        // Reload the settings and, before sending, the rank: during the check, a silence may have been
-        // created or another monitor may have come back.
+
+        // The check can take a while. Meanwhile, a silence may have been created, so reload the settings.
         let settings = self.store.cached()?;
-        if !self.assigned_messages(rank, &settings, &probe).is_empty() {
+        let has_messages = !self.assigned_messages(rank, &settings, &probe).is_empty();
+        if has_messages {
+            // Another monitor may also have come back and become the sender, so assign the messages again.
             let latest_rank = self.sync_with_peers(&probe, &settings).await;
             let messages = self.assigned_messages(latest_rank, &settings, &probe);
             let deliveries: Vec<_> = messages
@@ -168,15 +184,22 @@ impl Notifier {
                 .collect();
             join_all(deliveries).await;
         }
-        // After a key rotation, one monitor encrypts the settings again. A timeout is left to the next round.
-        if is_first_monitor && let Ok(Err(error)) = timeout(PEER_TIMEOUT, self.store.reseal()).await {
+
+        if is_first_monitor {
+            self.reseal_settings().await;
+        }
+        self.save_ledger();
+        Ok(())
+    }
+
+    /// Encrypts the settings again if the key has been rotated. After a timeout, the next round tries again.
+    async fn reseal_settings(&self) {
+        if let Ok(Err(error)) = timeout(PEER_TIMEOUT, self.store.reseal()).await {
             tracing::warn!(
                 error = chain(&error),
                 "cannot encrypt the notification settings with the new key"
             );
         }
-        self.save();
-        Ok(())
     }
 
     /// Merges the other monitors' ledgers into this one, and returns this monitor's rank.
@@ -195,35 +218,29 @@ impl Notifier {
             }
             self.with_ledger(|ledger| ledger.merge(peer.ledger));
         }
-        self.with_ledger(|ledger| {
-            ledger.prune(now_ms(), |id| {
-                settings.targets.values().any(|target| target.id == id)
-            })
-        });
+        let target_exists = |id: &str| settings.targets.values().any(|target| target.id == id);
+        self.with_ledger(|ledger| ledger.prune(now_ms(), target_exists));
         rank
     }
 
-    /// Returns the due messages that this monitor is responsible for. Each failed delivery passes the target
-    /// to the next monitor, whose node may have a route to it.
+    /// Returns the due messages that this monitor is responsible for, each with its target's name and record.
     fn assigned_messages<'a>(
         &self,
         rank: Rank,
         settings: &'a Settings,
         probe: &Probe,
     ) -> Vec<(&'a str, &'a Target, Message)> {
-        let assigned = settings
-            .targets
-            .iter()
-            .filter(|(_, target)| rank.is_sender_after(self.delivery(target).failures));
-        assigned
-            .filter_map(|(name, target)| {
-                Some((name.as_str(), target, self.due_message(target, settings, probe)?))
-            })
-            .collect()
+        let mut messages = Vec::new();
+        for (name, target) in &settings.targets {
+            let is_sender = rank.is_sender_after(self.delivery(target).failures);
+            if is_sender && let Some(message) = self.due_message(target, settings, probe) {
+                messages.push((name.as_str(), target, message));
+            }
+        }
+        messages
     }
 
-    /// Returns the message to send to `target` now. While the target's retry backoff lasts, its due alerts are
-    /// recorded in the ledger as missed instead.
+    /// Returns the message to send to `target` now, if there is one.
     fn due_message(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
         let cluster = cluster_name(probe);
         let now_ms = now_ms();
@@ -243,11 +260,14 @@ impl Notifier {
         };
         self.with_ledger(|ledger| {
             let alerts = ledger.due(&target.id, target.since_ms, now_ms, passes_filter);
-            if ledger.may_attempt(&target.id, now_ms) {
-                return Message::new(&cluster, alerts);
+            if !ledger.may_attempt(&target.id, now_ms) {
+                // The target is in its retry backoff. Record the alerts as missed, so that the target hears
+                // of them even if they resolve before the next delivery.
+                ledger.defer(&target.id, &alerts, now_ms);
+                return None;
             }
-            ledger.defer(&target.id, &alerts, now_ms);
-            None
+            // This is `None` if no alerts are due.
+            Message::new(&cluster, alerts)
         })
     }
 
@@ -269,13 +289,13 @@ impl Notifier {
             Err(error) => tracing::warn!(to = name, error, "cannot send a notification; retrying"),
         }
         self.with_ledger(|ledger| ledger.record(&target.id, &message.alerts, result, now_ms()));
-        self.save();
+        self.save_ledger();
     }
 
     /// Sends a test notification. A success also resets the target's retry backoff.
     pub(super) async fn send_test(&self, target: &Target, probe: &Probe) -> Result<(), ApiError> {
         let failed_precondition = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
-        if self.is_drill {
+        if self.is_restore_drill {
             return Err(
                 failed_precondition("a restore drill sends no notifications".to_owned())
                     .hint("use the original cluster"),
@@ -286,18 +306,18 @@ impl Notifier {
             failed_precondition(format!("cannot send the notification: {reason}"))
                 .hint("check the target's server and settings")
         })?;
+        // Record a successful delivery without alerts.
         self.with_ledger(|ledger| ledger.record(&target.id, &[], Ok(()), now_ms()));
         Ok(())
     }
 }
 
 async fn peer_state(_: MonitorRequest, Extension(notifier): Extension<Arc<Notifier>>) -> Json<PeerState> {
-    let is_working = notifier
-        .last_round
+    let last_round_at = *notifier
+        .last_round_at
         .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .elapsed()
-        < STALL_TIMEOUT;
+        .unwrap_or_else(PoisonError::into_inner);
+    let is_working = last_round_at.elapsed() < STALL_TIMEOUT;
     let has_targets = |settings: Settings| !settings.targets.is_empty();
     Json(PeerState {
         can_send: is_working && notifier.store.cached().is_ok_and(has_targets),
@@ -305,17 +325,23 @@ async fn peer_state(_: MonitorRequest, Extension(notifier): Extension<Arc<Notifi
     })
 }
 
+/// Lists the name and error of each enabled target whose last delivery failed. Unreadable settings are
+/// reported as a single failure that concerns all targets.
 async fn failing_targets(
     _: MonitorRequest,
     Extension(notifier): Extension<Arc<Notifier>>,
 ) -> Json<Vec<(String, String)>> {
-    let enabled = match notifier.store.cached() {
-        Ok(settings) => settings.targets.into_iter().filter(|(_, target)| target.enabled),
+    let settings = match notifier.store.cached() {
+        Ok(settings) => settings,
         Err(error) => return Json(vec![("any target".to_owned(), chain(&error))]),
     };
-    Json(
-        enabled
-            .filter_map(|(name, target)| Some((name, notifier.delivery(&target).error?)))
-            .collect(),
-    )
+    let mut failing = Vec::new();
+    for (name, target) in settings.targets {
+        if target.enabled
+            && let Some(error) = notifier.delivery(&target).error
+        {
+            failing.push((name, error));
+        }
+    }
+    Json(failing)
 }

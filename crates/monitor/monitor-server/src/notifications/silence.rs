@@ -41,6 +41,8 @@ impl SilenceRecord {
         Ok(())
     }
 
+    /// Whether the alert has the silence's check, node and project. A filter that is not set matches any
+    /// alert.
     pub(super) fn matches(&self, alert: &Alert) -> bool {
         let pairs = [
             (&self.check, &alert.check),

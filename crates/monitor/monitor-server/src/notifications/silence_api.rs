@@ -35,13 +35,16 @@ async fn check_names(app: &App, request: &SilenceCreate) -> Result<(), ApiError>
     if let Some(check) = &request.check {
         validate_check_name(check)?;
     }
-    if let Some(project) = &request.project
-        && !project
+    if let Some(project) = &request.project {
+        let exists = project
             .parse()
-            .is_ok_and(|name| app.authorizer.project(&name).is_some())
-    {
-        let message = format!("project `{project:.64}` not found");
-        return Err(ApiError::new(ErrorKind::NotFound, message).hint("list them with `hearth project list`"));
+            .is_ok_and(|name| app.authorizer.project(&name).is_some());
+        if !exists {
+            let message = format!("project `{project:.64}` not found");
+            return Err(
+                ApiError::new(ErrorKind::NotFound, message).hint("list them with `hearth project list`")
+            );
+        }
     }
     let Some(node) = &request.node else { return Ok(()) };
     let probe = app.node.probe()?;
@@ -67,11 +70,8 @@ async fn list_silences(
     query: ListQuery,
 ) -> Result<Json<SilencePage>, ApiError> {
     ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
-    let views = app
-        .notifier
-        .store
-        .read()
-        .await?
+    let settings = app.notifier.store.read().await?;
+    let views = settings
         .silences
         .into_iter()
         .map(|(id, silence)| silence.into_view(&id));
@@ -109,7 +109,8 @@ async fn create_silence(
             let message = format!("the limit of {MAX_SILENCES} silences is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete one first"));
         }
-        Ok(settings.silences.insert(id.clone(), silence.clone()))
+        settings.silences.insert(id.clone(), silence.clone());
+        Ok(())
     });
     created.await?;
     Ok((StatusCode::CREATED, Json(silence.into_view(&id))))
@@ -124,8 +125,9 @@ async fn get_silence(
     Path(id): Path<String>,
 ) -> Result<Json<Silence>, ApiError> {
     ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
-    let silence = app.notifier.store.read().await?.silences.remove(&id);
-    Ok(Json(silence.ok_or_else(|| not_found(&id))?.into_view(&id)))
+    let settings = app.notifier.store.read().await?;
+    let silence = settings.silences.get(&id).ok_or_else(|| not_found(&id))?;
+    Ok(Json(silence.clone().into_view(&id)))
 }
 
 /// Update silence

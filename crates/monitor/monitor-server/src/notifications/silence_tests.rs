@@ -13,8 +13,10 @@ async fn a_silence_expires() {
     let seal_key = chainfire.directory().join("seal.key");
     std::fs::write(&seal_key, [7; 32]).unwrap();
     let client = chainfire.client("service/monitor");
-    let store = &Notifier::open(&client, seal_key, chainfire.directory(), false).store;
+    let is_restore_drill = false;
+    let store = &Notifier::open(&client, seal_key, chainfire.directory(), is_restore_drill).store;
 
+    // One silence lasts for an hour from now. The other ends an hour earlier, so it has just expired.
     let mut active = SilenceRecord::default();
     active.update(Some(3600), None).unwrap();
     assert!(active.ends_ms <= now_ms() + 3_600_000);

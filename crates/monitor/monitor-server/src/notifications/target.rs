@@ -1,4 +1,4 @@
-//! A stored notification target, and the validation of its settings.
+//! A stored notification target, which is a destination of alerts, and the validation of its settings.
 
 use std::collections::BTreeSet;
 
@@ -26,10 +26,14 @@ pub(super) struct Target {
     pub(super) since_ms: u64,
     pub(super) kind: NotificationKind,
     pub(super) enabled: bool,
+    /// The URL and its credentials. Every kind of target except mail has an endpoint.
     pub(super) endpoint: Option<NotificationEndpoint>,
+    /// The server of a mail target.
     pub(super) smtp: Option<SmtpServer>,
+    /// The recipients of a mail target.
     pub(super) to: Vec<String>,
     min_severity: Severity,
+    /// The health checks whose alerts the target receives. Empty means all checks.
     checks: BTreeSet<String>,
     exclude_checks: BTreeSet<String>,
 }
@@ -54,15 +58,19 @@ impl Target {
     /// Applies an update and validates the result. A server is always replaced together with its secret, so
     /// that a stored secret cannot be redirected to another host.
     pub(super) fn with_update(self, update: NotificationSettings) -> Result<Self, ApiError> {
-        for check in update.checks.iter().chain(&update.exclude_checks).flatten() {
+        let included = update.checks.iter().flatten();
+        let excluded = update.exclude_checks.iter().flatten();
+        for check in included.chain(excluded) {
             validate_check_name(check)?;
         }
         if let Some(endpoint) = &update.endpoint {
             check_endpoint(endpoint)?;
         }
 
+        // A disabled target may be enabled by this update, and must not receive the events that it missed.
+        let since_ms = if self.enabled { self.since_ms } else { now_ms() };
         let target = Self {
-            since_ms: if self.enabled { self.since_ms } else { now_ms() },
+            since_ms,
             enabled: update.enabled.unwrap_or(self.enabled),
             endpoint: update.endpoint.or(self.endpoint),
             smtp: match &update.smtp {
@@ -138,13 +146,19 @@ impl Target {
     pub(super) fn into_view(self, name: &str) -> NotificationTarget {
         let mut view = NotificationTarget::default();
         let url = self.endpoint.and_then(|endpoint| Url::parse(&endpoint.url).ok());
-        view.destination = url.map_or_else(|| self.to.join(", "), |url| url.origin().ascii_serialization());
+        view.destination = match url {
+            // Only the origin is shown, because the rest of the URL may be secret.
+            Some(url) => url.origin().ascii_serialization(),
+            None => self.to.join(", "),
+        };
         view.name = name.to_owned();
         view.kind = self.kind;
         view.enabled = self.enabled;
         view.smtp = self.smtp.map(SmtpServer::into_view);
         view.to = self.to;
-        view.min_severity = (self.kind != NotificationKind::Heartbeat).then_some(self.min_severity);
+        if self.kind != NotificationKind::Heartbeat {
+            view.min_severity = Some(self.min_severity);
+        }
         view.checks = Vec::from_iter(self.checks);
         view.exclude_checks = Vec::from_iter(self.exclude_checks);
         view
@@ -153,16 +167,22 @@ impl Target {
 
 /// Validates an endpoint. The errors do not quote the input, because the URL is a secret.
 fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
-    let is_well_formed =
-        endpoint.url.len() <= MAX_SECRET_BYTES && !endpoint.url.contains(char::is_whitespace);
-    let url = Url::parse(&endpoint.url)
-        .ok()
-        .filter(|url| is_well_formed && ["http", "https"].contains(&url.scheme()));
-    let url = url.ok_or_else(|| invalid(format!("the URL must start with https:// or http://, and have no spaces and at most {MAX_SECRET_BYTES} bytes")))?;
+    let invalid_url = || {
+        invalid(format!(
+            "the URL must start with https:// or http://, and have no spaces and at most {MAX_SECRET_BYTES} bytes"
+        ))
+    };
+    if endpoint.url.len() > MAX_SECRET_BYTES || endpoint.url.contains(char::is_whitespace) {
+        return Err(invalid_url());
+    }
+    let url = Url::parse(&endpoint.url).map_err(|_| invalid_url())?;
+    if !["http", "https"].contains(&url.scheme()) {
+        return Err(invalid_url());
+    }
+
     if let Some(token) = &endpoint.token {
-        if !(1..=MAX_SECRET_BYTES).contains(&token.len())
-            || !token.bytes().all(|byte| byte.is_ascii_graphic())
-        {
+        let has_valid_length = (1..=MAX_SECRET_BYTES).contains(&token.len());
+        if !has_valid_length || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(invalid(format!(
                 "the token must be 1 to {MAX_SECRET_BYTES} ASCII characters without spaces"
             )));
@@ -190,6 +210,8 @@ mod tests {
         serde_json::from_value(fields).unwrap()
     }
 
+    /// Creates a target from `initial`, which contains the secret `hunter2`. The secret must survive an
+    /// unrelated update, must not appear in the API's view, and must be dropped when the server changes.
     fn assert_secret_is_confined(kind: NotificationKind, initial: Value, other_server: Value) {
         let has_secret = |target: &Target| serde_json::to_string(target).unwrap().contains("hunter2");
         let target = Target::new(kind, &settings(initial)).unwrap();

@@ -35,12 +35,18 @@ fn not_found(name: &str) -> ApiError {
     .hint("list them with `hearth notification target list`")
 }
 
-fn view(app: &App, name: &str, target: Target) -> NotificationTarget {
+/// Returns the target's API representation, with the time and error of its last delivery.
+fn view_with_delivery(app: &App, name: &str, target: Target) -> NotificationTarget {
     let delivery = app.notifier.delivery(&target);
     let mut view = target.into_view(name);
     view.delivered_ms = delivery.delivered_ms;
     view.error = delivery.error;
     view
+}
+
+async fn read_target(app: &App, name: &str) -> Result<Target, ApiError> {
+    let settings = app.notifier.store.read().await?;
+    settings.targets.get(name).cloned().ok_or_else(|| not_found(name))
 }
 
 /// List notification targets
@@ -52,14 +58,11 @@ async fn list_notification_targets(
     query: ListQuery,
 ) -> Result<Json<NotificationTargetPage>, ApiError> {
     ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
-    let views = app
-        .notifier
-        .store
-        .read()
-        .await?
+    let settings = app.notifier.store.read().await?;
+    let views = settings
         .targets
         .into_iter()
-        .map(|(name, target)| view(&app, &name, target));
+        .map(|(name, target)| view_with_delivery(&app, &name, target));
     let (targets, next) = query.page.select(views.collect(), |target| target.name.clone());
     let mut page = NotificationTargetPage::default();
     page.targets = targets;
@@ -110,16 +113,13 @@ async fn get_notification_target(
     Path(name): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<NotificationTarget>), ApiError> {
     ctx.check(LIST_PERMISSION, &ResourceRef::Root)?;
-    let target = app
-        .notifier
-        .store
-        .read()
-        .await?
-        .targets
-        .remove(&name)
-        .ok_or_else(|| not_found(&name))?;
+    let target = read_target(&app, &name).await?;
+    // The ETag leaves out the delivery status, so that it changes only with the target's settings.
     let etag = hearth_api::etag_of(&target.clone().into_view(&name));
-    Ok(([(header::ETAG, etag)], Json(view(&app, &name, target))))
+    Ok((
+        [(header::ETAG, etag)],
+        Json(view_with_delivery(&app, &name, target)),
+    ))
 }
 
 /// Update notification target
@@ -138,7 +138,7 @@ async fn update_notification_target(
         *target = target.clone().with_update(update.clone())?;
         Ok(target.clone())
     });
-    Ok(Json(view(&app, &name, updated.await?)))
+    Ok(Json(view_with_delivery(&app, &name, updated.await?)))
 }
 
 /// Delete notification target
@@ -169,14 +169,7 @@ async fn test_notification_target(
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check(SET_PERMISSION, &ResourceRef::Root)?;
-    let target = app
-        .notifier
-        .store
-        .read()
-        .await?
-        .targets
-        .remove(&name)
-        .ok_or_else(|| not_found(&name))?;
+    let target = read_target(&app, &name).await?;
     app.notifier.send_test(&target, &app.node.probe()?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

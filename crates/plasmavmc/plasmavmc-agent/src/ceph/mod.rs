@@ -1,17 +1,20 @@
 //! Volumes of the class `rbd`: which node may open them, and the fencing of earlier holders.
 //!
+//! - A volume's *holder* is the node that may open it. The volume's *epoch* rises with every change of
+//!   holder.
+//! - *Owner records* in the Ceph pool name the holders and their Ceph clients.
+//! - A *watcher* is a Ceph client that has an image open.
+//!
+//! RBD's exclusive lock is cooperative: it passes to any client that requests it. A new holder therefore
+//! blocklists the clients of earlier holders before its guest writes:
+//!
 //! ```text
 //!   claim ──> fence ──> QEMU opens the image, without a running guest ──> confirm ──> the guest may write
 //! ```
 //!
-//! RBD's exclusive lock is cooperative: it passes to any client that requests it. A new holder therefore
-//! blocklists the clients of earlier holders. `confirm` covers a holder that is superseded between its claim
-//! and its open: either that holder sees the later claim in `confirm`, or the later holder sees its client
-//! record and blocklists the client.
-//!
-//! A volume's *holder* is the node that may open it. Its *epoch* rises with every change of holder.
-//! *Owner records* in the pool name the holders and their clients. A *watcher* is a Ceph client that has an
-//! image open.
+//! A newer holder may claim the volume between this node's claim and its open. `confirm` makes that race
+//! safe, because it records this node's client and then reads the records again. Either this node sees the
+//! newer claim and gives up, or the newer holder sees this node's client and blocklists it.
 
 mod owners;
 
@@ -54,9 +57,10 @@ pub(crate) enum CephError {
 pub(crate) struct Ceph {
     pub(crate) pool: RbdPool,
     node: String,
-    /// The error of the last probe.
+    /// The error of the last probe, or `None` if that probe succeeded.
     outage: Mutex<Option<String>>,
-    /// Number of inventory reports started. A report stops retrying once a newer one has started.
+    /// Number of reports of the pool's volumes to the control plane that have been started. A report stops
+    /// retrying once a newer one has started.
     pub(crate) inventories: AtomicU64,
 }
 
@@ -92,7 +96,8 @@ impl Ceph {
     pub(crate) async fn monitor(&self) {
         loop {
             let outage = self.pool.probe().await.err().map(|error| chain(&error));
-            match (&outage, self.outage()) {
+            let previous_outage = self.outage();
+            match (&outage, previous_outage) {
                 (Some(error), None) => tracing::error!(error, "cannot use Ceph"),
                 (None, Some(_)) => tracing::info!("Ceph is usable again"),
                 _ => {}
@@ -105,11 +110,11 @@ impl Ceph {
     /// Builds this node's claim: an owner record that names no client yet.
     fn claim_record(&self, volume: &Volume) -> OwnerRecord {
         let client = None;
-        self.record(volume, client)
+        self.owner_record(volume, client)
     }
 
     /// Builds this node's owner record. `client` is the Ceph client that has the image open.
-    fn record(&self, volume: &Volume, client: Option<String>) -> OwnerRecord {
+    fn owner_record(&self, volume: &Volume, client: Option<String>) -> OwnerRecord {
         OwnerRecord {
             volume: volume.volume_id.clone(),
             owner: Owner {
@@ -122,11 +127,16 @@ impl Ceph {
 
     /// Returns the volume's owner records, or an error if they show that this node's epoch is stale.
     async fn checked_records(&self, volume: &Volume) -> Result<Vec<OwnerRecord>, CephError> {
-        let lines = self.pool.owner_records().await?.into_iter();
-        let records = lines
-            .filter(|line| line.starts_with(&volume.volume_id))
-            .map(|line| OwnerRecord::parse(&line).ok_or(CephError::NewerRecord(line)))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut records = Vec::new();
+        for line in self.pool.owner_records().await? {
+            if !line.starts_with(&volume.volume_id) {
+                continue;
+            }
+            let Some(record) = OwnerRecord::parse(&line) else {
+                return Err(CephError::NewerRecord(line));
+            };
+            records.push(record);
+        }
         owners::check(&records, &self.claim_record(volume).owner)?;
         Ok(records)
     }
@@ -136,18 +146,21 @@ impl Ceph {
     /// The records are checked again after the write, to detect a concurrent claim.
     pub(crate) async fn claim(&self, volume: &Volume) -> Result<(), CephError> {
         let claim = self.claim_record(volume);
-        if !self.checked_records(volume).await?.contains(&claim) {
+        let records = self.checked_records(volume).await?;
+        if !records.contains(&claim) {
             self.pool.add_owner_record(&claim.to_string()).await?;
             self.checked_records(volume).await?;
         }
         Ok(())
     }
 
-    /// Blocklists every client of a claimed volume. No guest of this node may have it open.
+    /// Blocklists the volume's watchers and the recorded clients of other nodes, and removes every record
+    /// except this node's claim. Call this after `claim`, while no guest of this node has the volume open.
     pub(crate) async fn fence(&self, volume: &Volume) -> Result<(), CephError> {
         // List the watchers before checking the epoch. If the epoch is still current afterwards, none of them
         // belongs to a later holder.
-        let mut clients = BTreeSet::from_iter(self.image(&volume.volume_id)?.watchers().await?);
+        let watchers = self.image(&volume.volume_id)?.watchers().await?;
+        let mut clients = BTreeSet::from_iter(watchers);
         let records = self.checked_records(volume).await?;
         let claim = self.claim_record(volume);
         clients.extend(owners::foreign_clients(&records, &claim.owner));
@@ -155,7 +168,8 @@ impl Ceph {
         self.evict(volume, &clients, obsolete.collect()).await
     }
 
-    /// Blocklists the source of a live migration, and records the client of the migrated guest.
+    /// Takes the volume over at the end of a live migration to this node. Blocklists the clients of the
+    /// source node, and records the client of the migrated guest.
     pub(crate) async fn take_over(&self, volume: &Volume) -> Result<(), CephError> {
         let records = self.checked_records(volume).await?;
         let claimant = self.claim_record(volume).owner;
@@ -190,22 +204,24 @@ impl Ceph {
     /// Records the client that has just opened the volume. The client may write only if this succeeds.
     pub(crate) async fn confirm(&self, volume: &Volume) -> Result<(), CephError> {
         let watchers = self.image(&volume.volume_id)?.watchers().await?;
-        // A stale holder must not record a later holder's client as its own.
+        // Check the epoch before recording the watchers. If it is stale, they may belong to a later holder.
         self.checked_records(volume).await?;
         for watcher in watchers {
-            let record = self.record(volume, Some(watcher));
+            let record = self.owner_record(volume, Some(watcher));
             self.pool.add_owner_record(&record.to_string()).await?;
         }
-        self.checked_records(volume).await.map(drop)
+        // Check again, to detect a claim that was made in the meantime.
+        self.checked_records(volume).await?;
+        Ok(())
     }
 
-    /// Removes the owner record of a volume that was retired.
+    /// Removes this node's claim. Call this only once the volume's image is gone.
     pub(crate) async fn release(&self, volume: &Volume) -> Result<(), CephError> {
         let claim = self.claim_record(volume).to_string();
         Ok(self.pool.remove_owner_record(&claim).await?)
     }
 
-    /// The latest claim of every volume.
+    /// Returns the owner in the latest epoch of every volume, by volume ID.
     pub(crate) async fn owners(&self) -> Result<BTreeMap<String, Owner>, CephError> {
         let lines = self.pool.owner_records().await?;
         let records = lines.iter().filter_map(|line| OwnerRecord::parse(line));

@@ -1,4 +1,5 @@
-//! The owner records of RBD volumes, which determine the clients that a new holder must blocklist.
+//! The owner records of RBD volumes, which determine the Ceph clients that a node must blocklist when it
+//! takes a volume over. A volume's epoch rises each time the volume passes to another node.
 //!
 //! ```text
 //!   VOLUME EPOCH NODE           the node has claimed the volume in that epoch
@@ -33,14 +34,17 @@ impl OwnerRecord {
             },
             client: words.next().map(str::to_owned),
         };
-        (record.to_string() == line).then_some(record)
+        // Formatting the record again reveals extra words and an epoch that is not zero-padded.
+        let is_canonical = record.to_string() == line;
+        is_canonical.then_some(record)
     }
 }
 
 impl fmt::Display for OwnerRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The epoch is zero-padded so that records sort by epoch. A paginated listing then reaches a later
-        // epoch after the records that it replaces.
+        // The epoch is zero-padded so that records sort by epoch. Records are listed in pages, while a new
+        // claimant may be replacing them. Its record sorts after those that it removes, so a listing that
+        // misses the removed records still finds the new one.
         write!(f, "{} {:020} {}", self.volume, self.owner.epoch, self.owner.node)?;
         if let Some(client) = &self.client {
             write!(f, " {client}")?;
@@ -51,8 +55,13 @@ impl fmt::Display for OwnerRecord {
 
 /// Rejects `claimant` if the volume was claimed in a later epoch, or by another node in the same epoch.
 pub(super) fn check(records: &[OwnerRecord], claimant: &Owner) -> Result<(), OpenRefused> {
-    let mut newest_first = records.iter().rev();
-    newest_first.try_for_each(|record| may_open(Some(&record.owner), claimant, true))
+    // RBD's lock passes to any client that requests it, so only the epochs decide.
+    let has_lock = true;
+    // Start with the newest record, so that a refusal names the current owner.
+    for record in records.iter().rev() {
+        may_open(Some(&record.owner), claimant, has_lock)?;
+    }
+    Ok(())
 }
 
 /// Returns the recorded clients of other nodes. Such a client may be disconnected from Ceph, and so missing
@@ -76,6 +85,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_claim_passes_and_it_fences_other_nodes() {
+        // Node `a` claimed and opened the volume `v` in epoch 3, and node `b` did so in epoch 10.
         let records = [
             "v 00000000000000000003 a",
             "v 00000000000000000003 a 10.0.0.1:0/77",

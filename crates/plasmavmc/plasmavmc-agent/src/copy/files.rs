@@ -1,13 +1,13 @@
-//! The files that a migration or a move copies: snapshot layers, firmware state, and the active layer unless
-//! a guest has it open.
+//! The files that a migration or a disk move copies: the disk's layers and the firmware state.
+//!
+//! The *active* layer is the qcow2 file that the guest writes to. Snapshots keep the *frozen* layers below
+//! it. While a guest has the disk open, the active layer cannot be copied as a file. The target then creates
+//! an empty active layer, and QEMU *mirrors* the contents into it.
 //!
 //! The files are sent in the order of the [`Manifest`]. Each file is a series of extents (offset, length,
 //! bytes) that ends with an empty extent at the file's length. Extents of zeros are omitted. The target
-//! writes the files in place, because it does not use them until their arrival is journaled, and it deletes
-//! an interrupted copy.
-//!
-//! The *active* layer is the qcow2 file that the guest writes to. Snapshots keep the *frozen* layers below
-//! it.
+//! needs no temporary files: it uses a copy only after its journal records the copy as complete, and it
+//! deletes an interrupted copy.
 
 use std::io::{self, SeekFrom};
 use std::path::{Component, Path, PathBuf};
@@ -39,43 +39,46 @@ pub(crate) struct Manifest {
     files: Vec<PathBuf>,
     /// Names of the firmware state files, such as UEFI variables and TPM state.
     state_files: Vec<String>,
-    /// For a disk whose active layer is mirrored: the name of the layer below the active one, and the size of
-    /// the disk.
+    /// Set for a mirrored disk that has frozen layers. It holds the name of the topmost frozen layer and the
+    /// disk's size in bytes. The target creates an empty active layer of that size on top of that layer.
     parent: Option<(String, u64)>,
-    /// For a mirrored disk without frozen layers: the size of the empty file that the target creates.
+    /// Set for a mirrored volume that has no frozen layers. The target creates an empty disk of this size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     blank_bytes: Option<u64>,
-    /// Set on the source of a live migration if the active layer has no backing file: an empty qcow2 image
-    /// that is sent instead of that layer.
+    /// The bytes of an empty qcow2 image, which the source of a live migration sends in place of an active
+    /// layer that has no backing file.
     #[serde(skip)]
-    empty_active: Option<Vec<u8>>,
+    empty_active_layer: Option<Vec<u8>>,
 }
 
 impl Manifest {
-    /// Returns the manifest for a live migration, which lists what QEMU does not send itself, or `None` if
-    /// there is nothing. QEMU does send the firmware state in use, but the target writes UEFI variables only
-    /// when the guest resumes, and QEMU does not send the state of a disabled device at all.
+    /// Returns the manifest for a live migration, or `None` if QEMU itself sends everything that is needed.
     ///
-    /// QEMU mirrors only the contents of the active layer, so the target's active layer must have the same
-    /// backing chain. By default it is backed by the VM's image, which is wrong for a restored disk.
-    pub(crate) async fn for_running_vm(root: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
+    /// The firmware state files are listed although QEMU sends the state that is in use. The reason is that
+    /// the target's QEMU writes the UEFI variables to disk only when the guest resumes, and that QEMU does
+    /// not send the state of a disabled device at all.
+    ///
+    /// QEMU mirrors only the contents of the active layer, so that layer must have the same backing chain on
+    /// the target. Unless the manifest says otherwise, the target backs it with the VM's image. That would be
+    /// wrong for a disk without a backing file, such as a restored one, so an empty layer is sent for it.
+    pub(crate) async fn for_running_vm(disk: &LayeredDisk) -> Result<Option<Self>, MigrationError> {
         let mut manifest = Self {
-            files: root.frozen_files()?,
-            state_files: state_file_names(root),
+            files: disk.frozen_files()?,
+            state_files: state_file_names(disk),
             ..Self::default()
         };
-        if root.active.exists() {
-            let chain = Chain::read(&root.active)?;
+        if disk.active.exists() {
+            let chain = Chain::read(&disk.active)?;
             manifest.parent = chain
                 .frozen
                 .first()
                 .map(|layer| (layer.to_string(), chain.size_bytes));
             let has_no_backing_file = chain.file_count() == 1;
             if has_no_backing_file {
-                // The empty layer is sent as the last file, so that targets running older releases accept it
-                // too.
-                manifest.files.extend(root.active.file_name().map(PathBuf::from));
-                manifest.empty_active = Some(empty_layer(root, chain.size_bytes).await?);
+                // Sending the empty layer as an ordinary file, after the others, also works with targets that
+                // run older releases.
+                manifest.files.extend(disk.active.file_name().map(PathBuf::from));
+                manifest.empty_active_layer = Some(empty_layer(disk, chain.size_bytes).await?);
             }
         }
         if manifest.files.is_empty() && manifest.state_files.is_empty() {
@@ -124,15 +127,15 @@ impl Manifest {
     }
 
     /// Returns the manifest for a stopped VM: all layers, including the active one, and the firmware state.
-    pub(crate) fn for_stopped_vm(root: &LayeredDisk) -> Result<Self, HypervisorError> {
-        let mut files = root.frozen_files()?;
+    pub(crate) fn for_stopped_vm(disk: &LayeredDisk) -> Result<Self, HypervisorError> {
+        let mut files = disk.frozen_files()?;
         // A VM that has never run, or that boots from a volume, has no active layer.
-        if root.active.exists() {
-            files.extend(root.active.file_name().map(PathBuf::from));
+        if disk.active.exists() {
+            files.extend(disk.active.file_name().map(PathBuf::from));
         }
         Ok(Self {
             files,
-            state_files: state_file_names(root),
+            state_files: state_file_names(disk),
             ..Self::default()
         })
     }
@@ -141,29 +144,29 @@ impl Manifest {
     /// remaining.
     pub(crate) async fn send(
         &self,
-        root: &LayeredDisk,
+        disk: &LayeredDisk,
         writer: Writer<'_>,
         progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
-        let sent_bytes = self.send_disk_files(root, writer, progress).await?;
-        if let Some(empty) = &self.empty_active {
+        let sent_bytes = self.send_disk_files(disk, writer, progress).await?;
+        if let Some(empty) = &self.empty_active_layer {
             write_extent(writer, 0, empty).await?;
             write_end_of_file(writer, empty.len() as u64).await?;
         }
-        self.send_state_files(root, writer).await?;
+        self.send_state_files(disk, writer).await?;
         Ok(sent_bytes)
     }
 
-    /// Sends `files`, except an active layer that `empty_active` replaces. Returns their total length.
+    /// Sends `files`, except an active layer that `empty_active_layer` replaces. Returns their total length.
     async fn send_disk_files(
         &self,
-        root: &LayeredDisk,
+        disk: &LayeredDisk,
         writer: Writer<'_>,
         progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
-        let mut paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
-        if self.empty_active.is_some() {
-            paths.retain(|path| *path != root.active);
+        let mut paths: Vec<PathBuf> = self.files.iter().map(|name| disk.dir().join(name)).collect();
+        if self.empty_active_layer.is_some() {
+            paths.retain(|path| *path != disk.active);
         }
         let total: u64 = paths
             .iter()
@@ -178,24 +181,24 @@ impl Manifest {
             let mut file = File::open(path).await.map_err(file_error("open", path))?;
             let mut offset = 0;
             loop {
-                let read = file.read(&mut buffer).await.map_err(file_error("read", path))?;
-                let bytes = buffer.get(..read).unwrap_or_default();
-                if read == 0 {
+                let length = file.read(&mut buffer).await.map_err(file_error("read", path))?;
+                if length == 0 {
                     write_end_of_file(writer, offset).await?;
                     break;
                 }
+                let bytes = buffer.get(..length).unwrap_or_default();
                 if !is_all_zeros(bytes) {
                     write_extent(writer, offset, bytes).await?;
                 }
-                offset += read as u64;
-                done_bytes += read as u64;
+                done_bytes += length as u64;
                 if last_report_at.elapsed() >= PROGRESS_INTERVAL {
                     // Send the extent even if it is all zeros, so that the target does not mistake a long run
-                    // of zeros for a stall.
-                    write_extent(writer, offset - read as u64, bytes).await?;
+                    // of zeros for a stall. Sending an extent twice is harmless.
+                    write_extent(writer, offset, bytes).await?;
                     progress(done_bytes, total.saturating_sub(done_bytes));
                     last_report_at = Instant::now();
                 }
+                offset += length as u64;
             }
         }
 
@@ -203,12 +206,16 @@ impl Manifest {
     }
 
     /// Sends each firmware state file as a single extent.
-    async fn send_state_files(&self, root: &LayeredDisk, writer: Writer<'_>) -> Result<(), MigrationError> {
-        let contents = state_files::read(root.dir())?;
+    async fn send_state_files(&self, disk: &LayeredDisk, writer: Writer<'_>) -> Result<(), MigrationError> {
+        let contents = state_files::read(disk.dir())?;
         for name in &self.state_files {
-            let entry = contents.iter().find(|(file_name, _)| file_name == name);
-            let (_, bytes) = entry
-                .ok_or_else(|| file_error("read", &root.dir().join(name))(io::ErrorKind::NotFound.into()))?;
+            let Some((_, bytes)) = contents.iter().find(|(file_name, _)| file_name == name) else {
+                return Err(MigrationError::File {
+                    action: "read",
+                    path: disk.dir().join(name),
+                    source: io::ErrorKind::NotFound.into(),
+                });
+            };
             write_extent(writer, 0, bytes).await?;
         }
         Ok(())
@@ -218,30 +225,37 @@ impl Manifest {
     /// node's copy of its base image.
     pub(crate) async fn receive(
         &self,
-        root: &LayeredDisk,
+        disk: &LayeredDisk,
         image: Option<&DiskSpec>,
         reader: Reader<'_>,
     ) -> Result<(), MigrationError> {
-        create_dir(root.dir()).await?;
+        create_dir(disk.dir()).await?;
         for name in &self.files {
             if !name.components().all(|part| matches!(part, Component::Normal(_))) {
                 return Err(invalid_data("a file name leaves the VM's directory"));
             }
-            receive_file(&root.dir().join(name), reader).await?;
+            receive_file(&disk.dir().join(name), reader).await?;
         }
         for name in &self.state_files {
             let (_, bytes) = read_extent(reader, state_files::MAX_BYTES).await?;
-            state_files::write(root.dir(), name, &bytes)?;
+            state_files::write(disk.dir(), name, &bytes)?;
         }
-        if let Some(disk) = image.filter(|disk| disk.base().is_some()) {
-            root.adopt_copied(&disk.image, disk.format).await?;
+
+        // The copied layers still name the source node's copy of the base image as their backing file.
+        if let Some(image) = image
+            && image.base().is_some()
+        {
+            disk.adopt_copied(&image.image, image.format).await?;
         }
+
+        // For a mirrored disk, create the active layer that QEMU will fill.
         if let Some(size_bytes) = self.blank_bytes {
-            volume_file::create(&root.active, size_bytes, None).await?;
+            let base_image = None;
+            volume_file::create(&disk.active, size_bytes, base_image).await?;
         }
         if let Some((parent, size_bytes)) = &self.parent {
             let parent = LayerName::parse(parent).ok_or_else(|| invalid_data("a layer's name is invalid"))?;
-            root.create_active(&parent, *size_bytes).await?;
+            disk.create_active(&parent, *size_bytes).await?;
         }
         Ok(())
     }
@@ -249,9 +263,10 @@ impl Manifest {
 
 /// Returns the bytes of a qcow2 file without data or backing file. They fit in one extent even for the
 /// largest disk.
-async fn empty_layer(root: &LayeredDisk, size_bytes: u64) -> Result<Vec<u8>, MigrationError> {
-    let path = root.active.with_extension("empty");
+async fn empty_layer(disk: &LayeredDisk, size_bytes: u64) -> Result<Vec<u8>, MigrationError> {
+    let path = disk.active.with_extension("empty");
     volume_file::create_empty(&path, size_bytes).await?;
+    // Remove the file even if reading it fails.
     let bytes = std::fs::read(&path).map_err(file_error("read", &path));
     std::fs::remove_file(&path).map_err(file_error("remove", &path))?;
     bytes
@@ -264,8 +279,8 @@ fn is_all_zeros(bytes: &[u8]) -> bool {
         .all(|page| ZERO_PAGE.starts_with(page))
 }
 
-fn state_file_names(root: &LayeredDisk) -> Vec<String> {
-    let files = state_files::list(root.dir());
+fn state_file_names(disk: &LayeredDisk) -> Vec<String> {
+    let files = state_files::list(disk.dir());
     files.iter().map(|file| file.name.to_owned()).collect()
 }
 
@@ -279,30 +294,30 @@ async fn receive_file(path: &Path, reader: Reader<'_>) -> Result<(), MigrationEr
         .open(path)
         .await;
     let mut file = created.map_err(file_error("create", path))?;
-    let mut unsynced = 0;
+    let mut unsynced_bytes = 0;
     loop {
         let (offset, bytes) = read_extent(reader, EXTENT_BYTES).await?;
-        let write = async {
-            if bytes.is_empty() {
-                file.set_len(offset).await?;
-                return sync(&file, path).await;
-            }
-            file.seek(SeekFrom::Start(offset)).await?;
-            file.write_all(&bytes).await?;
-            // Tokio reports a failed write only on flush.
-            file.flush().await?;
-            unsynced += bytes.len();
-            if unsynced >= SYNC_INTERVAL_BYTES {
-                unsynced = 0;
-                sync(&file, path).await?;
-            }
-            Ok(())
-        };
-        write.await.map_err(file_error("write", path))?;
-        if bytes.is_empty() {
-            return Ok(());
+        let is_end_of_file = bytes.is_empty();
+        if is_end_of_file {
+            file.set_len(offset).await.map_err(file_error("write", path))?;
+            return sync(&file, path).await.map_err(file_error("write", path));
+        }
+        write_at(&mut file, offset, &bytes)
+            .await
+            .map_err(file_error("write", path))?;
+        unsynced_bytes += bytes.len();
+        if unsynced_bytes >= SYNC_INTERVAL_BYTES {
+            unsynced_bytes = 0;
+            sync(&file, path).await.map_err(file_error("write", path))?;
         }
     }
+}
+
+async fn write_at(file: &mut File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(offset)).await?;
+    file.write_all(bytes).await?;
+    // Tokio reports a failed write only on flush.
+    file.flush().await
 }
 
 async fn create_dir(path: &Path) -> Result<(), MigrationError> {
@@ -324,9 +339,10 @@ async fn write_extent(writer: Writer<'_>, offset: u64, bytes: &[u8]) -> Result<(
         writer.write_all(bytes).await?;
         writer.flush().await
     });
-    Ok(write
+    let written = write
         .await
-        .map_err(|_| MigrationError::Timeout("sending a file"))??)
+        .map_err(|_| MigrationError::Timeout("sending a file"))?;
+    Ok(written?)
 }
 
 /// Ends a file with the empty extent that gives its length.
@@ -337,10 +353,11 @@ async fn write_end_of_file(writer: Writer<'_>, length: u64) -> Result<(), Migrat
 async fn read_extent(reader: Reader<'_>, max_bytes: usize) -> Result<(u64, Vec<u8>), MigrationError> {
     let read = timeout(STALL_TIMEOUT, async {
         let offset = reader.read_u64().await?;
-        let length = usize::try_from(reader.read_u64().await?)
-            .ok()
-            .filter(|length| *length <= max_bytes);
-        let mut bytes = vec![0; length.ok_or_else(|| invalid_data("an extent is too long"))?];
+        let length = usize::try_from(reader.read_u64().await?).unwrap_or(usize::MAX);
+        if length > max_bytes {
+            return Err(invalid_data("an extent is too long"));
+        }
+        let mut bytes = vec![0; length];
         reader.read_exact(&mut bytes).await?;
         Ok((offset, bytes))
     });
@@ -363,7 +380,7 @@ mod tests {
 
     use super::*;
 
-    fn root(dir: &Path, name: &str) -> LayeredDisk {
+    fn disk_in(dir: &Path, name: &str) -> LayeredDisk {
         LayeredDisk {
             volume: None,
             active: dir.join(name).join("disk.qcow2"),
@@ -373,7 +390,8 @@ mod tests {
     #[tokio::test]
     async fn files_are_copied_sparsely_and_a_truncated_stream_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let [source, target, truncated] = ["source", "target", "cut"].map(|name| root(dir.path(), name));
+        let [source, target, truncated] = ["source", "target", "cut"].map(|name| disk_in(dir.path(), name));
+        // The disk has five extents, and only the second contains data.
         let mut disk = vec![0; 4 * EXTENT_BYTES + 5];
         disk[EXTENT_BYTES + 1] = 7;
         fs::create_dir(source.dir()).unwrap();
@@ -406,7 +424,7 @@ mod tests {
                 ..Manifest::default()
             };
             let received = manifest
-                .receive(&root(dir.path(), "vm"), None, &mut &[0; 16][..])
+                .receive(&disk_in(dir.path(), "vm"), None, &mut &[0; 16][..])
                 .await;
             assert!(received.is_err());
             assert!(!outside.exists());
@@ -415,10 +433,12 @@ mod tests {
 
     #[tokio::test]
     async fn received_files_survive_a_power_cut() {
+        // `begin` runs this test again under `strace` and checks the traced file operations. It returns a
+        // scenario only in that traced run.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
-        let source = root(scenario.dir(), "source");
+        let source = disk_in(scenario.dir(), "source");
         let snapshot = source
             .dir()
             .join("snapshots/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d");
@@ -427,7 +447,7 @@ mod tests {
         fs::write(&source.active, "disk").unwrap();
         state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
         scenario.assume_durable();
-        let target = root(scenario.dir(), "pool/volumes/target");
+        let target = disk_in(scenario.dir(), "pool/volumes/target");
         let manifest = Manifest::for_stopped_vm(&source).unwrap();
         manifest.copy(&source, &target, None, &|_, _| ()).await.unwrap();
         scenario.acknowledge("receive");
@@ -436,7 +456,7 @@ mod tests {
     #[tokio::test]
     async fn a_received_file_never_replaces_one_that_exists() {
         let dir = tempfile::tempdir().unwrap();
-        let target = root(dir.path(), "vm");
+        let target = disk_in(dir.path(), "vm");
         let manifest = Manifest {
             files: vec![PathBuf::from("disk.qcow2")],
             ..Manifest::default()
@@ -466,7 +486,7 @@ mod tests {
     #[tokio::test]
     async fn firmware_state_that_has_vanished_fails_the_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let source = root(dir.path(), "vm");
+        let source = disk_in(dir.path(), "vm");
         state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
         let manifest = Manifest::for_stopped_vm(&source).unwrap();
         let mut wire = Vec::<u8>::new();

@@ -1,6 +1,6 @@
 //! The TCP port on which other agents connect to this one. It is open only while this node expects a guest, a
 //! volume or a replica. Each connection is routed to a [`Listener`] by the peer's identity and the VM or task
-//! id in its first message.
+//! id in its first message, the greeting.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,7 +42,7 @@ pub(crate) struct Port {
 struct State {
     /// Set while the port is open.
     address: Option<SocketAddr>,
-    /// The listeners, keyed by the peer's identity and the id of the VM or task.
+    /// The queue of each listener, keyed by the peer's identity and the id of the VM or task.
     expected: BTreeMap<(String, String), mpsc::Sender<IncomingConnection>>,
 }
 
@@ -64,7 +64,8 @@ impl Listener {
             None => {
                 let socket = bind(&node.config).await?;
                 let port = node.port.clone();
-                let address = *state.address.insert(socket.local_addr()?);
+                let address = socket.local_addr()?;
+                state.address = Some(address);
                 node.tasks.spawn("peer port", Kind::Background, async move {
                     port.serve(socket, &identity).await;
                     Ok(())
@@ -120,12 +121,20 @@ impl Port {
             tokio::select! {
                 state = &mut all_listeners_dropped => break state,
                 accepted = socket.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
-                    Ok((tcp, _)) => handshakes.push(with_timeout(HANDSHAKE_TIMEOUT, "the handshake", self.route(tcp, identity))),
+                    Ok((tcp, _)) => {
+                        let routing = self.route(tcp, identity);
+                        handshakes.push(with_timeout(HANDSHAKE_TIMEOUT, "the handshake", routing));
+                    }
                     Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
                 },
-                Some(routed) = handshakes.next() => if let Err(error) = routed {
-                    tracing::warn!(error = %chain(&error), "rejected a connection that no migration, move or replica expects");
-                },
+                Some(routed) = handshakes.next() => {
+                    if let Err(error) = routed {
+                        tracing::warn!(
+                            error = %chain(&error),
+                            "rejected a connection that no migration, move or replica expects"
+                        );
+                    }
+                }
             }
         };
         // Close the socket while holding the lock, so that the next listener can bind the same port.
@@ -136,49 +145,47 @@ impl Port {
     /// Authenticates a connection, reads its first message, and queues both for the listener that expects
     /// them.
     async fn route(&self, tcp: TcpStream, identity: &Identity) -> io::Result<()> {
-        let peers: Vec<String> = self
-            .state
-            .lock()
-            .await
-            .expected
-            .keys()
-            .map(|(peer, _)| peer.clone())
-            .collect();
+        let peers = self.expected_peers().await;
         let (mut stream, peer) = peer::accept(tcp, identity, &peers).await?;
         let greeting: Value = read_message(&mut stream).await?;
+        // A greeting names either a task or a VM.
         let id = greeting["task"]
             .as_str()
             .or_else(|| greeting["vm_id"].as_str())
             .unwrap_or_default()
             .to_owned();
-        let listener = self
-            .state
-            .lock()
-            .await
-            .expected
-            .get(&(peer, id))
-            .cloned()
-            .ok_or(io::ErrorKind::NotFound)?;
+        let key = (peer, id);
+        let listener = self.state.lock().await.expected.get(&key).cloned();
+        let listener = listener.ok_or(io::ErrorKind::NotFound)?;
         listener
             .try_send((stream, greeting))
             .map_err(|_| io::ErrorKind::ResourceBusy.into())
+    }
+
+    async fn expected_peers(&self) -> Vec<String> {
+        let state = self.state.lock().await;
+        state.expected.keys().map(|(peer, _)| peer.clone()).collect()
     }
 }
 
 /// Binds to `migration_listen` if it is set, otherwise to the cluster network's address, otherwise to the
 /// address that reaches the control plane.
 async fn bind(config: &AgentConfig) -> io::Result<TcpListener> {
-    let address = match (config.migration_listen, config.lan) {
-        (Some(address), _) => address,
-        // The first hub may be at a loopback address, which other hosts cannot reach.
-        (None, Some(lan)) => SocketAddr::new(lan.address, 0),
-        (None, None) => SocketAddr::new(own_address(config).await?, 0),
+    let address = if let Some(address) = config.migration_listen {
+        address
+    } else if let Some(lan) = config.lan {
+        // Prefer this address, because the route to the control plane may use a loopback address, which other
+        // hosts cannot reach.
+        SocketAddr::new(lan.address, 0)
+    } else {
+        SocketAddr::new(address_towards_hub(config).await?, 0)
     };
     TcpListener::bind(address).await
 }
 
-/// The local address of the route to the first hub. Other agents on this host can reach it too.
-async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
+/// Returns the local address of the route to the first hub (control-plane replica). Even if that is a
+/// loopback address, the other agents on this host can reach it.
+async fn address_towards_hub(config: &AgentConfig) -> io::Result<IpAddr> {
     let hub = config.hubs.first().map_or("", String::as_str);
     let mut addresses = tokio::net::lookup_host(hub).await?;
     let hub = addresses.next().ok_or(io::ErrorKind::AddrNotAvailable)?;

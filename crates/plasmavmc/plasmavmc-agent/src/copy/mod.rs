@@ -38,9 +38,10 @@ pub(crate) async fn with_timeout<T, E>(
 where
     MigrationError: From<E>,
 {
-    Ok(timeout(limit, work)
+    let result = timeout(limit, work)
         .await
-        .map_err(|_| MigrationError::Timeout(operation))??)
+        .map_err(|_| MigrationError::Timeout(operation))?;
+    Ok(result?)
 }
 
 pub(crate) async fn write_message(
@@ -111,9 +112,9 @@ impl<'a> ProgressMonitor<'a> {
             self.last_report_at = Instant::now();
             (self.report)(sent_bytes, left_bytes);
         }
-        Ok(self
-            .convergence
-            .observe(self.started_at.elapsed().as_secs() * 1000, sent_bytes, left_bytes)?)
+        let elapsed_ms = self.started_at.elapsed().as_secs() * 1000;
+        self.convergence.observe(elapsed_ms, sent_bytes, left_bytes)?;
+        Ok(())
     }
 }
 

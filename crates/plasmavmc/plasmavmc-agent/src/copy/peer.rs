@@ -36,7 +36,8 @@ pub(crate) async fn connect(
     config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
-    let certificates = stream.get_ref().1.peer_certificates();
+    let (_, connection) = stream.get_ref();
+    let certificates = connection.peer_certificates();
     verify_peer(identity, certificates, &[expected.to_owned()])?;
     Ok(stream.into())
 }
@@ -54,7 +55,8 @@ pub(crate) async fn accept(
     let mut config = (*identity.server_config(ClientAuth::Required)).clone();
     config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     let stream = TlsAcceptor::from(Arc::new(config)).accept(tcp).await?;
-    let peer = verify_peer(identity, stream.get_ref().1.peer_certificates(), expected)?;
+    let (_, connection) = stream.get_ref();
+    let peer = verify_peer(identity, connection.peer_certificates(), expected)?;
     Ok((stream.into(), peer))
 }
 
@@ -124,6 +126,7 @@ pub(super) mod tests {
         let [a, b, c] = ["node/a", "node/b", "node/c"].map(|path| identity(dir.path(), &authority, path));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+        // The server is always `node/b`, and echoes five bytes. Each side is told which peer to expect.
         let exchange = async |client_identity: &Identity, server_expects: &str, client_expects: &str| {
             let server = async {
                 let (tcp, _) = listener.accept().await?;
@@ -145,10 +148,14 @@ pub(super) mod tests {
         let (server_result, client_result) = exchange(&a, "node/a", "node/b").await;
         server_result.unwrap();
         assert_eq!(client_result.unwrap(), b"hello");
+
+        // The server rejects an unexpected client.
         let (server_result, client_result) = exchange(&c, "node/a", "node/b").await;
         let error = server_result.unwrap_err().to_string();
         assert_eq!(error, "the peer is `node/c`, not `node/a`");
         assert!(client_result.is_err());
+
+        // The client rejects an unexpected server.
         let (server_result, client_result) = exchange(&a, "node/a", "node/c").await;
         assert!(server_result.is_err());
         let error = client_result.unwrap_err().to_string();
@@ -159,6 +166,7 @@ pub(super) mod tests {
     fn a_removed_machine_and_another_trust_domain_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
+        // List the machine named `removed` as removed from the cluster.
         std::fs::write(machines::refused_file(&dir.path().join("ca")), "removed\n").unwrap();
         let own_identity = identity(dir.path(), &authority, "node/a");
         let expected = ["node/b".to_owned()];

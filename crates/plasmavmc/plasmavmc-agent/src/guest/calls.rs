@@ -1,4 +1,7 @@
 //! Serves the control plane's calls to guests, and its requests for metrics.
+//!
+//! A call arrives on this node's session with the hub (the control plane's endpoint for agents). The reply
+//! goes back in a separate gRPC request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,21 +28,25 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Serves a call in its own task. The number of tasks needs no global limit: calls that wait for a guest are
 /// limited per guest, and the others finish quickly.
 pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
+    // Without a connection to the hub, the reply could not be delivered.
     let Some(channel) = hub.get() else { return };
     let tasks = &node.tasks;
     let node = node.clone();
     tasks.spawn("guest call", Kind::Background, async move {
         let call_id = call.call_id.clone();
         let limit = Duration::from_millis(call.timeout_ms.into());
-        let result = tokio::select! {
+        let timed_result = tokio::select! {
             result = timeout(limit, respond(&node, call)) => result,
             () = node.tasks.stopping() => return Ok(()),
         };
-        let result = result.unwrap_or_else(|_| Err(GuestAgentError::Timeout.into()));
-        let mut reply = result.unwrap_or_else(|error| GuestReply {
-            failure: Some(failure(&error)),
-            ..GuestReply::default()
-        });
+        let result = timed_result.unwrap_or_else(|_elapsed| Err(GuestAgentError::Timeout.into()));
+        let mut reply = match result {
+            Ok(reply) => reply,
+            Err(error) => GuestReply {
+                failure: Some(encode_failure(&error)),
+                ..GuestReply::default()
+            },
+        };
         reply.call_id = call_id;
         if let Ok(Err(status)) = timeout(HUB_TIMEOUT, GuestCallsClient::new(channel).reply(reply)).await {
             tracing::debug!(%status, "the reply to a guest call was not delivered");
@@ -48,7 +55,7 @@ pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
     });
 }
 
-fn failure(error: &GuestError) -> GuestFailure {
+fn encode_failure(error: &GuestError) -> GuestFailure {
     let kind = match error {
         GuestError::NoChannel => guest_failure::Kind::NoChannel,
         GuestError::NoAgent => guest_failure::Kind::NoAgent,
@@ -89,20 +96,22 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
             let guest = node.guests.get(&id)?;
             let _permit = guest.acquire_call_permit()?;
             let mut report = guest.report().await;
-            report.network_active = node.network.traffic(&node.vms.port(&guest.id)).sent_bytes > 0;
+            let traffic = node.network.traffic(&node.vms.port(&guest.id));
+            report.network_active = traffic.sent_bytes > 0;
             reply.info = Some(report);
         }
         // Commands and file access.
         request => {
             let guest = node.guests.get(&vm_id()?)?;
             let _permit = guest.acquire_call_permit()?;
-            return guest.while_connected(guest.respond(request)).await;
+            return guest.while_connected(guest.serve_exec_or_file(request)).await;
         }
     }
     Ok(reply)
 }
 
-/// Waits briefly for a guest, because a VM's task reports it as running just before it registers it.
+/// Waits briefly until the guest is in `node.guests`. A VM's task reports the VM as running just before it
+/// registers the guest, so a call can arrive in between.
 async fn wait_for_registration(node: &Node, id: &MachineId) {
     for _ in 0..MAX_REGISTRATION_POLLS {
         if node.guests.get(id).is_ok() {
@@ -120,18 +129,18 @@ impl Guest {
             .map_err(|_| GuestError::Busy)
     }
 
-    async fn respond(&self, request: &Request) -> Result<GuestReply, GuestError> {
+    async fn serve_exec_or_file(&self, request: &Request) -> Result<GuestReply, GuestError> {
         let mut reply = GuestReply::default();
         match request {
             Request::ExecStart(start) => reply.exec = Some(self.start_command(start).await?),
             Request::ExecPoll(poll) => reply.exec = Some(self.poll_command(poll).await?),
             Request::FileRead(read) => {
-                let mut agent = self.agent().await?;
+                let mut agent = self.lock_thawed_agent().await?;
                 let length = FILE_CHUNK_BYTES.min(read.length as usize);
                 reply.data = agent.read_file(&read.path, read.offset, length).await?;
             }
             Request::FileWrite(write) => {
-                let mut agent = self.agent().await?;
+                let mut agent = self.lock_thawed_agent().await?;
                 agent
                     .write_file(&write.path, write.offset, &write.data, write.mode)
                     .await?;
@@ -159,6 +168,7 @@ impl Guest {
         match timeout(INFO_TIMEOUT, self.describe(&mut report)).await {
             Ok(Err(GuestError::NoChannel)) => report.set_agent(Agent::NoChannel),
             Ok(Err(GuestError::NoAgent)) => report.set_agent(Agent::NotRunning),
+            // The status is already right: `Connected` if the ping succeeded, and otherwise `Unresponsive`.
             _ => {}
         }
         report
@@ -167,7 +177,7 @@ impl Guest {
     /// Fills `report` with what the guest agent returns. Errors after the ping are ignored, because the guest
     /// may have disabled any of these commands.
     async fn describe(&self, report: &mut GuestReport) -> Result<(), GuestError> {
-        let mut agent = self.agent().await?;
+        let mut agent = self.lock_thawed_agent().await?;
         agent.ping().await?;
         report.set_agent(Agent::Connected);
         report.hostname = agent.hostname().await.unwrap_or_default();

@@ -1,8 +1,9 @@
-//! Runs commands in a guest, enforces their timeouts, and caches their results, which the guest agent returns
-//! only once.
+//! Runs commands in a guest through the QEMU guest agent, and enforces their timeouts. The guest agent
+//! returns a command's result only once, so the result is cached when it is collected.
 //!
 //! A command is identified by its process id in the guest, so it can still be polled and killed after this
-//! agent has restarted or the VM has migrated. In those cases only the client enforces its timeout.
+//! node's agent has restarted or the VM has migrated. The deadline is lost in those cases, and only the
+//! client enforces the timeout.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -31,6 +32,7 @@ const POLL_INTERVAL_AFTER_KILL: Duration = Duration::from_millis(50);
 /// The running and recently finished commands of one guest, by process id.
 #[derive(Debug, Default)]
 pub(super) struct Commands {
+    /// The deadline of each command whose result has not been collected.
     deadlines: BTreeMap<u32, Instant>,
     /// Cached results with the time of their collection, oldest first.
     results: VecDeque<(Instant, ExecReport)>,
@@ -41,7 +43,7 @@ impl Commands {
         self.deadlines.is_empty() && self.results.is_empty()
     }
 
-    /// Drops expired results, and returns a command that is past its timeout.
+    /// Drops expired results, and returns the process id of a command that is past its deadline, if any.
     pub(super) fn overdue(&mut self) -> Option<u32> {
         self.results.retain(|(at, _)| at.elapsed() < RESULT_RETENTION);
         let now = Instant::now();
@@ -79,19 +81,24 @@ impl Commands {
         };
         self.remove(pid);
         self.results.push_back((Instant::now(), result.clone()));
-        let bytes = |(_, result): &(Instant, ExecReport)| result.stdout.len() + result.stderr.len();
-        while self.results.len() > MAX_RESULTS
-            || self.results.iter().map(bytes).sum::<usize>() > MAX_RESULT_BYTES
-        {
+        while self.results.len() > MAX_RESULTS || self.cached_bytes() > MAX_RESULT_BYTES {
             self.results.pop_front();
         }
         result
+    }
+
+    fn cached_bytes(&self) -> usize {
+        self.results
+            .iter()
+            .map(|(_, result)| result.stdout.len() + result.stderr.len())
+            .sum()
     }
 }
 
 fn running_report(pid: u32) -> ExecReport {
     ExecReport {
         pid,
+        state: State::Running.into(),
         ..ExecReport::default()
     }
 }
@@ -99,7 +106,7 @@ fn running_report(pid: u32) -> ExecReport {
 impl Guest {
     pub(super) async fn start_command(&self, start: &ExecStart) -> Result<ExecReport, GuestError> {
         let (program, args) = start.command.split_first().ok_or(GuestError::Unsupported)?;
-        let mut agent = self.agent().await?;
+        let mut agent = self.lock_thawed_agent().await?;
         let uncollected: Vec<u32> = lock(&self.state).commands.deadlines.keys().copied().collect();
         if uncollected.len() >= MAX_RUNNING {
             // Make room: some of these commands may have ended without being polled.
@@ -113,6 +120,7 @@ impl Guest {
                 return Err(GuestError::TooManyCommands(MAX_RUNNING));
             }
         }
+
         let spec = ExecSpec {
             program,
             args,
@@ -129,6 +137,8 @@ impl Guest {
         Ok(running_report(pid))
     }
 
+    /// Waits up to `poll.wait_ms` for the command's result, and otherwise reports the command as running. If
+    /// `poll.kill` is set, kills the command instead of waiting.
     pub(super) async fn poll_command(&self, poll: &ExecPoll) -> Result<ExecReport, GuestError> {
         let deadline = Instant::now() + Duration::from_millis(poll.wait_ms.into());
         let mut backoff = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -136,13 +146,14 @@ impl Guest {
             if let Some(result) = lock(&self.state).commands.result(poll.pid) {
                 return Ok(result);
             }
-            let mut agent = self.agent().await?;
+            let mut agent = self.lock_thawed_agent().await?;
             if poll.kill {
                 return self.kill_command(&mut agent, poll.pid, State::Killed).await;
             }
             if let Some(result) = self.collect(&mut agent, poll.pid, State::Exited).await? {
                 return Ok(result);
             }
+            // Let other requests use the guest agent during the sleep.
             drop(agent);
             if Instant::now() >= deadline {
                 return Ok(running_report(poll.pid));
@@ -151,45 +162,49 @@ impl Guest {
         }
     }
 
-    /// Kills a command unless it has exited. `state` is recorded as the reason.
+    /// Kills a command unless it has already exited. The result of a killed command has `end_state`, which
+    /// tells a timeout from a client's request.
     pub(super) async fn kill_command(
         &self,
         agent: &mut GuestAgent,
         pid: u32,
-        state: State,
+        end_state: State,
     ) -> Result<ExecReport, GuestError> {
-        // This also verifies that the guest agent started the process, so that no other process is killed.
+        // Collecting fails for a process that the guest agent did not start, so no other process is ever
+        // killed.
         if let Some(result) = self.collect(agent, pid, State::Exited).await? {
             return Ok(result);
         }
         match agent.kill(pid).await {
+            Ok(()) => {}
             // Forget the command, or the maintenance task would try to kill it forever.
             Err(error @ GuestAgentError::Rejected(_)) => {
                 lock(&self.state).commands.remove(pid);
                 return Err(error.into());
             }
-            other => other?,
+            Err(error) => return Err(error.into()),
         }
         for _ in 0..MAX_POLLS_AFTER_KILL {
-            if let Some(result) = self.collect(agent, pid, state).await? {
+            if let Some(result) = self.collect(agent, pid, end_state).await? {
                 return Ok(result);
             }
             sleep(POLL_INTERVAL_AFTER_KILL).await;
         }
+        // The output is still open, so the guest agent does not return it.
         let missing_output = ExecOutput {
             truncated: true,
             ..ExecOutput::default()
         };
-        Ok(lock(&self.state).commands.finish(pid, state, missing_output))
+        Ok(lock(&self.state).commands.finish(pid, end_state, missing_output))
     }
 
-    /// Returns the result of a command that has ended, and caches it with `state`. Returns `None` while the
-    /// command runs.
+    /// Returns the result of a command that has ended, and caches it with `end_state`. Returns `None` while
+    /// the command runs.
     async fn collect(
         &self,
         agent: &mut GuestAgent,
         pid: u32,
-        state: State,
+        end_state: State,
     ) -> Result<Option<ExecReport>, GuestError> {
         if let Some(result) = lock(&self.state).commands.result(pid) {
             return Ok(Some(result));
@@ -197,7 +212,8 @@ impl Guest {
         let status = agent.exec_status(pid).await;
         let commands = &mut lock(&self.state).commands;
         match status {
-            Ok(output) => Ok(output.map(|output| commands.finish(pid, state, output))),
+            Ok(Some(output)) => Ok(Some(commands.finish(pid, end_state, output))),
+            Ok(None) => Ok(None),
             Err(GuestAgentError::Rejected(_)) => {
                 commands.remove(pid);
                 Err(GuestError::UnknownCommand(pid))

@@ -4,8 +4,9 @@
 //!   (new) --> ThawDue --thawed--> Thawed --freeze--> Held --thaw, drop or timeout--> ThawDue
 //! ```
 //!
-//! Nothing is journaled. Each guest starts in `ThawDue`, so one that was left frozen by a crashed agent, or
-//! that migrated here frozen, is thawed as soon as its guest agent responds.
+//! The state is not stored on disk. Instead, each guest starts in `ThawDue` and is thawed as soon as its
+//! guest agent responds. This covers a guest that a crash of this node's agent left frozen, and a guest that
+//! migrated here while frozen.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +23,11 @@ const THAW_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum FreezeState {
+    /// The guest may be frozen, and nothing needs it to be.
     #[default]
     ThawDue,
     Thawed,
-    /// `since` also identifies the `Hold` that owns this freeze.
+    /// A [`Hold`] keeps the guest frozen. `since` also identifies that `Hold`.
     Held {
         since: Instant,
     },
@@ -51,6 +53,7 @@ pub(crate) struct Freeze(Result<Hold, String>);
 struct Hold {
     guest: Arc<Guest>,
     since: Instant,
+    /// The number of file systems that the guest agent froze.
     file_systems: u32,
 }
 
@@ -60,7 +63,8 @@ impl Hold {
         lock(&self.guest.state).freeze == FreezeState::Held { since: self.since }
     }
 
-    /// Returns the number of file systems that were thawed.
+    /// Thaws the guest and returns the number of file systems that were thawed. This is 0 if the freeze had
+    /// already ended.
     async fn thaw(&self) -> Result<u32, GuestError> {
         let mut agent = self.guest.lock_agent().await?;
         if !self.is_current() {
@@ -99,12 +103,14 @@ impl Freeze {
             return thawed_early();
         }
         match timeout(THAW_TIMEOUT, hold.thaw()).await {
-            // Nothing was left to thaw: the guest has rebooted, or Windows ended the freeze, which it does
-            // after ten seconds at most.
+            // Nothing was left to thaw. The guest has rebooted, or it is a Windows guest, which ends a freeze
+            // by itself after ten seconds at most.
             Ok(Ok(0)) if hold.file_systems > 0 => thawed_early(),
+            Ok(Ok(_thawed_count)) => Consistency::FileSystem,
+            // The guest agent has exited or refuses to thaw, so the freeze cannot be trusted.
             Ok(Err(GuestError::NoAgent | GuestError::Agent(GuestAgentError::Rejected(_)))) => thawed_early(),
             // A timeout or another failure to thaw is no sign that the freeze ended early.
-            _ => Consistency::FileSystem,
+            Ok(Err(_)) | Err(_) => Consistency::FileSystem,
         }
     }
 }
@@ -126,7 +132,7 @@ impl Guests {
 
 impl Guest {
     async fn freeze(self: Arc<Self>) -> Result<Hold, GuestError> {
-        let mut agent = self.agent().await?;
+        let mut agent = self.lock_thawed_agent().await?;
         // Create the hold before sending the request. The guest may still freeze after the request has failed
         // or was cancelled, and dropping the hold then schedules a thaw.
         let mut hold = Hold {
@@ -135,6 +141,7 @@ impl Guest {
             file_systems: 0,
         };
         lock(&self.state).freeze = FreezeState::Held { since: hold.since };
+        // The maintenance task enforces `MAX_FREEZE_DURATION`.
         self.wake.notify_one();
         let result = agent.freeze().await;
         hold.file_systems =
@@ -153,7 +160,8 @@ impl Guest {
             }
         }
         match agent.thaw().await {
-            // A guest agent that rejects the command does not freeze either.
+            // The guest was not frozen. A guest agent that rejects the thaw command would also have rejected
+            // the freeze command.
             Ok(0) | Err(GuestAgentError::Rejected(_)) => {}
             Ok(file_systems) => tracing::info!(vm = %self.id, file_systems, "thawed the guest"),
             Err(error) => return Err(error),

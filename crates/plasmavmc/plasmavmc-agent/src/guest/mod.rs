@@ -1,8 +1,10 @@
 //! The running guests of this node, as seen through their guest agents.
 //!
-//! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other
-//! tasks, except the freeze for a snapshot, so a hung or malicious guest agent cannot keep its VM from being
-//! stopped or deleted.
+//! The task that manages a VM only publishes what the hypervisor observes. Everything that waits for a guest
+//! runs in other tasks, except the freeze for a snapshot. A hung or malicious guest agent therefore cannot
+//! keep its VM from being stopped or deleted.
+//!
+//! Each guest has a *maintenance task*, which thaws it, sets its clock and kills its overdue commands.
 //!
 //! In this module, "agent" means the QEMU guest agent inside the VM, not this node's agent.
 
@@ -72,11 +74,13 @@ pub(crate) struct Guest {
     pub(crate) id: MachineId,
     pub(crate) pid: u32,
     state: Mutex<State>,
+    /// The client for the guest agent, which is created on first use.
     agent: tokio::sync::Mutex<Option<GuestAgent>>,
+    /// Limits the number of concurrent calls from the control plane.
     calls: Arc<Semaphore>,
     /// Wakes the maintenance task.
     wake: Notify,
-    /// Signalled when the guest closes the channel.
+    /// Signalled when the guest agent closes its channel to the host.
     closed: Notify,
     /// Cancelled when the hypervisor process has exited.
     ended: CancellationToken,
@@ -86,12 +90,22 @@ pub(crate) struct Guest {
 #[derive(Debug, Default)]
 struct State {
     probe: GuestProbe,
-    /// The vCPU count and the memory size.
+    /// The vCPU count and the memory size in bytes.
     size: Option<(u32, u64)>,
     freeze: FreezeState,
     commands: exec::Commands,
     /// The guest was paused, and its clock has not been set since.
     clock_is_behind: bool,
+}
+
+/// What the maintenance task of a guest has to do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PendingWork {
+    /// There is nothing to do until the task is woken.
+    Nothing,
+    /// A command or a cached result will expire, so the task must check again.
+    Later,
+    Now,
 }
 
 type AgentGuard<'a> = MappedMutexGuard<'a, GuestAgent>;
@@ -157,13 +171,17 @@ impl Guest {
     pub(crate) fn update(&self, probe: GuestProbe) {
         let mut state = lock(&self.state);
         let previous = std::mem::replace(&mut state.probe, probe.clone());
-        if matches!(previous.channel, AgentChannel::Open(_)) && probe.channel != previous.channel {
+        let was_open = matches!(previous.channel, AgentChannel::Open(_));
+        let is_open = matches!(probe.channel, AgentChannel::Open(_));
+        let has_channel_changed = probe.channel != previous.channel;
+        if was_open && has_channel_changed {
             self.closed.notify_waiters();
         }
-        // A guest that is booting reads the hardware clock by itself.
-        state.clock_is_behind = matches!(probe.channel, AgentChannel::Open(_))
-            && (state.clock_is_behind || probe.resumes != previous.resumes);
-        if state.clock_is_behind || probe.running != previous.running || probe.channel != previous.channel {
+        // The clock falls behind during a pause. While the channel is closed, the clock is left alone,
+        // because a guest that is booting reads the hardware clock by itself.
+        let was_resumed = probe.resumes != previous.resumes;
+        state.clock_is_behind = is_open && (state.clock_is_behind || was_resumed);
+        if state.clock_is_behind || probe.running != previous.running || has_channel_changed {
             self.wake.notify_one();
         }
     }
@@ -181,12 +199,14 @@ impl Guest {
     }
 
     /// Returns the directory of the guest agent's socket, or an error if the guest agent cannot respond.
-    fn channel(&self) -> Result<std::path::PathBuf, GuestError> {
+    fn socket_directory(&self) -> Result<std::path::PathBuf, GuestError> {
         let probe = self.probe();
+        if self.ended.is_cancelled() {
+            return Err(GuestError::NotRunning);
+        }
         match probe.channel {
-            _ if self.ended.is_cancelled() => Err(GuestError::NotRunning),
             AgentChannel::Absent => Err(GuestError::NoChannel),
-            _ if !probe.running => Err(GuestError::Paused),
+            AgentChannel::Closed | AgentChannel::Open(_) if !probe.running => Err(GuestError::Paused),
             AgentChannel::Closed => Err(GuestError::NoAgent),
             AgentChannel::Open(directory) => Ok(directory),
         }
@@ -194,17 +214,18 @@ impl Guest {
 
     /// Locks the guest agent for exclusive use, even if the guest is frozen.
     async fn lock_agent(&self) -> Result<AgentGuard<'_>, GuestError> {
-        let directory = self.channel()?;
-        let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.agent.lock()).await;
-        Ok(tokio::sync::MutexGuard::map(
-            slot.map_err(|_| GuestError::Busy)?,
-            |slot| slot.get_or_insert_with(|| GuestAgent::new(directory)),
-        ))
+        let directory = self.socket_directory()?;
+        let Ok(slot) = tokio::time::timeout(QUEUE_TIMEOUT, self.agent.lock()).await else {
+            return Err(GuestError::Busy);
+        };
+        Ok(tokio::sync::MutexGuard::map(slot, |slot| {
+            slot.get_or_insert_with(|| GuestAgent::new(directory))
+        }))
     }
 
     /// Locks the guest agent for exclusive use once the guest is thawed. A frozen guest rejects most
     /// commands.
-    async fn agent(&self) -> Result<AgentGuard<'_>, GuestError> {
+    async fn lock_thawed_agent(&self) -> Result<AgentGuard<'_>, GuestError> {
         let deadline = tokio::time::Instant::now() + QUEUE_TIMEOUT;
         loop {
             let mut agent = self.lock_agent().await?;
@@ -220,25 +241,36 @@ impl Guest {
         }
     }
 
-    /// The maintenance loop: thaws the guest, sets its clock and kills overdue commands when needed.
+    /// Runs the maintenance task. Never returns.
     async fn maintain(&self) {
         loop {
-            // Due: there is work now. Idle: there is none, and no command or cached result can expire either.
-            let (is_due, is_idle) = {
-                let mut state = lock(&self.state);
-                let is_due = state.commands.overdue().is_some()
-                    || state.clock_is_behind
-                    || state.freeze != FreezeState::Thawed;
-                (is_due, !is_due && state.commands.is_empty())
-            };
-            if is_idle || self.channel().is_err() {
+            let pending = self.pending_work();
+            let is_reachable = self.socket_directory().is_ok();
+            if pending == PendingWork::Nothing || !is_reachable {
                 self.wake.notified().await;
-            } else if is_due && let Err(error) = self.while_connected(self.do_due_work()).await {
+                continue;
+            }
+            if pending == PendingWork::Now
+                && let Err(error) = self.while_connected(self.do_due_work()).await
+            {
                 tracing::debug!(vm = %self.id, %error, "guest agent maintenance failed; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
-            } else {
-                let _woken = tokio::time::timeout(RETRY_INTERVAL, self.wake.notified()).await;
+                continue;
             }
+            // Check again after the interval, or as soon as the task is woken.
+            let _woken = tokio::time::timeout(RETRY_INTERVAL, self.wake.notified()).await;
+        }
+    }
+
+    fn pending_work(&self) -> PendingWork {
+        let mut state = lock(&self.state);
+        let has_overdue_command = state.commands.overdue().is_some();
+        if has_overdue_command || state.clock_is_behind || state.freeze != FreezeState::Thawed {
+            PendingWork::Now
+        } else if state.commands.is_empty() {
+            PendingWork::Nothing
+        } else {
+            PendingWork::Later
         }
     }
 
@@ -248,6 +280,7 @@ impl Guest {
         if !is_thawed {
             return Ok(());
         }
+        // Clear the flag before setting the clock, so that a resume in the meantime sets the flag again.
         let clock_is_behind = std::mem::take(&mut lock(&self.state).clock_is_behind);
         if clock_is_behind {
             match agent.set_clock().await {

@@ -8,6 +8,8 @@ use tokio::sync::watch;
 
 use super::*;
 
+const FILE_SYSTEM_COUNT: u32 = 2;
+
 #[derive(Debug, Default)]
 struct SimulatedGuest {
     frozen: bool,
@@ -37,6 +39,7 @@ impl Fixture {
                 let mut stream = BufReader::new(listener.accept().await?.0);
                 let mut line = Vec::new();
                 while let Ok(1..) = stream.read_until(b'\n', &mut line).await {
+                    // The client sends the byte 0xff before a synchronization request, to reset the parser.
                     let request = serde_json::from_slice(line.strip_prefix(b"\xff").unwrap_or(&line))?;
                     let mut reply = Vec::new();
                     simulated.send_modify(|state| reply = respond(state, &request));
@@ -45,7 +48,8 @@ impl Fixture {
                 }
             }
         });
-        let guest = guests.add(&MachineId::try_from("web".to_owned()).unwrap(), 1, &tasks);
+        let pid = 1;
+        let guest = guests.add(&MachineId::try_from("web".to_owned()).unwrap(), pid, &tasks);
         guest.update(GuestProbe {
             running: true,
             channel: AgentChannel::Open(directory.path().to_owned()),
@@ -78,6 +82,7 @@ impl Drop for Fixture {
     }
 }
 
+/// Executes a request of the QEMU guest agent protocol, and returns the bytes of the reply.
 fn respond(state: &mut SimulatedGuest, request: &Value) -> Vec<u8> {
     let line = |value: Value| format!("{}\n", json!({ "return": value })).into_bytes();
     match request["execute"].as_str().unwrap() {
@@ -88,12 +93,12 @@ fn respond(state: &mut SimulatedGuest, request: &Value) -> Vec<u8> {
             if state.loses_reply {
                 Vec::new()
             } else {
-                line(json!(2))
+                line(json!(FILE_SYSTEM_COUNT))
             }
         }
         "guest-fsfreeze-thaw" => {
             state.frozen = false;
-            line(json!(2))
+            line(json!(FILE_SYSTEM_COUNT))
         }
         "guest-set-time" => {
             state.clock_sets += 1;
@@ -127,12 +132,14 @@ async fn a_guest_that_thaws_by_itself_is_only_crash_consistent() {
 
 #[tokio::test]
 async fn a_guest_that_was_left_frozen_is_thawed() {
+    // The guest is already frozen when it is registered.
     let fixture = Fixture::new(SimulatedGuest {
         frozen: true,
         ..SimulatedGuest::default()
     });
     fixture.wait_until(|state| !state.frozen).await;
 
+    // The guest freezes without replying. `select!` then cancels the request, which must schedule a thaw.
     fixture.guest_state.send_modify(|state| state.loses_reply = true);
     tokio::select! {
         _ = fixture.freeze() => panic!("the guest agent did not reply"),
@@ -149,6 +156,7 @@ async fn a_paused_guest_is_not_frozen_and_gets_its_clock_set_when_resumed() {
     fixture.guest.update(probe.clone());
     let skipped = fixture.freeze().await.thaw().await;
     assert_eq!(skipped, Consistency::Crash("the VM is paused".to_owned()));
+
     probe.running = true;
     probe.resumes = 1;
     fixture.guest.update(probe);

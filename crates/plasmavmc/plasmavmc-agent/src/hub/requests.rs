@@ -22,8 +22,9 @@ use super::send;
 use crate::hub_client::{HUB_TIMEOUT, dial};
 use crate::node::Node;
 
-/// Maximum number of connections to try for a console or transfer. The relay of a compute-only node sends
-/// each connection to the next server in turn, and only the server that holds the session expects the call.
+/// Maximum number of connections to try for a console or transfer. On a compute-only node, the hub's address
+/// is a local relay that sends each connection to the next control-plane server in turn. Only the server that
+/// holds this node's session expects the call. The others respond with `NotFound`.
 const MAX_ATTACH_ATTEMPTS: usize = 32;
 
 const CONSOLE_QUEUE_CAPACITY: usize = 16;
@@ -84,35 +85,41 @@ where
 }
 
 pub(super) async fn serve_transfer(context: RequestContext, id: String) {
-    if let Err(status) = call_on_new_connection(&context, |channel| {
+    let result = call_on_new_connection(&context, |channel| {
         Box::pin(crate::transfer::serve(&context.node, channel, id.clone()))
     })
-    .await
-    {
+    .await;
+    if let Err(status) = result {
         tracing::warn!(%status, "the control plane refused a disk transfer");
     }
 }
 
 /// Relays a serial console or a tunnel between the hub and the guest, until either side closes it.
 pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
-    let chunk = |data: Bytes, error: String| ConsoleChunk {
+    let data_chunk = |data: Bytes| ConsoleChunk {
         console_id: open.console_id.clone(),
         data: data.into(),
-        error,
+        error: String::new(),
     };
-    // `None` for a tunnel, which does not use the serial console.
-    let viewer = open
-        .tunnel
-        .is_none()
-        .then(|| context.node.vms.console(&open.vm_id));
-    let first_chunk = match &viewer {
-        Some(Ok(viewer)) => chunk(viewer.history.clone(), String::new()),
-        Some(Err(error)) => chunk(Bytes::new(), error.to_string()),
-        None => chunk(Bytes::new(), String::new()),
+    let error_chunk = |error: String| ConsoleChunk {
+        error,
+        ..data_chunk(Bytes::new())
+    };
+    let is_tunnel = open.tunnel.is_some();
+    let serial_console = if is_tunnel {
+        None
+    } else {
+        Some(context.node.vms.console(&open.vm_id))
+    };
+    // The first chunk carries the serial console's history, or the reason why there is no console. For a
+    // tunnel, it is empty.
+    let first_chunk = match &serial_console {
+        Some(Ok(viewer)) => data_chunk(viewer.history.clone()),
+        Some(Err(error)) => error_chunk(error.to_string()),
+        None => data_chunk(Bytes::new()),
     };
 
-    // Attach to the hub. The first chunk carries the console's history, or the reason why there is no
-    // console.
+    // Attach to the hub.
     let attached = call_on_new_connection(&context, |channel| async {
         let mut client = AgentHubClient::new(channel);
         let (outbound, queue) = mpsc::channel(CONSOLE_QUEUE_CAPACITY);
@@ -126,7 +133,10 @@ pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
     });
     let (_client, outbound, mut inbound) = match attached.await {
         Ok(stream) => stream,
-        Err(status) => return tracing::warn!(%status, "the control plane refused a console"),
+        Err(status) => {
+            tracing::warn!(%status, "the control plane refused a console");
+            return;
+        }
     };
 
     if let Some(tunnel) = &open.tunnel {
@@ -136,8 +146,12 @@ pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
         return;
     }
 
+    let Some(Ok(mut viewer)) = serial_console else {
+        // The first chunk has already reported the error.
+        return;
+    };
+
     // Relay the serial console in both directions.
-    let Some(Ok(mut viewer)) = viewer else { return };
     let to_hub = async {
         loop {
             let data = match viewer.output.recv().await {
@@ -146,13 +160,11 @@ pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
                     Bytes::from_static(b"\r\n[output skipped: this client is too slow]\r\n")
                 }
                 Err(broadcast::error::RecvError::Closed) => {
-                    let _ = outbound
-                        .send(chunk(Bytes::new(), "the VM has stopped".to_owned()))
-                        .await;
+                    let _ = outbound.send(error_chunk("the VM has stopped".to_owned())).await;
                     break;
                 }
             };
-            if outbound.send(chunk(data, String::new())).await.is_err() {
+            if outbound.send(data_chunk(data)).await.is_err() {
                 break;
             }
         }

@@ -1,4 +1,8 @@
-//! The journaled progress of a VM's pauses, resets and migrations. The `rename` attributes keep the stored field names.
+//! The journaled progress of a VM's pauses, resets and migrations. The `rename` attributes keep the stored
+//! field names.
+//!
+//! An *assignment* is the control plane's desired state for a VM. It requests a reset by raising its counter
+//! `resets`. Its *epoch* rises when the VM changes node, so an epoch also identifies a migration.
 
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::MachineId;
@@ -8,18 +12,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Progress {
-    /// Number of resets that were completed or made unnecessary by a start.
+    /// Number of requested resets that are done. Starting the guest counts as doing all outstanding resets.
     pub(crate) resets: u64,
-    /// The reset in progress: its number, and the guest's pid when it began.
+    /// The reset in progress: the value that `resets` will have after it, and the pid of the hypervisor
+    /// process when it began. A different pid shows that the reset has already replaced the process.
     #[serde(rename = "begun")]
     pub(crate) pending_reset: Option<(u64, u32)>,
     /// The agent paused the guest: on request, for a reset or for a migration.
     #[serde(rename = "held")]
     pub(crate) paused_by_agent: bool,
-    /// The guest was handed over in the migration of this epoch. It stays paused until the control plane decides where it runs.
+    /// Set once the guest has been transferred to another node. Holds the migration's epoch and statistics.
+    /// The guest stays paused here until the control plane decides where it runs.
     #[serde(rename = "handed", skip_serializing_if = "Option::is_none")]
     pub(crate) handed_over: Option<(u64, TransferStats)>,
-    /// How many local volumes that migration has copied.
+    /// How many local volumes the migration in `handed_over` has copied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) copied_volumes: Option<u32>,
     /// A disk move whose two copies are in sync. They stay in sync until the control plane chooses one.
@@ -39,6 +45,7 @@ pub(crate) struct HeldMove {
     pub(crate) id: String,
     /// The generation of an assignment that contains the move.
     pub(crate) generation: u64,
+    /// Whether the disk is the VM's root disk.
     pub(crate) is_root: bool,
 }
 
@@ -63,13 +70,14 @@ pub(crate) struct TransferStats {
 }
 
 impl Progress {
-    /// The name of the guest's network port. A migrated guest gets a new one: both ports exist for a moment, and both agents
-    /// may run on one host.
+    /// Returns the name of the guest's network port. A migrated guest's port has the migration's epoch in its
+    /// name, because the old and the new port both exist for a moment, and both agents may run on one host.
     pub(crate) fn port(&self, id: &MachineId) -> MachineId {
-        let incoming = self.incoming.map(|incoming| format!("{id}-{}", incoming.epoch));
-        incoming
-            .and_then(|name| MachineId::try_from(name).ok())
-            .unwrap_or_else(|| id.clone())
+        let Some(incoming) = self.incoming else {
+            return id.clone();
+        };
+        let name = format!("{id}-{}", incoming.epoch);
+        MachineId::try_from(name).unwrap_or_else(|_| id.clone())
     }
 
     /// The progress when no guest runs: pending pauses and resets are dropped.
@@ -81,16 +89,19 @@ impl Progress {
         }
     }
 
-    /// The record to journal before the guest is reset, if a reset is due.
-    /// An `in_place` reset keeps the hypervisor process, and pauses the guest meanwhile.
+    /// Returns the record to journal before the guest is reset, or `None` if no reset is due. An `in_place`
+    /// reset keeps the hypervisor process, and pauses the guest meanwhile.
     pub(crate) fn begin_reset(&self, desired: &Assignment, pid: u32, in_place: bool) -> Option<Self> {
         if self.resets >= desired.resets {
             return None;
         }
         // When an interrupted reset is repeated, keep the pid of the first attempt.
-        let pending = self.pending_reset.filter(|(number, _)| *number == desired.resets);
+        let first_pid = match self.pending_reset {
+            Some((number, first_pid)) if number == desired.resets => first_pid,
+            _ => pid,
+        };
         Some(Self {
-            pending_reset: Some(pending.unwrap_or((desired.resets, pid))),
+            pending_reset: Some((desired.resets, first_pid)),
             paused_by_agent: self.paused_by_agent || in_place,
             ..self.clone()
         })

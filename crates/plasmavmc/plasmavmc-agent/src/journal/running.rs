@@ -13,15 +13,17 @@ pub(crate) struct LiveConfig {
     pub(crate) disk_bytes: u64,
     pub(crate) settings_json: String,
     pub(crate) name: String,
+    /// Number of changes to the SSH keys and user data.
     pub(crate) guest_data_revision: u32,
+    /// Whether the VM is highly available, so that it may be restarted on another node.
     pub(crate) movable: bool,
-    /// The guest may have been started with spare capacity for hot-plug, which older agents do not provide.
+    /// Whether the guest may have spare capacity for hot-plug. Agents of older releases start guests without.
     pub(crate) hotplug: bool,
 }
 
 impl LiveConfig {
-    /// Returns the configuration of a guest that an older agent started with `spec`. Older agents receive no
-    /// changes, so `spec` still describes the guest.
+    /// Returns the configuration of a guest that an agent of an older release started with `spec`. The
+    /// control plane sends no configuration changes to such agents, so `spec` still describes the guest.
     pub(crate) fn inherited(spec: &VmSpec) -> Self {
         Self {
             vcpus: spec.vcpus,
@@ -48,6 +50,8 @@ impl LiveConfig {
         }
     }
 
+    /// Converts the configuration for the control plane. `error` says why the last live change failed, and is
+    /// empty if none did.
     pub(crate) fn report(&self, error: &str) -> RunningConfig {
         RunningConfig {
             vcpus: self.vcpus,

@@ -1,11 +1,14 @@
 //! Routes a port's allowed addresses to the port while its guest answers ARP for them.
 //!
-//! Several guests may be allowed to use the same virtual IP, and only the guests know which one currently
-//! holds it. The agent therefore probes the port with ARP requests: one for each virtual IP, and one for the
-//! guest's own address for each allowed range. A reply or a gratuitous ARP adds the route, and unanswered
-//! probes remove it. A guest that is still migrating to this node is paused, so it gets no routes.
+//! A *port* is a guest's tap device. An *allowed address* is one that the guest may use besides its own: a
+//! virtual IP (a /32) or a whole range.
 //!
-//! An *allowed address* is one that a guest may use besides its own: a virtual IP (a /32) or a whole range.
+//! Several guests may be allowed to use the same virtual IP, and only the guests know which one currently
+//! holds it. The agent therefore probes the port with ARP requests. For a virtual IP, it asks for that IP. A
+//! range is routed through the guest's own address, so for a range it asks for that address.
+//!
+//! A reply or a gratuitous ARP adds the route, and unanswered probes remove it. A guest that is still
+//! migrating to this node is paused, so it gets no routes.
 
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
@@ -29,10 +32,11 @@ use super::{announce, ip, layout};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of unanswered probes after which a route is removed.
-const MAX_MISSES: u32 = 3;
-/// Number of probe intervals during which a newly acquired virtual IP is announced. Its previous node keeps
-/// answering for it until that node's probes time out.
-const ANNOUNCEMENT_COUNT: u32 = MAX_MISSES + 3;
+const MAX_UNANSWERED_PROBES: u32 = 3;
+/// Number of probe intervals during which a newly acquired virtual IP is announced to the other nodes. One
+/// announcement is not enough, because the IP's previous node keeps answering for it until that node's probes
+/// time out.
+const ANNOUNCEMENT_COUNT: u32 = MAX_UNANSWERED_PROBES + 3;
 /// Delay after each received frame, which limits the CPU cost of an ARP flood.
 const READ_PAUSE: Duration = Duration::from_millis(2);
 /// Route protocol number that identifies this module's routes, so that [`flush`] can remove them.
@@ -47,12 +51,13 @@ const SENDER_IP_BYTES: std::ops::Range<usize> = 28..32;
 
 /// One allowed address or range.
 #[derive(Debug)]
-struct Target {
+struct AllowedRange {
     range: Ipv4Net,
     /// The address that the guest must answer for.
-    probed: Ipv4Addr,
+    probed_address: Ipv4Addr,
     /// Number of probes since the last reply; `None` while there is no route.
-    misses: Option<u32>,
+    unanswered_probes: Option<u32>,
+    /// How many more times the virtual IP will be announced to the other nodes.
     announcements_left: u32,
 }
 
@@ -70,20 +75,23 @@ pub(super) struct AllowedAddressTracker {
     gateway: Ipv4Addr,
     /// The routing table of the port's network.
     table: u32,
-    targets: Vec<Target>,
-    /// The network's ranges besides its subnet. They are routed to the other nodes unless a guest here has
-    /// them.
+    allowed_ranges: Vec<AllowedRange>,
+    /// The network's address ranges besides its subnet. Each gets a route to the other nodes, which a route
+    /// to a guest on this node overrides.
     secondary_ranges: Vec<Ipv4Net>,
     network: u16,
+    /// The link to the other nodes, if there is one.
     cluster_link: watch::Receiver<Option<ClusterLink>>,
 }
 
-/// Removes the routes that a port's `AllowedAddressTracker` added. That task must be stopped first. The network's other
-/// ports add the shared routes again.
+/// Removes the routes that a port's `AllowedAddressTracker` added. That task must be stopped first.
+///
+/// Except on the network that all projects share, this also removes the routes to the other nodes. If the
+/// network has other ports here, their trackers add those routes again.
 pub(super) async fn flush(tap: &str, network: u16) {
     let mut script = format!("route flush table all proto {ROUTE_PROTOCOL} dev {tap}\n");
     if network != SHARED_NETWORK {
-        let table = layout::mark(network);
+        let table = layout::table(network);
         script += &format!("route flush table {table} proto {ROUTE_PROTOCOL} metric {REMOTE_METRIC}\n");
     }
     ip::try_all("ip", &script).await;
@@ -91,15 +99,17 @@ pub(super) async fn flush(tap: &str, network: u16) {
 
 /// Builds an ARP request (RFC 826) for `address`.
 pub(super) fn probe(mac: [u8; 6], sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
-    let ethernet = [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
+    let broadcast_mac = [0xff_u8; 6];
+    let ethernet = [&broadcast_mac[..], &mac, &ETHERTYPE_ARP.to_be_bytes()].concat();
     // Hardware type Ethernet, protocol type IPv4, their address lengths, and the opcode of a request.
     let arp_header = [0, 1, 8, 0, 6, 4, 0, 1];
+    let unknown_target_mac = [0; 6];
     [
         &ethernet[..],
         &arp_header,
         &mac,
         &sender.octets(),
-        &[0; 6],
+        &unknown_target_mac,
         &address.octets(),
     ]
     .concat()
@@ -123,39 +133,42 @@ impl AllowedAddressTracker {
         guest: &Guest,
         cluster_link: watch::Receiver<Option<ClusterLink>>,
     ) -> io::Result<Self> {
-        let link = getifaddrs()?
+        let tap_address = getifaddrs()?
             .filter(|entry| entry.interface_name == tap)
             .find_map(|entry| entry.address?.as_link_addr().copied());
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("`{tap}` has no MAC address"));
-        let link = link.ok_or_else(missing)?;
+        let tap_address = tap_address.ok_or_else(missing)?;
+
+        // Open a packet socket that receives the tap's ARP frames.
         let protocol = Protocol::from(i32::from(ETHERTYPE_ARP.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
         socket.set_nonblocking(true)?;
-        nix::sys::socket::bind(socket.as_raw_fd(), &link)?;
+        nix::sys::socket::bind(socket.as_raw_fd(), &tap_address)?;
         // Discard the frames that the socket received from all devices before it was bound.
         for _ in 0..MAX_DISCARDED_FRAMES {
             if (&socket).read(&mut [0; 1]).is_err() {
                 break;
             }
         }
-        let targets = guest.options.allowed.iter().map(|range| Target {
+
+        let allowed_ranges = guest.options.allowed.iter().map(|range| AllowedRange {
             range: *range,
-            probed: if is_virtual_ip(*range) {
+            probed_address: if is_virtual_ip(*range) {
                 range.addr()
             } else {
                 guest.address
             },
-            misses: None,
+            unanswered_probes: None,
             announcements_left: 0,
         });
         Ok(Self {
             netlink,
             socket: crate::net::async_socket::register(socket)?,
             tap_index: if_nametoindex(tap)?,
-            tap_mac: link.addr().ok_or_else(missing)?,
+            tap_mac: tap_address.addr().ok_or_else(missing)?,
             gateway: guest.gateway,
             table: layout::table(guest.network),
-            targets: targets.collect(),
+            allowed_ranges: allowed_ranges.collect(),
             secondary_ranges: guest.options.secondary_ranges.clone(),
             network: guest.network,
             cluster_link,
@@ -187,67 +200,71 @@ impl AllowedAddressTracker {
         }
     }
 
+    /// Handles an ARP frame from the guest, which shows that the guest holds the address `sender`.
     async fn handle_arp_from(&mut self, sender: Ipv4Addr) {
-        let mut targets = std::mem::take(&mut self.targets);
-        for target in &mut targets {
-            let has_answered_last_probe = target.misses == Some(0);
-            if target.probed != sender || has_answered_last_probe {
+        // Take the list out of `self`, so that the loop can change its entries and also call methods.
+        let mut allowed_ranges = std::mem::take(&mut self.allowed_ranges);
+        for allowed in &mut allowed_ranges {
+            // Act only once for each probe, however many frames arrive.
+            let has_answered_last_probe = allowed.unanswered_probes == Some(0);
+            if allowed.probed_address != sender || has_answered_last_probe {
                 continue;
             }
             // Add the route after every probe, not just the first, because another port of this node may have
             // taken it over in the meantime.
-            self.add_route(self.route_to_guest(target)).await;
-            let is_new_route = target.misses.is_none();
-            target.misses = Some(0);
+            self.add_route(self.route_to_guest(allowed)).await;
+            let is_new_route = allowed.unanswered_probes.is_none();
+            allowed.unanswered_probes = Some(0);
             if is_new_route {
-                tracing::info!(range = %target.range, "the guest has an allowed address");
-                target.announcements_left = ANNOUNCEMENT_COUNT;
+                tracing::info!(range = %allowed.range, "the guest has an allowed address");
+                allowed.announcements_left = ANNOUNCEMENT_COUNT;
             }
             if let Some(device) = self.peer_device()
-                && target.announcements_left > 0
-                && is_virtual_ip(target.range)
+                && allowed.announcements_left > 0
+                && is_virtual_ip(allowed.range)
             {
-                target.announcements_left -= 1;
+                allowed.announcements_left -= 1;
                 if let Err(error) = announce::announce(&device, sender) {
                     tracing::warn!(%error, device, %sender, "cannot announce a virtual IP");
                 }
             }
         }
-        self.targets = targets;
+        self.allowed_ranges = allowed_ranges;
     }
 
-    /// Removes the routes of silent targets, sends the next probes, and renews the routes to other nodes.
+    /// Removes the routes for which the guest has stopped answering, sends the next probes, and renews the
+    /// routes to other nodes.
     async fn tick(&mut self) {
-        let mut targets = std::mem::take(&mut self.targets);
-        for target in &mut targets {
-            if target.misses == Some(MAX_MISSES) {
-                target.misses = None;
+        let mut allowed_ranges = std::mem::take(&mut self.allowed_ranges);
+        for allowed in &mut allowed_ranges {
+            if allowed.unanswered_probes == Some(MAX_UNANSWERED_PROBES) {
+                allowed.unanswered_probes = None;
                 // The deletion fails if another port has taken over the route.
                 let deleted = self
                     .netlink
                     .route()
-                    .del(self.route_to_guest(target))
+                    .del(self.route_to_guest(allowed))
                     .execute()
                     .await;
-                tracing::info!(range = %target.range, deleted = deleted.is_ok(), "the guest gave up an allowed address");
+                tracing::info!(range = %allowed.range, deleted = deleted.is_ok(), "the guest gave up an allowed address");
             }
-            target.misses = target.misses.map(|misses| misses + 1);
+            if let Some(count) = &mut allowed.unanswered_probes {
+                *count += 1;
+            }
             // Sending fails while no guest has the tap open, which is harmless.
             let _ = self
                 .socket
                 .get_ref()
-                .send(&probe(self.tap_mac, self.gateway, target.probed));
+                .send(&probe(self.tap_mac, self.gateway, allowed.probed_address));
         }
-        self.targets = targets;
+        self.allowed_ranges = allowed_ranges;
         self.renew_remote_routes().await;
     }
 
     async fn renew_remote_routes(&self) {
+        let Some(device) = self.peer_device() else { return };
         // Look up the index on every tick, because the device may have been recreated.
-        let Some(peer_index) = self
-            .peer_device()
-            .and_then(|device| if_nametoindex(device.as_str()).ok())
-        else {
+        let Ok(peer_index) = if_nametoindex(device.as_str()) else {
             return;
         };
         for range in &self.secondary_ranges {
@@ -264,12 +281,12 @@ impl AllowedAddressTracker {
             .table_id(self.table)
     }
 
-    fn route_to_guest(&self, target: &Target) -> RouteMessage {
-        let route = self.route(target.range, self.tap_index);
-        if is_virtual_ip(target.range) {
+    fn route_to_guest(&self, allowed: &AllowedRange) -> RouteMessage {
+        let route = self.route(allowed.range, self.tap_index);
+        if is_virtual_ip(allowed.range) {
             route.scope(RouteScope::Link).build()
         } else {
-            route.gateway(target.probed).onlink().build()
+            route.gateway(allowed.probed_address).onlink().build()
         }
     }
 
