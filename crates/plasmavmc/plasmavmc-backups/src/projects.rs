@@ -26,12 +26,15 @@ impl ProjectResources for Backups {
         limits.set_fallback(ResourceKind::ImageBytes, self.config().max_project_image_bytes);
         let mut resources = Vec::new();
         for &kind in kinds {
-            let used = match (kind, inventory.get(&kind)) {
-                (ResourceKind::Backups | ResourceKind::BackupBytes, _) => {
-                    quota::usage(self, project, kind).await?
-                }
-                (_, Some(used)) => Some(*used),
-                (_, None) => continue,
+            let used = if matches!(kind, ResourceKind::Backups | ResourceKind::BackupBytes) {
+                // Backups are measured in their repositories. `None` means that a target could not be
+                // measured.
+                quota::usage(self, project, kind).await?
+            } else if let Some(used) = inventory.get(&kind) {
+                Some(*used)
+            } else {
+                // PlasmaVMC does not count this kind of resource.
+                continue;
             };
             resources.push(ResourceQuota::new(kind, &limits, used));
         }
@@ -44,19 +47,20 @@ impl ProjectResources for Backups {
 
     async fn purge(&self, project: ProjectId) -> Result<(), ApiError> {
         let store = self.store();
+        // In a repository, a project's backups are in the namespace that is named after its id.
         let namespace = project.to_string();
-        let is_in_use = store
-            .backup_jobs(None)
-            .await?
-            .iter()
-            .any(|job| job.namespace == namespace);
-        if is_in_use || store.jobs(Some(project)).await?.records().count() > 0 {
+
+        // A job of any project can be using a backup of this project.
+        let jobs_of_all_projects = store.backup_jobs(None).await?;
+        let is_backup_in_use = jobs_of_all_projects.iter().any(|job| job.namespace == namespace);
+        if is_backup_in_use || store.jobs(Some(project)).await?.records().count() > 0 {
             return Err(precondition(
                 "an operation of the project, or on one of its backups, is still running",
             ));
         }
-        // The repositories of a restore drill belong to the original cluster, so nothing is deleted from
-        // them.
+
+        // A restore drill is a copy of a cluster that was restored as a test. Its repositories belong to the
+        // original cluster, so nothing is deleted from them.
         let targets = if self.repositories.is_drill() {
             Vec::new()
         } else {
@@ -72,6 +76,7 @@ impl ProjectResources for Backups {
             for id in repository.ids(&namespace).await.map_err(api_error)? {
                 repository.delete(&namespace, &id).await.map_err(api_error)?;
             }
+            // Deleting a backup leaves its data chunks behind.
             if repository.stored_bytes(&namespace).await.map_err(api_error)? > 0 {
                 store
                     .request_garbage_collection(&target.value.name, &namespace)

@@ -20,6 +20,7 @@ const UNENFORCED_LIMIT_BYTES: u64 = 1 << 50;
 const PRECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Returns the project's usage in one repository: the stored bytes, or the number of backups.
 async fn measure(repository: &Repository, project: ProjectId, kind: ResourceKind) -> Result<u64, ApiError> {
     let namespace = project.to_string();
     if kind.is_size() {
@@ -29,15 +30,15 @@ async fn measure(repository: &Repository, project: ProjectId, kind: ResourceKind
     }
 }
 
+/// Like [`measure`], but returns `None` if the target's repository cannot be opened or read.
 async fn try_measure(
     app: &Backups,
     target: &TargetRecord,
     project: ProjectId,
     kind: ResourceKind,
 ) -> Option<u64> {
-    measure(&app.repositories.open(target).await.ok()?, project, kind)
-        .await
-        .ok()
+    let repository = app.repositories.open(target).await.ok()?;
+    measure(&repository, project, kind).await.ok()
 }
 
 /// Checks the quota before a backup starts. The size of a backup is unknown until it ends, so running backups
@@ -68,19 +69,12 @@ pub(crate) async fn precheck(
     target: &TargetRecord,
     project: ProjectId,
 ) -> Result<(), ApiError> {
-    match timeout(
-        PRECHECK_TIMEOUT,
-        try_measure(app, target, project, ResourceKind::Backups),
-    )
-    .await
-    {
-        Ok(Some(used)) => app
-            .store()
-            .limits(project)
-            .await?
-            .admit(ResourceKind::Backups, used, 1),
-        _ => Ok(()),
-    }
+    let measurement = try_measure(app, target, project, ResourceKind::Backups);
+    let Ok(Some(used)) = timeout(PRECHECK_TIMEOUT, measurement).await else {
+        return Ok(());
+    };
+    let limits = app.store().limits(project).await?;
+    limits.admit(ResourceKind::Backups, used, 1)
 }
 
 /// Returns the project's highest usage on any of its targets, or `None` if a target cannot be measured in

@@ -1,4 +1,8 @@
 //! Opens the repositories of targets, and seals (encrypts) their secrets with the cluster's seal key.
+//!
+//! A target is a named place for backups: a directory or an S3 bucket that holds one repository. A restore
+//! drill is a copy of a cluster that was restored as a test. It sees the original cluster's targets, and must
+//! not write to them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,9 +30,11 @@ const DRILL_READ_ONLY_MESSAGE: &str =
     "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
 /// How long a request waits for a repository; clients give up after 30 seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// The region of an S3 target that names none.
+const DEFAULT_S3_REGION: &str = "us-east-1";
 
-/// The health checks in progress, by target. Health reports share them, so that a hung file system blocks
-/// only one thread.
+/// The health checks in progress, by target. Each receiver yields its check's result as JSON. Concurrent
+/// health reports wait for the same check, so that a hung file system blocks only one thread.
 pub(super) type RunningChecks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
 
 /// The secrets of a target. They are stored sealed in its record.
@@ -43,9 +49,11 @@ pub(super) struct Secrets {
 pub struct Repositories {
     seal_key_file: Option<PathBuf>,
     pub(super) data_dir: PathBuf,
+    /// Identifies the restore that produced this cluster. `None` if the cluster was never restored.
     incarnation: Option<Incarnation>,
     pub(super) checks: RunningChecks,
     pub(super) downloads: DownloadLimiter,
+    /// This server's address, which names it in repository locks.
     address: OnceLock<SocketAddr>,
     /// Cache of open repositories, because opening one runs the key derivation. An entry is replaced when its
     /// target's repository id, location or secrets change.
@@ -80,8 +88,8 @@ impl Repositories {
         }
     }
 
-    /// Returns the reason why backups at a location would be lost, if any. The host's `/var/tmp` is accepted,
-    /// because repositories there are exempted from its cleanup.
+    /// Returns why a location is only temporary storage, or `None` if backups are safe there. The host's
+    /// `/var/tmp` counts as safe, because repositories there are exempted from its cleanup.
     pub(super) async fn volatility(
         &self,
         target_location: &TargetLocation,
@@ -94,6 +102,7 @@ impl Repositories {
         Ok(volatility.filter(|volatility| *volatility != Volatility::VarTmp))
     }
 
+    /// Records this server's address. Only the first call has an effect.
     pub(super) fn set_address(&self, address: SocketAddr) {
         self.address.get_or_init(|| address);
     }
@@ -118,23 +127,22 @@ impl Repositories {
     /// Returns the name of this server in repository locks, which is stable across restarts. It includes a
     /// hash that identifies the cluster, because servers of different clusters can have the same address.
     async fn lock_holder(&self) -> Result<String, ApiError> {
-        let hasher =
-            Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?.first());
-        let hasher = hasher.chain_update(
-            self.incarnation
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-        );
+        let keyring = self.seal_key().await?;
+        let incarnation = self
+            .incarnation
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let cluster_hash = Sha256::new_with_prefix("backup lock holder")
+            .chain_update(keyring.first())
+            .chain_update(incarnation)
+            .finalize();
         let address = self.address.get().map(ToString::to_string).unwrap_or_default();
-        Ok(format!(
-            "{address} of cluster {:.8}",
-            hex::encode(hasher.finalize())
-        ))
+        Ok(format!("{address} of cluster {:.8}", hex::encode(cluster_hash)))
     }
 
-    /// Returns the namespace of this cluster's cluster backups. It is derived from the first seal key, which
-    /// survives restores and key rotations and differs between clusters.
+    /// Returns the repository namespace that holds the backups of this cluster as a whole. It is derived from
+    /// the first seal key, which survives restores and key rotations and differs between clusters.
     pub(super) async fn cluster_namespace(&self) -> Result<String, ApiError> {
         let hasher = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?.first());
         Ok(format!(
@@ -153,14 +161,15 @@ impl Repositories {
 
     pub(super) async fn unseal(&self, target: &TargetRecord) -> Result<Secrets, ApiError> {
         let name = &target.name;
-        let json = Sealer::new(self.seal_key().await?).open(name.as_str(), &target.secrets);
-        json.and_then(|json| serde_json::from_slice(&json).ok())
-            .ok_or_else(|| {
-                precondition(format!(
-                    "the secrets of backup target `{name}` were sealed with another seal key"
-                ))
-                .hint("put the cluster's seal key back, or delete the target and add it again")
-            })
+        let sealer = Sealer::new(self.seal_key().await?);
+        if let Some(json) = sealer.open(name.as_str(), &target.secrets)
+            && let Ok(secrets) = serde_json::from_slice(&json)
+        {
+            return Ok(secrets);
+        }
+        let message = format!("the secrets of backup target `{name}` were sealed with another seal key");
+        Err(precondition(message)
+            .hint("put the cluster's seal key back, or delete the target and add it again"))
     }
 
     /// Opens the repository at a location, or creates one.
@@ -216,20 +225,16 @@ impl Repositories {
 
     /// Applies a target's bandwidth limits to its cached repository, and thereby to running jobs.
     pub(super) fn apply_limits(&self, target: &TargetRecord) {
-        if let Some((_, repository)) = self
-            .cache
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&target.name)
-        {
+        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, repository)) = cache.get(&target.name) {
             repository.limit_bandwidth(target.upload_limit, target.download_limit);
         }
     }
 
     /// Returns the target's repository from the cache, opening it if necessary.
     pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
-        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let cached = cache().get(&target.name).cloned();
+        let lock_cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = lock_cache().get(&target.name).cloned();
         let is_current = |cached_target: &TargetRecord| {
             cached_target.repository == target.repository
                 && cached_target.location == target.location
@@ -241,10 +246,11 @@ impl Repositories {
                 let repository = self
                     .open_with_secrets(target, &self.unseal(target).await?)
                     .await?;
+                let mut cache = lock_cache();
+                // Drop this target's entry if it is outdated.
+                cache.retain(|name, (cached_target, _)| *name != target.name || is_current(cached_target));
                 // If another job opened the repository concurrently, use its instance, so that both jobs
                 // share one bandwidth limit.
-                let mut cache = cache();
-                cache.retain(|name, (cached_target, _)| *name != target.name || is_current(cached_target));
                 let (_, shared) = cache
                     .entry(target.name.clone())
                     .or_insert_with(|| (target.clone(), repository));
@@ -270,16 +276,16 @@ pub(super) fn repository_location(target_location: &TargetLocation, secrets: &Se
         TargetLocation::Directory(path) => Location::Directory(path.clone()),
         TargetLocation::S3(bucket) => {
             let credentials = secrets.s3.clone().unwrap_or_default();
+            let region = if bucket.region.is_empty() {
+                DEFAULT_S3_REGION.to_owned()
+            } else {
+                bucket.region.clone()
+            };
             Location::S3(S3Location {
                 endpoint: bucket.endpoint.clone(),
                 bucket: bucket.bucket.clone(),
                 prefix: bucket.prefix.clone(),
-                region: if bucket.region.is_empty() {
-                    "us-east-1"
-                } else {
-                    &bucket.region
-                }
-                .to_owned(),
+                region,
                 secret_key: credentials.secret_key.expose().to_owned(),
                 access_key: credentials.access_key,
                 ca_certificate: bucket.ca_certificate.clone(),
@@ -303,23 +309,23 @@ pub(super) fn api_error(error: BackupError) -> ApiError {
     ApiError::new(kind, error.to_string())
 }
 
-/// Limits the time that an API request spends on a target. Failures are reported as a problem of the target,
-/// not as a server error.
+/// Limits the time that an API request spends on a target. A timeout becomes a failed precondition that names
+/// the target, so that clients do not take it for a failure of the server. So does an `Unavailable` or
+/// `DataLoss` error, unless it already carries a hint.
 pub(super) async fn with_target_timeout<T>(
     target: &Name,
     work: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ApiError> {
-    let hint = format!("a cluster administrator can test it with `hearth backup target check {target}`");
-    match tokio::time::timeout(REQUEST_TIMEOUT, work).await {
-        Ok(Err(error))
-            if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DataLoss) && error.hint.is_none() =>
-        {
-            Err(precondition(format!(
-                "backup target `{target}`: {}",
-                error.message
-            )))
+    let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, work).await else {
+        let hint = format!("a cluster administrator can test it with `hearth backup target check {target}`");
+        return Err(precondition(format!("backup target `{target}` did not answer in time")).hint(hint));
+    };
+    result.map_err(|error| {
+        let is_target_failure = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DataLoss);
+        if is_target_failure && error.hint.is_none() {
+            precondition(format!("backup target `{target}`: {}", error.message))
+        } else {
+            error
         }
-        Ok(result) => result,
-        Err(_) => Err(precondition(format!("backup target `{target}` did not answer in time")).hint(hint)),
-    }
+    })
 }

@@ -2,7 +2,10 @@
 //!
 //! A repository in a temporary directory is opened read-only, so it does not change while it is copied. The
 //! target's record is updated only after the copy is complete, and the original is left in place.
-//! `packaging/rescue-backups` moves a unit's private directories to `rescued/NAME/tmp` and `rescued/NAME/var/tmp`.
+//!
+//! A repository may also have been moved already. systemd deletes a unit's private `/tmp` and `/var/tmp` when
+//! the unit stops, so the script `packaging/rescue-backups` moves them to `rescued/NAME/tmp` and
+//! `rescued/NAME/var/tmp`. This module finds the repository there and updates the target's record.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,6 +26,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Disk space that a copy must leave free for Chainfire and the guests.
 const RESERVE_BYTES: u64 = 1 << 30;
 
+/// Returns the path of `rescued/`, which is a sibling of this service's own data directory.
 pub(super) fn rescue_directory(repositories: &Repositories) -> PathBuf {
     repositories.data_dir.with_file_name("rescued")
 }
@@ -38,10 +42,10 @@ pub fn task(app: &Backups) -> BackgroundTask {
 async fn rescue_all(app: &Backups) -> PassResult {
     let targets = app.store().backup_targets().await?;
     let results = futures::future::join_all(targets.into_iter().map(|target| rescue(app, target))).await;
-    results
-        .into_iter()
-        .collect::<Result<(), _>>()
-        .map(|()| Next::Idle)
+    for result in results {
+        result?;
+    }
+    Ok(Next::Idle)
 }
 
 /// Copies a target's repository to a permanent directory if necessary, and points the target at the
@@ -61,6 +65,7 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
     if is_temporary {
         current_path = copy_repository(repositories, current_path, &target).await?;
     }
+
     Location::Directory(current_path.clone())
         .exempt_from_cleaning()
         .await
@@ -68,6 +73,7 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
     if current_path == recorded_path {
         return Ok(());
     }
+
     tracing::warn!(name = %target.name, from = %recorded_path.display(), to = %current_path.display(), "moving a backup target out of a temporary directory");
     target.location = TargetLocation::Directory(current_path);
     let key = target_key(&target.name);
@@ -101,6 +107,7 @@ async fn find_repository(
 fn candidate_paths(recorded_path: &Path, rescue_dir: &Path) -> Vec<PathBuf> {
     let resolved = resolve(recorded_path);
     let relative = resolved.strip_prefix("/").unwrap_or(&resolved);
+    // The directory may not exist. Errors from reading it or its entries are ignored.
     let trees = std::fs::read_dir(rescue_dir).into_iter().flatten().flatten();
     let mut moved_paths: Vec<PathBuf> = trees.map(|tree| tree.path().join(relative)).collect();
     moved_paths.sort();
@@ -115,8 +122,8 @@ fn candidate_paths(recorded_path: &Path, rescue_dir: &Path) -> Vec<PathBuf> {
     std::iter::once(original_path).chain(moved_paths).collect()
 }
 
-/// Copies a repository to `rescued/` and returns its new path. Data from an earlier, interrupted copy counts
-/// towards the required space.
+/// Copies a repository to `rescued/` and returns its new path. An interrupted copy is resumed, so only the
+/// remaining data needs free space.
 async fn copy_repository(
     repositories: &Repositories,
     source: PathBuf,

@@ -1,7 +1,9 @@
 //! Selects the scheduled backups to delete.
 //!
 //! A backup is deleted when the `--keep-*` options no longer retain it, unless it is the last good backup of
-//! some item, such as a volume that has since left its VM.
+//! some item. An item is a file in the backup, such as a volume that has since left its VM, or a property of
+//! the whole backup, such as being complete. A backup holds either one VM, or the whole cluster: its control
+//! plane and optionally all disks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,15 +16,18 @@ use plasmavmc_store::{Store, StoreError};
 
 use crate::metadata::{Metadata, STATE_PREFIX, VOLUME_PREFIX};
 
-/// Protects backups that predate a restore of Chainfire from pruning, until the schedule's retention is set
-/// again. After Chainfire was backed up, the schedule may have been deleted, disabled or given a longer
-/// retention, so its restored settings cannot be trusted.
+/// Keeps the backups that predate a restore of the cluster's database (Chainfire), until the schedule's
+/// retention is set again. The restore brings back old settings of the schedule. They cannot be trusted,
+/// because the schedule may later have been deleted, disabled or given a longer retention.
 #[derive(Clone, Copy)]
 pub(super) struct RestoreHold {
+    /// Backups created before this time are kept. `None` if there is no hold.
     before_ms: Option<i64>,
 }
 
 impl RestoreHold {
+    /// `restored_at_ms` is the time of the cluster's last restore, if any. `confirmed_restore_ms` is the
+    /// value that it had when the schedule's retention was last set.
     pub(super) fn new(restored_at_ms: Option<i64>, confirmed_restore_ms: Option<i64>) -> Self {
         let is_confirmed = restored_at_ms == confirmed_restore_ms;
         Self {
@@ -44,7 +49,7 @@ impl RestoreHold {
     }
 }
 
-/// The properties of a non-corrupt backup that retention decides on.
+/// The properties of a backup that retention decides on.
 pub(super) struct Candidate<'a> {
     created_at_ms: i64,
     /// The items of which this is a good backup: file names, or one of the markers below.
@@ -54,14 +59,17 @@ pub(super) struct Candidate<'a> {
     covered_prefixes: &'static [&'static str],
 }
 
+/// The file names in a cluster backup without disks begin with these prefixes.
 const CONTROL_PLANE_PREFIXES: &[&str] = &["chainfire", "node/", "database/", "image/"];
+/// The empty prefix matches every item, including the markers.
 const ALL_PREFIXES: &[&str] = &[""];
-/// This marker and the following ones describe a backup as a whole. They are treated like file names, so the
-/// last backup with each marker is kept.
+
+// Markers describe a backup as a whole. They are treated like file names, so the last backup with each marker
+// is kept.
 const COMPLETE: &str = "complete";
 const COMPLETE_WITH_DISKS: &str = "complete with disks";
 const BOOT_TESTED: &str = "boot-tested";
-const BOOTS: &str = "boots";
+const BOOT_TEST_PASSED: &str = "boots";
 
 pub(super) fn file_names(backup: &Manifest) -> Vec<&str> {
     backup.files.iter().map(|file| file.name.as_str()).collect()
@@ -69,18 +77,22 @@ pub(super) fn file_names(backup: &Manifest) -> Vec<&str> {
 
 impl<'a> Candidate<'a> {
     pub(super) fn from_cluster_backup(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
-        // An unverified or corrupt backup counts for nothing, and a partial one only for the files that it
-        // contains.
+        // An unverified or corrupt backup is not a good backup of anything, so it gets no items.
         let mut candidate = Self {
             created_at_ms: metadata.created_at_ms,
             items: Vec::new(),
             covered_prefixes: &[],
         };
-        let is_intact = metadata.verification.is_some_and(|(_, intact)| intact);
+        let is_intact = metadata
+            .verification
+            .is_some_and(|(_verified_at_ms, intact)| intact);
         if !is_intact {
             return candidate;
         }
-        if !metadata.omitted.is_empty() {
+
+        let is_partial = !metadata.omitted.is_empty();
+        if is_partial {
+            // A missing file may still exist in the cluster, so this backup counts only for its own files.
             candidate.items = files;
         } else if metadata.disks {
             candidate.items = vec![COMPLETE_WITH_DISKS];
@@ -97,18 +109,20 @@ impl<'a> Candidate<'a> {
     /// Volumes and UEFI or TPM state are tracked individually, because the VM may have lost them since. If
     /// any boot test has failed, the last backup that booted is tracked too.
     pub(super) fn from_vm_backups(backups: &'a [(Manifest, Metadata)]) -> Vec<Self> {
-        let booted = |metadata: &Metadata| metadata.verification.as_ref().and_then(|last| last.booted);
+        // Whether the backup's boot test passed, or `None` if it had none.
+        let boot_test_result =
+            |metadata: &Metadata| metadata.verification.as_ref().and_then(|last| last.booted);
         let any_boot_test_failed = backups
             .iter()
-            .any(|(_, metadata)| booted(metadata) == Some(false));
+            .any(|(_, metadata)| boot_test_result(metadata) == Some(false));
         let candidates = backups.iter().map(|(backup, metadata)| {
             let mut items = file_names(backup);
             items.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
-            if any_boot_test_failed && let Some(boots) = booted(metadata) {
+            if any_boot_test_failed && let Some(has_passed) = boot_test_result(metadata) {
                 // Also keep the last tested backup, as evidence of the result.
                 items.push(BOOT_TESTED);
-                if boots {
-                    items.push(BOOTS);
+                if has_passed {
+                    items.push(BOOT_TEST_PASSED);
                 }
             }
             Self {
@@ -130,21 +144,25 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
         .filter(|(_, backup)| backup.created_at_ms <= now_ms)
         .collect();
     past_backups.sort_by_key(|(_, backup)| Reverse(backup.created_at_ms));
+
+    // The policy refers to backups by their rank in `past_backups`, where 0 is the newest.
     let times: Vec<i64> = past_backups
         .iter()
         .map(|(_, backup)| backup.created_at_ms)
         .collect();
-    let expired_by_policy = BTreeSet::from_iter(retention.expired(&times));
+    let expired_ranks = BTreeSet::from_iter(retention.expired(&times));
+
     let mut newer_items = BTreeSet::<&str>::new();
     let mut newer_prefixes = BTreeSet::<&str>::new();
     let mut expired = Vec::new();
 
     // Go from newest to oldest, so that each backup is compared with the contents of all newer ones.
-    for (position, (index, backup)) in past_backups.into_iter().enumerate() {
-        let is_last_copy = |name: &&str| {
-            !newer_items.contains(*name) && !newer_prefixes.iter().any(|prefix| name.starts_with(prefix))
+    for (rank, (index, backup)) in past_backups.into_iter().enumerate() {
+        let is_superseded = |item: &str| {
+            newer_items.contains(item) || newer_prefixes.iter().any(|prefix| item.starts_with(prefix))
         };
-        if expired_by_policy.contains(&position) && !backup.items.iter().any(is_last_copy) {
+        let is_last_copy_of_an_item = backup.items.iter().any(|item| !is_superseded(item));
+        if expired_ranks.contains(&rank) && !is_last_copy_of_an_item {
             expired.push(index);
         }
         newer_items.extend(backup.items.iter().copied());
@@ -157,9 +175,11 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
 mod tests {
     use super::*;
 
-    /// Applies `--keep-last 1` to cluster backups and returns the indexes of the deleted ones. The backups
-    /// are given oldest first, each as a list of keywords and file names. An empty list is a verified,
-    /// complete backup without disks.
+    /// Applies `--keep-last 1` to cluster backups and returns the indexes of the deleted ones, newest first.
+    ///
+    /// The backups are given oldest first, each as a string of words. The empty string is a verified,
+    /// complete backup without disks. The words `disks`, `partial`, `unverified`, `corrupt` and `future`
+    /// change that, and a word with a slash is a file in the backup.
     fn deleted_indexes(backups: &[&str]) -> Vec<usize> {
         let now_ms = 10;
         let future_ms = 99;
@@ -177,19 +197,14 @@ mod tests {
             if !words.contains("unverified") {
                 metadata.verification = Some((0, !words.contains("corrupt")));
             }
-            Candidate::from_cluster_backup(
-                words.split(' ').filter(|word| word.contains('/')).collect(),
-                &metadata,
-            )
+            let files = words.split(' ').filter(|word| word.contains('/')).collect();
+            Candidate::from_cluster_backup(files, &metadata)
         });
-        expired(
-            &Vec::from_iter(candidates),
-            Retention {
-                last: 1,
-                ..Retention::default()
-            },
-            now_ms,
-        )
+        let keep_one = Retention {
+            last: 1,
+            ..Retention::default()
+        };
+        expired(&Vec::from_iter(candidates), keep_one, now_ms)
     }
 
     #[test]
@@ -217,6 +232,7 @@ mod tests {
 
     #[test]
     fn cluster_backup_supersedes_only_items_that_it_contains_intact() {
+        // In each pair, the newer backup does not replace the older one, so both are kept.
         for oldest_first in [
             ["disks", "disks corrupt"],
             ["disks", "disks unverified"],
@@ -227,6 +243,7 @@ mod tests {
         ] {
             assert!(deleted_indexes(&oldest_first).is_empty(), "{oldest_first:?}");
         }
+        // A corrupt backup is never the last good copy of anything.
         assert_eq!(deleted_indexes(&["disks corrupt", "disks"]), [0]);
     }
 }

@@ -5,10 +5,12 @@ use plasmavmc_client::backups::BackupRetention;
 use plasmavmc_core::backup::{Cron, CronError, MAX_KEEP, Retention};
 use plasmavmc_vms::error::invalid;
 
+const HOUR_MS: i64 = 3_600_000;
+
 /// Whether a recorded time is more than an hour ahead, which means that the clock was wrong. Without this
 /// check, a schedule would not run again until that time.
 pub(super) const fn is_far_in_future(recorded_ms: i64, now_ms: i64) -> bool {
-    recorded_ms > now_ms + 3_600_000
+    recorded_ms > now_ms + HOUR_MS
 }
 
 /// Validates a cron expression and normalizes its whitespace.
@@ -36,9 +38,10 @@ pub(super) fn merge_retention(requested: BackupRetention, current: Retention) ->
     })
 }
 
+/// Converts a retention policy for the API, which omits the options that are 0.
 pub(super) fn retention_view(retention: Retention) -> BackupRetention {
     let mut view = BackupRetention::default();
-    let nonzero = |count| Some(count).filter(|count| *count > 0);
+    let nonzero = |count: u32| if count > 0 { Some(count) } else { None };
     let Retention {
         last,
         hourly,

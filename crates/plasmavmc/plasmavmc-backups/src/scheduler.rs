@@ -48,6 +48,7 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
         (app.clone(), term.guard.clone()),
         |(app, leader_guard)| Box::pin(advance_all(app, leader_guard)),
     )
+    // `SCHEDULES` holds the schedules of VM backups, and `OTHER_SCHEDULES` those of snapshots and databases.
     .on_keys(&[SCHEDULES, OTHER_SCHEDULES, TARGETS])
     .every(CHECK_INTERVAL)
 }
@@ -57,19 +58,19 @@ async fn advance_all(app: &Backups, leader_guard: &Compare) -> PassResult {
     for target in app.store().backup_targets().await? {
         app.repositories.apply_limits(&target.value);
     }
-    let mut result = Ok(Next::Idle);
+
     let schedules = app.store().backup_schedules(None).await?;
     let is_taking_snapshots = schedules
         .iter()
         .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running());
-    if is_taking_snapshots {
-        // A snapshot operation is ended by a node's report, which does not touch the schedule, so watch for
-        // changes to VMs too.
-        result = Ok(Next::OnChange(
-            keys::CHANGES,
-            app.store().jobs(None).await?.revision,
-        ));
-    }
+    let mut result = if is_taking_snapshots {
+        // A snapshot operation is ended by a node's report, which does not touch the schedule. So the next
+        // pass must also run when any VM changes after the store's current revision.
+        let current_revision = app.store().jobs(None).await?.revision;
+        Ok(Next::OnChange(keys::CHANGES, current_revision))
+    } else {
+        Ok(Next::Idle)
+    };
     for schedule in schedules {
         // A failing schedule must not hold up the others.
         if let Err(error) = advance(app, leader_guard, &schedule).await {
@@ -95,42 +96,44 @@ async fn advance(
         // The project is deleted. The schedule resumes if the project is restored.
         return Ok(());
     };
+
     let takes_backups = schedule.target.is_some();
     let active_run = schedule.run.clone().filter(|run| !run.finished);
-    match active_run {
-        // A backup job updates the run itself when it ends.
-        Some(run) if run.job.is_some() && takes_backups => return Ok(()),
-        Some(mut run) => {
-            let scope = Scope { store, project };
-            let step = match run.job {
-                Some(operation) => snapshots::finish_snapshot(&scope, &schedule, &mut run, operation).await?,
-                None => Some(queue_next(app, &scope, &schedule, &mut run).await?),
-            };
-            let Some(step) = step else {
+    if let Some(mut run) = active_run {
+        let scope = Scope { store, project };
+        let step_writes = if let Some(job_id) = run.job {
+            if takes_backups {
+                // A backup job updates the run itself when it ends.
+                return Ok(());
+            }
+            let Some(writes) = snapshots::finish_snapshot(&scope, &schedule, &mut run, job_id).await? else {
                 // The snapshot is still being taken.
                 return Ok(());
             };
-            change = change.and(step);
-            schedule.run = Some(run);
-        }
+            writes
+        } else {
+            queue_next(app, &scope, &schedule, &mut run).await?
+        };
+        change = change.and(step_writes);
+        schedule.run = Some(run);
+    } else if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms()) {
         // Recover from a clock that was once set too far ahead.
-        None if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms()) => {
-            schedule.handled_at_ms = now_ms()
-        }
-        None if !schedule.enabled => return Ok(()),
-        None => {
-            let now = now_ms();
-            let cron = schedule.cron.parse::<Cron>().ok();
-            let Some(due) = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now)) else {
-                return Ok(());
-            };
-            schedule.handled_at_ms = now;
-            schedule.run = Some(ScheduleRun {
-                started_at_ms: now,
-                missed: due.missed,
-                ..ScheduleRun::default()
-            });
-        }
+        schedule.handled_at_ms = now_ms();
+    } else if schedule.enabled {
+        // Start a run if one is due.
+        let now = now_ms();
+        let cron = schedule.cron.parse::<Cron>().ok();
+        let Some(due) = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now)) else {
+            return Ok(());
+        };
+        schedule.handled_at_ms = now;
+        schedule.run = Some(ScheduleRun {
+            started_at_ms: now,
+            missed: due.missed,
+            ..ScheduleRun::default()
+        });
+    } else {
+        return Ok(());
     }
     change.writes.push(encode(&schedule.key(), &schedule)?);
     store.commit("advancing a backup schedule", change).await?;
@@ -145,30 +148,34 @@ async fn queue_next(
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
 ) -> Result<WriteSet, ApiError> {
-    let (_, mut vms) = scope.store.vms_of(scope.project.id).await?;
+    let (_quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
     let jobs = scope.store.backup_jobs(Some(scope.project.id)).await?;
     vms.retain(|vm| vm.desired != Desired::Deleted && !jobs.iter().any(|job| is_creating_vm(job, vm.id)));
+
     let mut selected: Vec<&VmRecord> = match &schedule.selection {
         Selection::Databases(names) => return queue_database(app, scope, schedule, run, names).await,
         Selection::All => vms.iter().collect(),
         Selection::Labels(labels) => vms.iter().filter(|vm| vm.labels.matches(labels)).collect(),
         Selection::Vms(selected_vms) => {
-            let existing_vms = selected_vms.iter().filter_map(|(id, name)| {
-                let vm = resolve_selected_vm(&vms, *id, name);
-                // Report a missing VM only once, in the run's first step.
-                if vm.is_none() && run.cursor.is_none() {
+            let is_first_step = run.cursor.is_none();
+            let mut existing_vms = Vec::new();
+            for (id, name) in selected_vms {
+                if let Some(vm) = resolve_selected_vm(&vms, *id, name) {
+                    existing_vms.push(vm);
+                } else if is_first_step {
+                    // Every step resolves the names again, but a missing VM is reported only once.
                     run.record_failure(&format!(
                         "{name}: the VM no longer exists; remove it from the schedule"
                     ));
                 }
-                vm
-            });
-            existing_vms.collect()
+            }
+            existing_vms
         }
     };
     let takes_snapshots = schedule.target.is_none();
     let selects_by_name = matches!(schedule.selection, Selection::Vms(_));
     if takes_snapshots && !selects_by_name {
+        // Skip the VMs that are unsuitable for snapshots, unless the user has named them.
         selected.retain(|vm| snapshots::is_eligible(vm));
     }
 
@@ -179,18 +186,16 @@ async fn queue_next(
         run.finished = true;
         return Ok(WriteSet::default());
     };
+
     let job = if takes_snapshots {
         snapshots::new_snapshot_job(scope, schedule, vm).await?
-    } else if let Some(target) = find_target(scope, schedule, run).await? {
-        jobs::new_job(
-            scope,
-            &target,
-            None,
-            Some(vm.id),
-            Task::Backup(backup_task(schedule)),
-        )
     } else {
-        return Ok(WriteSet::default());
+        let Some(target) = find_target_or_fail_run(scope, schedule, run).await? else {
+            return Ok(WriteSet::default());
+        };
+        let existing_backup = None;
+        let task = Task::Backup(backup_task(schedule));
+        jobs::new_job(scope, &target, existing_backup, Some(vm.id), task)
     };
     run.cursor = Some(vm.id);
     run.job = Some(job.id);
@@ -207,7 +212,7 @@ fn backup_task(schedule: &ScheduleRecord) -> BackupTask {
 
 /// Returns the schedule's target. If the project can no longer use it, marks the run as failed and returns
 /// `None`.
-async fn find_target(
+async fn find_target_or_fail_run(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
@@ -230,22 +235,25 @@ async fn queue_database(
     run: &mut ScheduleRun,
     names: &BTreeSet<String>,
 ) -> Result<WriteSet, ApiError> {
+    let last_queued = run.database_cursor.as_ref();
     let remaining: Vec<&String> = names
         .iter()
-        .filter(|name| Some(*name) > run.database_cursor.as_ref())
+        .filter(|name| last_queued.is_none_or(|last_queued| *name > last_queued))
         .collect();
     run.pending = u32::try_from(remaining.len()).unwrap_or(u32::MAX);
     run.finished = remaining.is_empty();
     let Some(&name) = remaining.first() else {
         return Ok(WriteSet::default());
     };
-    let Some(target) = find_target(scope, schedule, run).await? else {
+    let Some(target) = find_target_or_fail_run(scope, schedule, run).await? else {
         return Ok(WriteSet::default());
     };
     run.database_cursor = Some(name.clone());
+
     let databases = match Databases::load(app, scope.project.id).await {
         Ok(databases) => databases,
-        // FlareDB may be starting, as when a run was missed during a reboot.
+        // FlareDB, the database service, may be starting, as when a run was missed during a reboot. After an
+        // error this step is not committed, so it is tried again.
         Err(error) if now_ms() - run.started_at_ms < FLAREDB_GRACE_MS => return Err(error),
         Err(error) => {
             run.record_failure(&describe_error(&error));
@@ -271,6 +279,8 @@ async fn queue_database(
 
 /// Whether `job` is creating the VM, by restoring a backup as a new VM or for a boot test.
 fn is_creating_vm(job: &JobRecord, vm: VmId) -> bool {
-    job.vm == Some(vm)
-        && matches!(&job.task, Task::Restore(task) if !matches!(task.purpose, Purpose::InPlace { .. }))
+    let Task::Restore(task) = &job.task else {
+        return false;
+    };
+    job.vm == Some(vm) && matches!(task.purpose, Purpose::NewVm | Purpose::BootTest { .. })
 }

@@ -2,6 +2,9 @@
 //! one must have the permissions for everything that it will do.
 //!
 //! A schedule without a backup target takes snapshots instead of backups.
+//!
+//! The handlers that write run inside `IdempotentRequest::run`. An attempt returns `Ok(None)` if its
+//! transaction lost a race, and is then repeated.
 
 use std::collections::BTreeSet;
 
@@ -56,6 +59,7 @@ async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, A
         .ok_or_else(not_found)
 }
 
+/// Validates what a request selects. VMs must exist, and the caller must be allowed to back up databases.
 async fn resolve_selection(
     app: &Backups,
     ctx: &OpContext,
@@ -116,11 +120,8 @@ async fn validate_excluded_volumes(
         let volume = find_volume(scope, name.as_str()).await?.value;
         if let Some(vm) = volume.volume.vm()
             && let Some(view) = scope.store.vm(scope.project.id, vm).await?
-            && view
-                .record
-                .value
-                .boot_volume()
-                .is_some_and(|root| root.id == volume.id)
+            && let Some(boot_volume) = view.record.value.boot_volume()
+            && boot_volume.id == volume.id
         {
             return Err(invalid(format!(
                 "volume `{name}` is a root disk, which is always backed up"
@@ -131,14 +132,17 @@ async fn validate_excluded_volumes(
     Ok(names)
 }
 
+/// Checks that the caller has the permissions for everything that `schedule` will do.
 fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError> {
     let project = ResourceRef::Project(schedule.project_id);
-    if schedule.target.is_none() {
+    let takes_snapshots = schedule.target.is_none();
+    if takes_snapshots {
         ctx.check("vmc.snapshot.create", &project)?;
         ctx.check("vmc.snapshot.delete", &project)?;
         return Ok(());
     }
     ctx.check("vmc.vm.backup", &project)?;
+    // The default retention keeps every backup.
     let deletes_backups = schedule.retention != Retention::default();
     if deletes_backups {
         ctx.check("vmc.backup.delete", &project)?;
@@ -149,6 +153,8 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
     Ok(())
 }
 
+/// Converts a schedule for the API. `vms` are the project's VMs, and `restored_at_ms` is the time of the
+/// cluster's last restore, if any.
 fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
     let mut view = BackupSchedule::default();
     view.name = schedule.name.to_string();
@@ -165,17 +171,16 @@ fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Op
         Selection::Labels(labels) => view.selection.labels = labels.clone(),
         Selection::Databases(names) => view.selection.databases = names.iter().cloned().collect(),
         Selection::Vms(selected_vms) => {
-            let current_name = |id, name| {
-                scheduler::resolve_selected_vm(vms, id, name)
-                    .map_or_else(|| name.to_string(), |vm| vm.name.to_string())
-            };
-            view.selection.vms = selected_vms
-                .iter()
-                .map(|(id, name)| current_name(*id, name))
-                .collect();
+            // Show each VM's current name, or the stored name if the VM no longer exists.
+            for (id, stored_name) in selected_vms {
+                let vm = scheduler::resolve_selected_vm(vms, *id, stored_name);
+                let name = vm.map_or(stored_name, |vm| &vm.name);
+                view.selection.vms.push(name.to_string());
+            }
         }
     }
     view.retention = retention_view(schedule.retention);
+    // After a restore of the cluster, older backups are kept until the retention is set again.
     view.keep_all_before = RestoreHold::new(restored_at_ms, schedule.confirmed_restore_ms).cutoff();
     if schedule.enabled
         && let Ok(cron) = schedule.cron.parse::<Cron>()
@@ -191,20 +196,20 @@ async fn load_schedule_view(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
 ) -> Result<BackupSchedule, ApiError> {
-    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    let (_quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
     Ok(schedule_view(schedule, &vms, scope.store.restored_at_ms().await?))
 }
 
 fn run_view(run: &ScheduleRun) -> BackupScheduleRun {
     let mut view = BackupScheduleRun::default();
-    view.state = if !run.finished {
+    let state = if !run.finished {
         "running"
     } else if run.failed == 0 {
         "succeeded"
     } else {
         "failed"
-    }
-    .to_owned();
+    };
+    view.state = state.to_owned();
     view.succeeded = run.succeeded;
     view.failed = run.failed;
     view.pending = run.pending;
@@ -214,8 +219,10 @@ fn run_view(run: &ScheduleRun) -> BackupScheduleRun {
     view
 }
 
-/// Authorizes, validates and writes a schedule. Returns `None` if the schedule is no longer at `revision` (0
-/// for a new one), if its target was deleted, or if the project of a new schedule is no longer open.
+/// Authorizes, validates and writes a schedule that was read at `revision`, or is new ([`ABSENT_REVISION`]).
+///
+/// Returns `None` if the attempt must be repeated: the schedule has changed, its target was deleted, or the
+/// project of a new schedule no longer accepts new resources.
 async fn write(
     ctx: &OpContext,
     scope: &Scope<'_>,
@@ -224,11 +231,13 @@ async fn write(
     revision: i64,
 ) -> Result<Option<BackupSchedule>, ApiError> {
     authorize(ctx, schedule)?;
-    if schedule.target.is_none() {
+    let takes_snapshots = schedule.target.is_none();
+    if takes_snapshots {
         snapshots::validate(schedule)?;
     } else if matches!(schedule.selection, Selection::Databases(_)) && !schedule.excluded_volumes.is_empty() {
         return Err(invalid("a schedule of databases has no volumes to exclude"));
     }
+
     let response = load_schedule_view(scope, schedule).await?;
     let mut change = idempotent.write_set(&response)?;
     change.guards.push(unchanged(&schedule.key(), revision));
@@ -239,11 +248,8 @@ async fn write(
         change.guards.push(is_open(schedule.project_id));
     }
     change.writes.push(encode(&schedule.key(), schedule)?);
-    Ok(scope
-        .store
-        .commit("writing a backup schedule", change)
-        .await?
-        .then_some(response))
+    let committed = scope.store.commit("writing a backup schedule", change).await?;
+    Ok(if committed { Some(response) } else { None })
 }
 
 #[hearth_service::boxed]
@@ -260,6 +266,7 @@ pub async fn create(
     let cron = normalize_cron(&request.schedule)?;
     idempotent
         .run(|| async {
+            // Hold the lock until the schedule is written, so that concurrent requests count each other.
             let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
             let existing = scope.store.backup_schedules(Some(scope.project.id)).await?;
             if existing.iter().any(|other| other.value.name == name) {
@@ -269,29 +276,31 @@ pub async fn create(
                 )
                 .hint("choose another name, or change it with `hearth backup schedule update`"));
             }
-            scope
-                .store
-                .limits(scope.project.id)
-                .await?
-                .admit_one(ResourceKind::BackupSchedules, existing.len())?;
+            let limits = scope.store.limits(scope.project.id).await?;
+            limits.admit_one(ResourceKind::BackupSchedules, existing.len())?;
+
+            if request.snapshot && request.target.is_some() {
+                return Err(snapshots::target_not_allowed_error());
+            }
+            let target = if request.snapshot {
+                None
+            } else {
+                let chosen = target_lookup::choose(&scope, request.target.as_deref()).await?;
+                Some(chosen.value.name)
+            };
+            let already_excluded = BTreeSet::new();
+            let excluded_volumes =
+                validate_excluded_volumes(&scope, &request.exclude_volumes, &already_excluded).await?;
             let schedule = ScheduleRecord {
                 version: VERSION,
                 project_id: scope.project.id,
                 name: name.clone(),
-                target: match (request.snapshot, request.target.as_deref()) {
-                    (true, None) => None,
-                    (true, Some(_)) => return Err(snapshots::target_not_allowed_error()),
-                    (false, target) => Some(target_lookup::choose(&scope, target).await?.value.name),
-                },
-                excluded_volumes: validate_excluded_volumes(
-                    &scope,
-                    &request.exclude_volumes,
-                    &BTreeSet::new(),
-                )
-                .await?,
+                target,
+                excluded_volumes,
                 cron: cron.clone(),
                 selection: resolve_selection(app, ctx, &scope, &request.selection).await?,
                 retention: merge_retention(request.retention, Retention::default())?,
+                // A new retention is not affected by an earlier restore of the cluster.
                 confirmed_restore_ms: scope.store.restored_at_ms().await?,
                 verify: request.verify,
                 enabled: true,
@@ -308,7 +317,7 @@ pub async fn create(
 pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<BackupSchedule>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedules = scope.store.backup_schedules(Some(scope.project.id)).await?;
-    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    let (_quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
     let restored_at_ms = scope.store.restored_at_ms().await?;
     Ok(schedules
         .iter()
@@ -346,12 +355,14 @@ pub async fn update(
             } = find(&scope, name).await?;
             let old_cron = schedule.cron.clone();
             let was_enabled = schedule.enabled;
+
             if let Some(target) = &update.target {
-                let current_target = schedule
-                    .target
-                    .as_mut()
-                    .ok_or_else(snapshots::target_not_allowed_error)?;
-                *current_target = target_lookup::choose(&scope, Some(target)).await?.value.name;
+                let takes_snapshots = schedule.target.is_none();
+                if takes_snapshots {
+                    return Err(snapshots::target_not_allowed_error());
+                }
+                let chosen = target_lookup::choose(&scope, Some(target)).await?;
+                schedule.target = Some(chosen.value.name);
             }
             if let Some(names) = &update.exclude_volumes {
                 schedule.excluded_volumes =
@@ -369,7 +380,8 @@ pub async fn update(
                 }
                 schedule.selection = resolve_selection(app, ctx, &scope, requested).await?;
             }
-            if update.retention != BackupRetention::default() {
+            let sets_retention = update.retention != BackupRetention::default();
+            if sets_retention {
                 schedule.retention = merge_retention(update.retention, schedule.retention)?;
                 // Setting the retention allows backups from before a cluster restore to be pruned again.
                 schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
@@ -377,8 +389,8 @@ pub async fn update(
             schedule.verify = update.verify.unwrap_or(schedule.verify);
             schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
             if schedule.cron != old_cron || schedule.enabled != was_enabled {
-                // Start counting from now, so that earlier times of the new timing do not count as missed
-                // runs.
+                // Start counting from now. Otherwise the times at which the schedule would have been due in
+                // the past would count as missed runs.
                 schedule.handled_at_ms = now_ms();
             }
             write(ctx, &scope, &idempotent, &schedule, revision).await
@@ -395,6 +407,7 @@ pub async fn run_now(
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.authorize_in_project(ctx, WRITE_PERMISSION, project)?;
+    // A cluster that was restored as a test (a drill) must not write to the original's repositories.
     app.repositories.check_not_drill()?;
     let idempotent = scope.idempotent_request(key, "run_backup_schedule", &name)?;
     idempotent
@@ -409,6 +422,7 @@ pub async fn run_now(
                         .hint(format!("see `hearth backup schedule show {name}`")),
                 );
             }
+            // The scheduler sees the unfinished run and carries it out.
             schedule.run = Some(ScheduleRun {
                 started_at_ms: now_ms(),
                 ..ScheduleRun::default()
@@ -436,11 +450,8 @@ pub async fn delete(
                 .guards
                 .push(unchanged(&schedule.value.key(), schedule.revision));
             change.writes.push(Op::delete(schedule.value.key()));
-            Ok(scope
-                .store
-                .commit("deleting a backup schedule", change)
-                .await?
-                .then_some(()))
+            let committed = scope.store.commit("deleting a backup schedule", change).await?;
+            Ok(if committed { Some(()) } else { None })
         })
         .await
 }

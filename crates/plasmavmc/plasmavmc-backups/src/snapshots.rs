@@ -23,8 +23,10 @@ const SNAPSHOT_TIMEOUT_MS: i64 = 600_000;
 const RESTORE_HOLD_NOTE: &str =
     "; the schedule keeps all snapshots from before the cluster's restore until its retention is set again";
 
-/// Whether a schedule that selects all VMs or VMs by label includes this VM. It must run on KVM. An HA VM
-/// with a disposable root disk is skipped, because a snapshot would prevent its failover.
+/// Whether a schedule that selects all VMs or VMs by label includes this VM. It must run on KVM.
+///
+/// An HA VM whose root disk is neither a volume nor replicated is skipped. A failover recreates such a disk,
+/// so it is disposable, and a snapshot of it would prevent the failover.
 pub(crate) fn is_eligible(vm: &VmRecord) -> bool {
     let has_disposable_root = vm.ha && vm.boot_volume().is_none() && vm.disks.replication.is_none();
     vm.hypervisor == Hypervisor::KVM && !has_disposable_root
@@ -35,6 +37,7 @@ pub(crate) fn target_not_allowed_error() -> ApiError {
         .hint("create another schedule for backups")
 }
 
+/// Checks the settings of a snapshot schedule.
 pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
     if schedule.verify
         || !schedule.excluded_volumes.is_empty()
@@ -45,6 +48,8 @@ pub(crate) fn validate(schedule: &ScheduleRecord) -> Result<(), ApiError> {
                 .hint("use a backup schedule for these"),
         );
     }
+
+    // A new snapshot is taken before an old one is deleted, so one slot must stay free.
     let retention = schedule.retention;
     let retained_count = retention.last
         + retention.hourly
@@ -68,7 +73,8 @@ pub(crate) async fn new_snapshot_job(
     schedule: &ScheduleRecord,
     vm: &VmRecord,
 ) -> Result<JobRecord, ApiError> {
-    // The name is `SCHEDULE-YYYYMMDD-HHMMSS`. The schedule's name is cut to leave room for the milliseconds.
+    // The name is `SCHEDULE-YYYYMMDD-HHMMSS`; the time is cut to those 15 characters. The schedule's name is
+    // cut to 42, so that a suffix of milliseconds still fits into a name's 63 characters.
     let time = rfc3339(now_ms()).replace(['-', ':'], "").replace('T', "-");
     let mut request = VmSnapshotCreate::default();
     request.name = format!("{:.42}-{time:.15}", schedule.name.as_str());
@@ -98,32 +104,37 @@ pub(crate) async fn finish_snapshot(
     scope: &Scope<'_>,
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
-    operation: Uuid,
+    operation_id: Uuid,
 ) -> Result<Option<WriteSet>, ApiError> {
-    let operation = scope.store.operation(scope.project.id, operation).await?;
+    let stored = scope.store.operation(scope.project.id, operation_id).await?;
+    let operation = stored.map(|stored| stored.value);
+    // After a restore of the cluster, this keeps older snapshots until the schedule's retention is set again.
     let hold = RestoreHold::load(scope.store, schedule.confirmed_restore_ms).await?;
-    match operation.map(|stored| stored.value) {
-        Some(operation)
-            if operation.is_open() && now_ms() - operation.created_at_ms < SNAPSHOT_TIMEOUT_MS =>
-        {
+
+    if let Some(operation) = &operation
+        && operation.is_open()
+    {
+        if now_ms() - operation.created_at_ms < SNAPSHOT_TIMEOUT_MS {
             return Ok(None);
         }
-        Some(operation) if operation.is_open() => {
-            let reason = format!(
-                "no snapshot after 10 minutes, {}",
-                operation.detail.as_deref().unwrap_or("waiting for the node")
-            );
-            run.record_failure(&format!("{}: {reason}", operation.vm_name));
-            run.job = None;
-            let queued_job = scope.store.job_of(&operation).await?;
-            let stop = match queued_job {
-                Some(job) => stop_job_writes(&job, Err(reason))?,
-                None => WriteSet::default(),
-            };
-            return Ok(Some(stop));
-        }
+        // The snapshot has timed out. Record the failure, and stop its job if that still exists.
+        let reason = format!(
+            "no snapshot after 10 minutes, {}",
+            operation.detail.as_deref().unwrap_or("waiting for the node")
+        );
+        run.record_failure(&format!("{}: {reason}", operation.vm_name));
+        run.job = None;
+        let stop = match scope.store.job_of(operation).await? {
+            Some(job) => stop_job_writes(&job, Err(reason))?,
+            None => WriteSet::default(),
+        };
+        return Ok(Some(stop));
+    }
+
+    match operation {
         Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
         Some(operation) => {
+            // The snapshot may have failed because the hold keeps too many old ones.
             let note = if hold.cutoff().is_some() {
                 RESTORE_HOLD_NOTE
             } else {
@@ -141,9 +152,9 @@ pub(crate) async fn finish_snapshot(
     run.pending = run.pending.saturating_sub(1);
 
     // Prune after a failure too, so that shortening the retention unblocks a VM that has reached a snapshot
-    // limit.
-    if let Some(id) = run.cursor
-        && let Some(view) = scope.store.vm(scope.project.id, id).await?
+    // limit. The run's cursor is the VM of this snapshot.
+    if let Some(vm_id) = run.cursor
+        && let Some(view) = scope.store.vm(scope.project.id, vm_id).await?
     {
         return prune(scope, schedule, hold, &view.record.value).await.map(Some);
     }
@@ -160,15 +171,14 @@ async fn prune(
 ) -> Result<WriteSet, ApiError> {
     let actor = schedule.actor();
     let mut scheduled_snapshots = Vec::new();
+    // Collect this schedule's snapshots, newest first.
     for entry in vm.snapshots.entries.iter().rev() {
-        if entry.state == VmSnapshotState::Ready
-            && created_at_ms(&entry.id) <= now_ms()
-            && scope
-                .store
-                .snapshot(vm, entry.id)
-                .await?
-                .is_some_and(|record| record.created_by == actor)
-        {
+        // A snapshot's id encodes its creation time. If a wrong clock has dated it in the future, it is kept.
+        if entry.state != VmSnapshotState::Ready || created_at_ms(&entry.id) > now_ms() {
+            continue;
+        }
+        let record = scope.store.snapshot(vm, entry.id).await?;
+        if record.is_some_and(|record| record.created_by == actor) {
             scheduled_snapshots.push(entry);
         }
     }
@@ -176,14 +186,15 @@ async fn prune(
         .iter()
         .map(|entry| created_at_ms(&entry.id))
         .collect();
+
     let mut change = WriteSet::default();
     for index in schedule.retention.expired(&times) {
-        let Some(entry) = scheduled_snapshots
-            .get(index)
-            .filter(|entry| !hold.protects(created_at_ms(&entry.id)))
-        else {
+        let Some(entry) = scheduled_snapshots.get(index) else {
             continue;
         };
+        if hold.protects(created_at_ms(&entry.id)) {
+            continue;
+        }
         let deletion = Change::DeleteSnapshot(entry.name.to_string());
         let job = system_job(
             scope,

@@ -32,16 +32,20 @@ pub(super) async fn choose(scope: &Scope<'_>, name: Option<&str>) -> Result<Stor
             && name.is_none_or(|name| target.value.name.as_str() == name)
     });
     let project = &scope.project.name;
-    match (targets.pop(), name) {
-        (Some(target), _) if targets.is_empty() => Ok(target),
-        (Some(_), _) => Err(invalid(format!("project `{project}` has several backup targets"))
-            .hint("choose one from `hearth backup target list` with --target")),
-        (None, Some(name)) => Err(ApiError::new(
+    if targets.len() > 1 {
+        return Err(invalid(format!("project `{project}` has several backup targets"))
+            .hint("choose one from `hearth backup target list` with --target"));
+    }
+    if let Some(target) = targets.pop() {
+        return Ok(target);
+    }
+    match name {
+        Some(name) => Err(ApiError::new(
             ErrorKind::NotFound,
             format!("backup target `{name}` not found in project `{project}`"),
         )
         .hint("`hearth backup target list` shows the targets and the projects that they are offered to")),
-        (None, None) => Err(precondition(format!("project `{project}` has no backup target"))
+        None => Err(precondition(format!("project `{project}` has no backup target"))
             .hint("a cluster administrator can add one with `hearth backup target create`")),
     }
 }

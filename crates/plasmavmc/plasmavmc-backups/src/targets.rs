@@ -1,5 +1,9 @@
 //! API handlers for backup targets: the directories and S3 buckets that hold repositories. Cluster
 //! administrators manage them; a project sees only the names of those that are offered to it.
+//!
+//! A target's secrets are stored sealed, that is, encrypted with the cluster's seal key. The handlers that
+//! write run inside `IdempotentRequest::run`. An attempt returns `Ok(None)` if its transaction lost a race,
+//! and is then repeated.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,16 +41,18 @@ const MIN_BYTES_PER_S: u64 = 1 << 20;
 const NO_BANDWIDTH_LIMIT: u64 = 0;
 /// Maximum size of a serialized location, most of which is a CA certificate.
 const MAX_LOCATION_BYTES: usize = 64 << 10;
+/// The project of an idempotency key. Targets belong to no project, so their keys are cluster-wide.
+const NO_PROJECT: Option<ProjectId> = None;
 
 /// Returns the fields of a target that a project may see.
 fn project_view(target: &TargetRecord) -> BackupTarget {
     let mut view = BackupTarget::default();
     view.name = target.name.to_string();
-    view.kind = match target.location {
+    let kind = match target.location {
         TargetLocation::Directory(_) => "directory",
         TargetLocation::S3(_) => "s3",
-    }
-    .to_owned();
+    };
+    view.kind = kind.to_owned();
     view.all_projects = target.projects.is_none();
     view.created_at = rfc3339(target.created_at_ms);
     view
@@ -56,14 +62,16 @@ fn project_view(target: &TargetRecord) -> BackupTarget {
 async fn admin_view(app: &Backups, store: &Store, target: &TargetRecord) -> Result<BackupTarget, ApiError> {
     let mut view = project_view(target);
     view.location = Some(location::display_location(&target.location));
-    view.upload_limit = Some(target.upload_limit).filter(|limit| *limit > 0);
-    view.download_limit = Some(target.download_limit).filter(|limit| *limit > 0);
+    view.upload_limit = Some(target.upload_limit).filter(|limit| *limit != NO_BANDWIDTH_LIMIT);
+    view.download_limit = Some(target.download_limit).filter(|limit| *limit != NO_BANDWIDTH_LIMIT);
     let projects = target
         .projects
         .iter()
         .flatten()
         .filter_map(|id| app.authorizer().project_by_id(*id));
     view.projects = projects.map(|project| project.name.to_string()).collect();
+
+    // Each namespace of the repository that awaits garbage collection has a key below this prefix.
     let marks_prefix = garbage_key(&target.name, "");
     let garbage_marks = store
         .client()
@@ -91,28 +99,33 @@ fn project_ids(app: &Backups, names: &[String]) -> Result<BTreeSet<ProjectId>, A
         ))
         .hint("offer it to all projects"));
     }
-    let resolve_id = |name: &String| {
+    let mut ids = BTreeSet::new();
+    for name in names {
         let project = name.parse().ok().and_then(|name| app.authorizer().project(&name));
-        let not_found = || {
-            invalid(format!("project `{name}` not found")).hint("list projects with `hearth project list`")
+        let Some(project) = project else {
+            return Err(invalid(format!("project `{name}` not found"))
+                .hint("list projects with `hearth project list`"));
         };
-        project.map(|project| project.id).ok_or_else(not_found)
-    };
-    names.iter().map(resolve_id).collect()
+        ids.insert(project.id);
+    }
+    Ok(ids)
 }
 
+/// Returns the `requested` limit, or else the `current` one, in bytes per second.
 fn validate_bandwidth_limit(requested: Option<u64>, current: u64) -> Result<u64, ApiError> {
-    match requested.unwrap_or(current) {
-        limit @ 1..MIN_BYTES_PER_S => Err(invalid(format!(
+    let limit = requested.unwrap_or(current);
+    if limit != NO_BANDWIDTH_LIMIT && limit < MIN_BYTES_PER_S {
+        return Err(invalid(format!(
             "a bandwidth limit of {limit} bytes per second is too low"
         ))
-        .hint("use at least 1MiB, or 0 for no limit")),
-        limit => Ok(limit),
+        .hint("use at least 1MiB, or 0 for no limit"));
     }
+    Ok(limit)
 }
 
 fn check_secrets(location: &TargetLocation, secrets: &Secrets) -> Result<(), ApiError> {
-    if matches!(location, TargetLocation::S3(_)) != secrets.s3.is_some() {
+    let needs_credentials = matches!(location, TargetLocation::S3(_));
+    if needs_credentials != secrets.s3.is_some() {
         return Err(invalid(
             "an S3 target needs credentials, and a directory target takes none",
         ));
@@ -124,15 +137,14 @@ fn check_secrets(location: &TargetLocation, secrets: &Secrets) -> Result<(), Api
             ("S3 secret key", s3.secret_key.expose()),
         ]);
     }
-    match fields
-        .iter()
-        .find(|(_, text)| !(1..=MAX_SECRET_BYTES).contains(&text.len()))
-    {
-        Some((field, _)) => Err(invalid(format!(
-            "the {field} must have 1 to {MAX_SECRET_BYTES} bytes"
-        ))),
-        None => Ok(()),
+    for (field, text) in fields {
+        if text.is_empty() || text.len() > MAX_SECRET_BYTES {
+            return Err(invalid(format!(
+                "the {field} must have 1 to {MAX_SECRET_BYTES} bytes"
+            )));
+        }
     }
+    Ok(())
 }
 
 fn requested_location(request: &BackupTargetCreate) -> Result<TargetLocation, ApiError> {
@@ -160,7 +172,7 @@ async fn test_repository(
     repository: &Repository,
     location: &TargetLocation,
 ) -> Result<Vec<SocketAddr>, ApiError> {
-    // Beginning a backup writes, lists and deletes a lock.
+    // Begin a backup in the namespace `check`, and abort it. That writes, lists and deletes a lock.
     repository
         .begin("check", &Uuid::now_v7().to_string())
         .await
@@ -188,15 +200,20 @@ pub async fn create(
         s3: request.s3_credentials.clone(),
     };
     check_secrets(&location, &secrets)?;
-    // `None` offers the target to all projects.
-    let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
+    let named_projects = project_ids(app, &request.projects)?;
+    // In the record, `None` offers the target to all projects.
+    let projects = if named_projects.is_empty() {
+        None
+    } else {
+        Some(named_projects)
+    };
     let upload_limit = validate_bandwidth_limit(request.upload_limit, NO_BANDWIDTH_LIMIT)?;
     let download_limit = validate_bandwidth_limit(request.download_limit, NO_BANDWIDTH_LIMIT)?;
 
     // The secrets are left out, because the request's digest is stored and would allow guessing them.
     let idempotent = IdempotentRequest::new(
         store,
-        None,
+        NO_PROJECT,
         key,
         "create_backup_target",
         &(&name, &location, &projects),
@@ -238,6 +255,7 @@ pub async fn create(
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("use that target, or delete it first"));
             }
+
             let target = TargetRecord {
                 version: VERSION,
                 name: name.clone(),
@@ -254,16 +272,15 @@ pub async fn create(
             let mut change = idempotent.write_set(&response)?;
             change.guards.push(Compare::absent(target_key(&name)));
             change.writes.push(encode(&target_key(&name), &target)?);
-            Ok(store
-                .commit("adding a backup target", change)
-                .await?
-                .then_some(response))
+            let committed = store.commit("adding a backup target", change).await?;
+            Ok(if committed { Some(response) } else { None })
         })
         .await
 }
 
-/// Updates a target with the location and secrets that were supplied to a cluster restore. `sealed` is a
-/// `BackupTargetCreate` that was sealed for `context`.
+/// Updates a target after a restore of the cluster, with the location and secrets that the administrator gave
+/// to that restore. `sealed` holds them as the JSON of a `BackupTargetCreate`. `context` is the label with
+/// which it was sealed; it cannot be opened with another.
 pub(super) async fn relocate(
     store: &Store,
     repositories: &crate::Repositories,
@@ -307,14 +324,14 @@ pub async fn list_in_project(
     let offered = targets
         .iter()
         .filter(|target| target.value.is_offered_to(scope.project.id));
-    let view = offered.map(|target| {
+    let views = offered.map(|target| {
         let mut view = project_view(&target.value);
         if !view.all_projects {
             view.projects.push(scope.project.name.to_string());
         }
         view
     });
-    Ok(view.collect())
+    Ok(views.collect())
 }
 
 #[hearth_service::boxed]
@@ -332,6 +349,7 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<BackupTarget, ApiError> {
     let store = app.authorize_in_cluster(ctx, MANAGE_PERMISSION)?;
+    // The secrets are left out, because the request's digest is stored and would allow guessing them.
     let access_key = update.s3_credentials.as_ref().map(|s3| &s3.access_key);
     let non_secret_fields = (
         name,
@@ -342,21 +360,28 @@ pub async fn update(
         &update.directory,
         (update.upload_limit, update.download_limit),
     );
-    let idempotent = IdempotentRequest::new(store, None, key, "update_backup_target", &non_secret_fields)?;
+    let idempotent =
+        IdempotentRequest::new(store, NO_PROJECT, key, "update_backup_target", &non_secret_fields)?;
     idempotent
         .run(|| async {
             let Stored {
                 value: mut target,
                 revision,
             } = find(store, name).await?;
+
             // In the record, `None` offers the target to all projects.
-            target.projects = match (update.all_projects, &update.projects) {
-                (Some(true), Some(_)) => return Err(invalid("give either `all_projects` or `projects`")),
-                (Some(true), None) => None,
-                (_, Some(projects)) => Some(project_ids(app, projects)?),
-                (Some(false), None) => Some(target.projects.unwrap_or_default()),
-                (None, None) => target.projects,
-            };
+            if update.all_projects == Some(true) {
+                if update.projects.is_some() {
+                    return Err(invalid("give either `all_projects` or `projects`"));
+                }
+                target.projects = None;
+            } else if let Some(projects) = &update.projects {
+                target.projects = Some(project_ids(app, projects)?);
+            } else if update.all_projects == Some(false) && target.projects.is_none() {
+                // The offer to all projects is withdrawn, and no project is named instead.
+                target.projects = Some(BTreeSet::new());
+            }
+
             target.upload_limit = validate_bandwidth_limit(update.upload_limit, target.upload_limit)?;
             target.download_limit = validate_bandwidth_limit(update.download_limit, target.download_limit)?;
             if let Some(directory) = &update.directory {
@@ -367,19 +392,19 @@ pub async fn update(
                 target.secrets =
                     with_target_timeout(&target.name, update_secrets(app, store, &target, update)).await?;
             }
+
             let response = admin_view(app, store, &target).await?;
             let mut change = idempotent.write_set(&response)?;
             change.guards.push(unchanged(&target_key(&target.name), revision));
             change.writes.push(encode(&target_key(&target.name), &target)?);
-            Ok(store
-                .commit("changing a backup target", change)
-                .await?
-                .then_some(response))
+            let committed = store.commit("changing a backup target", change).await?;
+            Ok(if committed { Some(response) } else { None })
         })
         .await
 }
 
-/// Points a directory target at another permanent directory. Fails while a job uses the target.
+/// Points a directory target at another directory. Fails if that directory is volatile (temporary storage),
+/// or while a job uses the target.
 async fn change_directory(
     app: &Backups,
     store: &Store,
@@ -417,7 +442,7 @@ async fn update_secrets(
     // The repository may already have the new passphrase, if another cluster changed it or an earlier attempt
     // was interrupted.
     match repositories.open_with_secrets(target, &secrets).await {
-        // A wrong passphrase is reported as `InvalidArgument`.
+        // A wrong passphrase is reported as `InvalidArgument`. The repository still has the old one.
         Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
             let repository = repositories
                 .open_with_secrets(target, &secrets_with(&old_secrets.passphrase))
@@ -459,16 +484,13 @@ pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupT
 pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
     let store = app.authorize_in_cluster(ctx, MANAGE_PERMISSION)?;
     let target = find(store, name).await?.value;
+    // A cluster that was restored as a test (a drill) must not write to the original's repositories.
     app.repositories.check_not_drill()?;
-    let namespaces = async {
-        app.repositories
-            .open(&target)
-            .await?
-            .namespaces()
-            .await
-            .map_err(api_error)
+    let list_namespaces = async {
+        let repository = app.repositories.open(&target).await?;
+        repository.namespaces().await.map_err(api_error)
     };
-    for namespace in with_target_timeout(&target.name, namespaces).await? {
+    for namespace in with_target_timeout(&target.name, list_namespaces).await? {
         store.request_garbage_collection(&target.name, &namespace).await?;
     }
     admin_view(app, store, &target).await
@@ -482,19 +504,22 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let store = app.authorize_in_cluster(ctx, "vmc.backuptarget.delete")?;
-    let idempotent = IdempotentRequest::new(store, None, key, "delete_backup_target", &name)?;
+    let idempotent = IdempotentRequest::new(store, NO_PROJECT, key, "delete_backup_target", &name)?;
     idempotent
         .run(|| async {
+            // The listing is needed only for the store's revision before the checks.
             let listing = store.client().list(backups::TARGETS).await;
             let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
+
             let record = find(store, name).await?.value;
             let target = record.name.clone();
             check_unused(app, store, &target).await?;
+            // The schedule and jobs of the cluster's own backups can use the target too.
             crate::cluster::api::check_unused(store, &target).await?;
             let mut change = idempotent.write_set(&())?;
 
-            // The checks above are valid only if no target or schedule was written, and no job was created, since
-            // `revision`.
+            // The checks above are valid only if no target or schedule was written, and no job was created,
+            // since `revision`. Targets and schedules are all below `BACKUPS_PREFIX`.
             change.guards.push(
                 Compare::mod_revision(backups::BACKUPS_PREFIX)
                     .with_prefix()
@@ -511,10 +536,8 @@ pub async fn delete(
                 Op::delete(collection_key(&target)),
                 Op::delete_prefix(garbage_key(&target, "")),
             ]);
-            Ok(store
-                .commit("deleting a backup target", change)
-                .await?
-                .then_some(()))
+            let committed = store.commit("deleting a backup target", change).await?;
+            Ok(if committed { Some(()) } else { None })
         })
         .await
 }
@@ -536,9 +559,8 @@ async fn check_unused(app: &Backups, store: &Store, target: &Name) -> Result<(),
 }
 
 async fn check_no_running_jobs(store: &Store, target: &Name) -> Result<(), ApiError> {
-    match store
-        .backup_jobs(None)
-        .await?
+    let jobs_of_all_projects = store.backup_jobs(None).await?;
+    match jobs_of_all_projects
         .iter()
         .find(|job| job.target.as_ref() == Some(target))
     {

@@ -4,6 +4,8 @@ use std::fmt;
 
 /// Maximum size of a checksum file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
+/// Shorter runs of hexadecimal digits are more likely words or sizes than digests.
+const MIN_DIGEST_DIGITS: usize = 32;
 
 /// A supported hash function. Later variants are stronger and are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,9 +52,9 @@ pub fn url_file_name(url: &str) -> String {
     while let Some((first, tail)) = rest.split_first() {
         if *first == b'%'
             && let Some((digits, after_escape)) = tail.split_at_checked(2)
-            && let Ok(byte) = hex::decode(digits)
+            && let Ok(decoded) = hex::decode(digits)
         {
-            name.extend(byte);
+            name.extend(decoded);
             rest = after_escape;
         } else {
             name.push(*first);
@@ -73,9 +75,12 @@ struct Line<'a> {
 impl Line<'_> {
     /// Validates the digest. The error describes why it cannot be used.
     fn checksum(&self) -> Result<Checksum, String> {
+        // Normalize the label, so that `SHA-256` becomes `sha256`, and OpenSSL's `SHA2-256` becomes
+        // `sha2256`.
         let label = self
             .label
             .map(|label| label.to_ascii_lowercase().replace(['-', '_', ' '], ""));
+        // The number of digits identifies the algorithm. A label, if there is one, must agree with it.
         let algorithm = match (label.as_deref(), self.digest.len()) {
             (None | Some("sha256" | "sha2256" | "sha256sum"), 64) => Algorithm::Sha256,
             (None | Some("sha512" | "sha2512" | "sha512sum"), 128) => Algorithm::Sha512,
@@ -88,16 +93,19 @@ impl Line<'_> {
         Ok(Checksum { algorithm, digest })
     }
 
+    /// Whether the last component of the line's Unix or Windows path is `file_name`.
     fn is_for(&self, file_name: &str) -> bool {
-        self.file.and_then(|file| file.rsplit(['/', '\\']).next()) == Some(file_name)
+        let base_name = self.file.and_then(|path| path.rsplit(['/', '\\']).next());
+        base_name == Some(file_name)
     }
 }
 
 /// Parses `HEX`, `sha256:HEX`, `HEX  FILE`, `HEX *FILE`, `SHA256 (FILE) = HEX`, or `SHA256 HEX FILE`.
 fn parse_line(line: &str) -> Option<Line<'_>> {
-    // Shorter runs of digits are more likely words or sizes.
-    let is_digest = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    // coreutils puts a backslash before a line whose file name has escapes.
+    let is_digest =
+        |text: &str| text.len() >= MIN_DIGEST_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    // Strip a byte order mark, surrounding quotes, and the backslash that coreutils puts before a line whose
+    // file name has escapes.
     let line = line
         .trim_start_matches(['\u{feff}', '\\'])
         .trim()
@@ -108,10 +116,8 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
 
     // The BSD format: `SHA256 (FILE) = HEX`.
     if let Some((head, digest)) = line.rsplit_once('=')
-        && let Some((label, file)) = head
-            .trim_end()
-            .strip_suffix(')')
-            .and_then(|head| head.split_once('('))
+        && let Some(label_and_file) = head.trim_end().strip_suffix(')')
+        && let Some((label, file)) = label_and_file.split_once('(')
         && is_digest(digest.trim())
     {
         return Some(Line {
@@ -133,21 +139,27 @@ fn parse_line(line: &str) -> Option<Line<'_>> {
         _ => (None, line),
     };
     let (digest, file) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let file = Some(file.trim_start().trim_start_matches('*')).filter(|file| !file.is_empty());
-    is_digest(digest).then_some(Line { label, digest, file })
+    if !is_digest(digest) {
+        return None;
+    }
+    // coreutils marks a file that was read in binary mode with `*`.
+    let file = file.trim_start().trim_start_matches('*');
+    let file = if file.is_empty() { None } else { Some(file) };
+    Some(Line { label, digest, file })
 }
 
 /// Selects the checksum of `file_name` from a checksum file. Other lines, such as those of a PGP signature,
-/// are skipped.
+/// are skipped. Uses the `required` algorithm, or else the strongest one in the file.
 ///
 /// # Errors
 ///
-/// Fails if the text has no usable checksum. The error is a predicate, such as "contains no digest", for the
-/// caller to append to a description of the text.
+/// Fails if the text has no usable checksum. The error is the end of a sentence, such as "contains no
+/// digest". The caller puts a description of the text before it.
 pub fn select(text: &str, required: Option<Algorithm>, file_name: &str) -> Result<Checksum, String> {
     let mut lines: Vec<_> = text.split(['\n', '\r']).filter_map(parse_line).collect();
     // If the text lists only one file, ignore its name, because the local file may have been renamed.
-    if lines.iter().any(|line| line.file != lines[0].file) {
+    let lists_several_files = lines.iter().any(|line| line.file != lines[0].file);
+    if lists_several_files {
         lines.retain(|line| line.is_for(file_name));
         if lines.is_empty() {
             return Err(format!("lists several files, but not `{file_name}`"));
@@ -192,42 +204,48 @@ pub fn select(text: &str, required: Option<Algorithm>, file_name: &str) -> Resul
 mod tests {
     use super::*;
 
-    const ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+    /// The SHA-256 of `abc`.
+    const DIGEST: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
     #[test]
     fn every_published_format_is_parsed() {
-        let upper = ABC.to_uppercase();
+        let upper = DIGEST.to_uppercase();
         let other = "1".repeat(64);
         let md5 = "2".repeat(32);
+        // Each text gives `DIGEST` as the SHA-256 of `a.img`.
         for text in [
-            ABC.to_owned(),
+            DIGEST.to_owned(),
             format!(" {upper}\r\n"),
-            format!("sha256:{ABC}"),
+            format!("sha256:{DIGEST}"),
             format!("SHA-256: {upper}"),
-            format!("\"{ABC}\""),
-            format!("{ABC}  renamed since.img"),
-            format!("{ABC}  -"),
-            format!("SHA256 (a (1).img) = {ABC}"),
-            format!("SHA2-256(a.img)= {ABC}"),
+            format!("\"{DIGEST}\""),
+            format!("{DIGEST}  renamed since.img"),
+            format!("{DIGEST}  -"),
+            format!("SHA256 (a (1).img) = {DIGEST}"),
+            format!("SHA2-256(a.img)= {DIGEST}"),
             format!("Algorithm Hash Path\r\n--------- ---- ----\r\nSHA256    {upper}   C:\\a.img\r\n"),
-            format!("\u{feff}{ABC} *a.img\r\n{other} *a.img.xz\r\n"),
-            format!("{other}  data.img\n{ABC}  ./images/a.img\n"),
-            format!("MD5 (a.img) = {md5}\nSHA256 (a.img) = {ABC}\n"),
+            format!("\u{feff}{DIGEST} *a.img\r\n{other} *a.img.xz\r\n"),
+            format!("{other}  data.img\n{DIGEST}  ./images/a.img\n"),
+            format!("MD5 (a.img) = {md5}\nSHA256 (a.img) = {DIGEST}\n"),
             format!(
-                "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n# a.img: 3 bytes\nSHA256 (a.img) = {ABC}\n\
+                "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n# a.img: 3 bytes\nSHA256 (a.img) = {DIGEST}\n\
                  SHA256 (b.img) = {other}\n-----BEGIN PGP SIGNATURE-----\n\niQIzBAEBCAAdFiEE\n=AbCd\n-----END PGP SIGNATURE-----\n"
             ),
         ] {
             let checksum = select(&text, None, "a.img").unwrap_or_else(|reason| panic!("{text}: {reason}"));
             assert_eq!(checksum.algorithm, Algorithm::Sha256, "{text}");
-            assert_eq!(checksum.digest, ABC, "{text}");
+            assert_eq!(checksum.digest, DIGEST, "{text}");
         }
-        let both = format!("SHA256 (a.img) = {ABC}\nSHA512 (a.img) = {ABC}{ABC}");
+
+        // The stronger algorithm wins, unless another one is required.
+        let both = format!("SHA256 (a.img) = {DIGEST}\nSHA512 (a.img) = {DIGEST}{DIGEST}");
         assert_eq!(select(&both, None, "a.img").unwrap().algorithm, Algorithm::Sha512);
         assert_eq!(
             select(&both, Some(Algorithm::Sha256), "a.img").unwrap().digest,
-            ABC
+            DIGEST
         );
+
+        // UTF-16 with a byte order mark.
         assert_eq!(decode(b"\xff\xfea\0b\0"), "ab");
     }
 
@@ -237,17 +255,17 @@ mod tests {
         for (text, expected) in [
             (String::new(), "no digest"),
             ("<html>Not Found</html>".to_owned(), "a web page"),
-            (ABC[..63].to_owned(), "63 digits"),
-            (ABC[..32].to_owned(), "an MD5"),
-            (ABC[..40].to_owned(), "a SHA-1"),
-            (ABC.repeat(2), "a SHA-512, not a SHA-256"),
-            (format!("sha512:{ABC}"), "marked `sha512` and has 64 digits"),
-            (format!("SHA3-256 (a.img) = {ABC}"), "marked `sha3256`"),
+            (DIGEST[..63].to_owned(), "63 digits"),
+            (DIGEST[..32].to_owned(), "an MD5"),
+            (DIGEST[..40].to_owned(), "a SHA-1"),
+            (DIGEST.repeat(2), "a SHA-512, not a SHA-256"),
+            (format!("sha512:{DIGEST}"), "marked `sha512` and has 64 digits"),
+            (format!("SHA3-256 (a.img) = {DIGEST}"), "marked `sha3256`"),
             (
-                format!("{ABC}  b.img\n{other}  c.img"),
+                format!("{DIGEST}  b.img\n{other}  c.img"),
                 "several files, but not `a.img`",
             ),
-            (format!("{ABC}  a.img\n{other}  a.img"), "different digests"),
+            (format!("{DIGEST}  a.img\n{other}  a.img"), "different digests"),
         ] {
             let reason = select(&text, Some(Algorithm::Sha256), "a.img").unwrap_err();
             assert!(reason.contains(expected), "{text}: {reason}");

@@ -23,7 +23,7 @@ const OPEN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 const HTTPS_PORT: u16 = 443;
 const MAX_REDIRECTS: u32 = 1;
 
-/// An open console.
+/// An open stream: a serial console, a VNC screen or a disk backup.
 #[derive(Debug)]
 pub struct Console {
     socket: WebSocketStream<TlsStream<TcpStream>>,
@@ -46,8 +46,8 @@ impl PlasmaClient {
     /// Streams a backup of a VM's boot disk or of one of its volumes.
     ///
     /// The stream consists of the length as 8 big-endian bytes, followed by a qcow2 file that should be saved
-    /// as `name`. If the changes since the backup `since` are known, the file contains only those and has
-    /// `since` as its backing file.
+    /// as `name`. `since` is the name of the previous backup. If the changes since then are known, the file
+    /// contains only those and has `since` as its backing file.
     pub async fn backup(
         &self,
         project: &Name,
@@ -56,13 +56,14 @@ impl PlasmaClient {
         name: &str,
         since: &str,
     ) -> Result<Console, ClientError> {
-        let volume = volume
+        let volume_parameter = volume
             .map(|volume| format!("&volume={volume}"))
             .unwrap_or_default();
+        // Percent-encode the names.
         let name = segment(name);
         let since = segment(since);
         self.open_websocket(&format!(
-            "/v1/projects/{project}/vms/{vm}/backup?name={name}&since={since}{volume}"
+            "/v1/projects/{project}/vms/{vm}/backup?name={name}&since={since}{volume_parameter}"
         ))
         .await
     }
@@ -79,12 +80,13 @@ impl PlasmaClient {
             .map_err(|_| self.transport_error("the console did not open within 20 seconds"))?
     }
 
-    /// Connects to `url`. A server may redirect to the one that the VM's node is connected to.
+    /// Connects to `url`. The server may redirect to another server, to which the VM's node is connected.
     async fn open_console(&self, url: String, redirects_left: u32) -> Result<Console, ClientError> {
         let ws_url = format!("wss{}", url.strip_prefix("https").unwrap_or(&url));
         let mut request = ws_url
             .into_client_request()
             .map_err(|source| ClientError::Setup(format!("the address `{url}` cannot be used: {source}")))?;
+        // An IPv6 address in a URL has brackets, which are not part of the address.
         let host = request
             .uri()
             .host()
@@ -111,6 +113,7 @@ impl PlasmaClient {
             .connect(server, stream)
             .await
             .map_err(|source| self.transport_error(source))?;
+
         match tokio_tungstenite::client_async(request, stream).await {
             Ok((socket, _)) => Ok(Console { socket, url }),
             Err(WsError::Http(response)) if redirects_left > 0 && response.status().is_redirection() => {
@@ -118,7 +121,8 @@ impl PlasmaClient {
                     .headers()
                     .get(http::header::LOCATION)
                     .and_then(|value| value.to_str().ok());
-                Box::pin(self.open_console(location.unwrap_or_default().to_owned(), redirects_left - 1)).await
+                let redirect_url = location.unwrap_or_default().to_owned();
+                Box::pin(self.open_console(redirect_url, redirects_left - 1)).await
             }
             Err(WsError::Http(response)) => Err(error_from_response(
                 response.status(),
@@ -143,6 +147,7 @@ impl Console {
                     return Err(self.transport_error(frame.reason.to_string()));
                 }
                 Some(Ok(Message::Close(_))) | None => return Ok(None),
+                // Control frames, such as pings.
                 Some(Ok(_)) => {}
                 Some(Err(WsError::ConnectionClosed | WsError::AlreadyClosed)) => return Ok(None),
                 Some(Err(error)) => return Err(self.transport_error(error)),

@@ -1,4 +1,7 @@
 //! Uploads and downloads the contents of volumes, and creates images from VMs.
+//!
+//! Contents travel in Hearth's sparse encoding: a stream of extents (offset and data) that leaves out zeros
+//! and ends with a checksum.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -19,7 +22,8 @@ use crate::{ClientError, PlasmaClient};
 
 /// Number of bytes read from a file at a time.
 const READ_CHUNK_BYTES: u64 = 1 << 20;
-/// While a file yields only zeros, a keep-alive is sent at each multiple of this offset.
+/// Zeros are not sent, so a long run of them would leave the connection idle. During such a run, a keep-alive
+/// is sent whenever the file offset is a multiple of this value.
 const KEEP_ALIVE_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// The parameters of an upload into a volume.
@@ -96,10 +100,13 @@ impl FileEncoder {
         })
     }
 
-    fn next(&mut self) -> io::Result<Option<Bytes>> {
-        self.offset = self.next_data();
+    /// Returns the next piece of the encoded stream, which is empty for a chunk of zeros, or `None` after the
+    /// last piece.
+    fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
+        self.offset = self.next_data_offset();
         let length = READ_CHUNK_BYTES.min(self.size_bytes - self.offset);
         if length == 0 {
+            // At the end of the file, the first call returns the stream's trailer, and later calls `None`.
             return Ok(self.encoder.take().map(Encoder::finish));
         }
         let Some(encoder) = &mut self.encoder else {
@@ -116,25 +123,27 @@ impl FileEncoder {
     }
 
     #[cfg(not(target_os = "linux"))]
-    const fn next_data(&self) -> u64 {
+    const fn next_data_offset(&self) -> u64 {
         self.offset
     }
 
     /// Returns the offset of the next chunk that may contain data.
     #[cfg(target_os = "linux")]
-    fn next_data(&self) -> u64 {
+    fn next_data_offset(&self) -> u64 {
         use nix::unistd::{Whence, lseek};
-        let seek_result =
-            i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
-        match seek_result {
-            Ok(Ok(data_offset)) => {
+        let Ok(offset) = i64::try_from(self.offset) else {
+            return self.offset;
+        };
+        match lseek(&self.file, offset, Whence::SeekData) {
+            Ok(data_offset) => {
+                // Round down to the start of a chunk.
                 let chunk_start = data_offset.unsigned_abs() / READ_CHUNK_BYTES * READ_CHUNK_BYTES;
                 chunk_start.clamp(self.offset, self.size_bytes)
             }
             // The rest of the file is a hole.
-            Ok(Err(nix::Error::ENXIO)) => self.size_bytes,
+            Err(nix::Error::ENXIO) => self.size_bytes,
             // The file system cannot report holes, so read everything.
-            _ => self.offset,
+            Err(_) => self.offset,
         }
     }
 }
@@ -155,12 +164,13 @@ impl PlasmaClient {
             source,
         })?;
         let progress: Arc<dyn Fn(u64, u64) + Send + Sync> = Arc::new(progress);
+        // Each step moves the encoder to a blocking thread, which reads one piece and hands the encoder back.
         let body = futures::stream::try_unfold(file, move |mut file| {
             let progress = progress.clone();
             let read = tokio::task::spawn_blocking(move || {
-                let bytes = file.next()?;
+                let piece = file.next_piece()?;
                 progress(file.offset, file.size_bytes);
-                io::Result::Ok(bytes.map(|bytes| (bytes, file)))
+                io::Result::Ok(piece.map(|piece| (piece, file)))
             });
             async { read.await.map_err(io::Error::other)? }
         });
@@ -182,9 +192,11 @@ impl PlasmaClient {
         .await
     }
 
-    /// Writes a volume's contents into an empty file, as a raw disk with holes for zeros, and returns their
-    /// size. `progress` receives the position and the total. The file is valid only if the call succeeds.
-    /// The path in `destination` is used only in error messages. The call has no timeout.
+    /// Writes a volume's contents into an empty file, as a raw disk with holes for zeros, and returns the
+    /// disk's size. The file is valid only if the call succeeds. The call has no timeout.
+    ///
+    /// `destination` is the open file and its path, which is used only in error messages. `progress` receives
+    /// the position and the total.
     pub async fn download_volume(
         &self,
         project: &Name,

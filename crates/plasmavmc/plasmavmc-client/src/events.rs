@@ -55,12 +55,14 @@ pub struct EventQuery {
 pub struct Events {
     client: PlasmaClient,
     path: String,
+    /// The response body of the current connection; `None` while disconnected.
     body: Option<BoxStream<'static, Result<Bytes, reqwest::Error>>>,
     parser: EventParser,
-    /// The stream position of the last event that was returned to the caller.
+    /// The stream position (an event id) of the last event that was returned to the caller. The parser's own
+    /// position can be further ahead.
     delivered_position: Option<String>,
     /// Whether a connection has been attempted, so that the next one must be delayed.
-    has_connected: bool,
+    has_tried_to_connect: bool,
 }
 
 impl fmt::Debug for Events {
@@ -85,7 +87,7 @@ impl PlasmaClient {
                 ..EventParser::default()
             },
             delivered_position: after,
-            has_connected: false,
+            has_tried_to_connect: false,
         }
     }
 }
@@ -122,8 +124,8 @@ impl Events {
     }
 
     async fn open(&mut self) -> Result<(), ClientError> {
-        let is_reconnect = self.has_connected;
-        self.has_connected = true;
+        let is_reconnect = self.has_tried_to_connect;
+        self.has_tried_to_connect = true;
         if is_reconnect {
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
@@ -145,9 +147,11 @@ impl Events {
 struct EventParser {
     /// The bytes of the current, unterminated line.
     partial_line: Vec<u8>,
+    /// The `data` field of the event that is being received.
     data: String,
+    /// The `id` field of the event that is being received.
     id: Option<String>,
-    /// The last event id that was parsed.
+    /// The id of the last complete event that had one. A new connection resumes after it.
     position: Option<String>,
     /// Parsed events that have not been returned yet, each with its position.
     events: VecDeque<(Event, Option<String>)>,
@@ -176,6 +180,7 @@ impl EventParser {
 
     fn parse_line(&mut self, line: &str) {
         if line.is_empty() {
+            // An empty line ends the event.
             if let Some(id) = self.id.take() {
                 self.position = Some(id);
             }
@@ -201,19 +206,23 @@ mod tests {
 
     #[test]
     fn events_are_parsed_regardless_of_chunk_boundaries() {
-        // A comment, an id without data, an event with CRLF, an unknown event, an event with an id, and a
-        // truncated event.
+        // The text has a comment, an id without data, an event with CRLF, an unknown event, an event with an
+        // id, and a truncated event. An event without an id inherits the previous id as its position.
         let text = ": hello\n\nid: 7\n\ndata: \"reset\"\r\n\r\ndata: {\"unheard_of\":1}\n\n\
                     data: {\"gone\":\"0190d0c0-0000-7000-8000-000000000001\"}\nid: 9\n\ndata: \"res";
-        for size in [1, 5, 1000] {
+        for chunk_size in [1, 5, 1000] {
             let mut parser = EventParser::default();
-            text.as_bytes().chunks(size).for_each(|chunk| parser.feed(chunk));
+            text.as_bytes()
+                .chunks(chunk_size)
+                .for_each(|chunk| parser.feed(chunk));
             let gone = "0190d0c0-0000-7000-8000-000000000001".parse().unwrap();
             let id = |position: &str| Some(position.to_owned());
             assert_eq!(
                 parser.events,
                 [(Event::Reset, id("7")), (Event::Gone(gone), id("9"))]
             );
+
+            // After a reconnect, the truncated event is sent again in full.
             parser.discard_partial_event();
             parser.feed(b"data: \"reset\"\n\n");
             assert_eq!(parser.events.len(), 3);

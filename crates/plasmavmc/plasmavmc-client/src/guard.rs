@@ -1,5 +1,9 @@
-//! State that a node's guard (its fencing agent) shares: a record and a lease key in Chainfire for the
-//! control plane, and a local file for the node agent.
+//! State that a node's guard (its fencing agent) shares: a record and a lease key in Chainfire, the cluster's
+//! store, for the control plane, and a local file for the node agent.
+//!
+//! The guard holds a lease in Chainfire. Once the lease has expired, the control plane may fence the node and
+//! start its movable (highly available) guests elsewhere. So that no guest runs twice, the guard pauses or
+//! kills those guests when it cannot prove that its node is not fenced.
 
 use std::path::Path;
 
@@ -37,8 +41,8 @@ pub struct GuardRecord {
     pub boot_id: String,
     /// Identifies one run of the guard process.
     pub incarnation: String,
-    /// When the control plane fenced the node. From then on the node runs no movable (highly available)
-    /// guests, until its guard rewrites the record.
+    /// When the control plane fenced the node. From then on the node runs no movable guests, until its guard
+    /// rewrites the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced_at_ms: Option<i64>,
 }
@@ -64,8 +68,8 @@ pub struct GuardState {
     pub basis_ms: Option<u64>,
     /// The deadline until which movable guests may be started.
     pub start_until_ms: Option<u64>,
-    /// Since when the lease has been held without interruption. Assignments that the agent received earlier
-    /// may be outdated.
+    /// Since when the lease has been held without interruption. The node agent must not trust VM assignments
+    /// that it received before this time, because the node may have been fenced in between.
     #[serde(default)]
     pub held_since_ms: Option<u64>,
     /// The guests that the guard has paused.
@@ -91,5 +95,8 @@ pub struct Members {
 pub fn read_state(data_dir: &Path) -> Option<GuardState> {
     let bytes = std::fs::read(data_dir.join(STATE_FILE)).ok()?;
     let state: GuardState = serde_json::from_slice(&bytes).ok()?;
-    (state.format <= FORMAT).then_some(state)
+    if state.format > FORMAT {
+        return None;
+    }
+    Some(state)
 }

@@ -27,6 +27,9 @@ pub const DEFAULT_EXEC_TIMEOUT_S: u32 = 300;
 pub const MAX_EXEC_TIMEOUT_S: u32 = 86_400;
 /// Size of the chunks in which files are transferred to and from the guest.
 pub const FILE_CHUNK_BYTES: usize = 256 << 10;
+/// Timeout for reading a command's state. It is longer than that of other calls, because reading large output
+/// from a slow guest takes time.
+const GET_EXEC_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(180);
 
 /// The state of a VM's guest agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -196,13 +199,8 @@ impl PlasmaClient {
         wait_s: u32,
     ) -> Result<Exec, ClientError> {
         let path = format!("/v1/projects/{project}/vms/{vm}/exec/{pid}?wait_s={wait_s}");
-        // Use a longer timeout than other calls, because reading large output from a slow guest takes time.
-        let request = self.rest.request(Method::GET, &path);
-        self.call(
-            "reading a command's state",
-            request.timeout(std::time::Duration::from_secs(180)),
-        )
-        .await
+        let request = self.rest.request(Method::GET, &path).timeout(GET_EXEC_TIMEOUT);
+        self.call("reading a command's state", request).await
     }
 
     /// Kills a command and its children.

@@ -173,13 +173,14 @@ impl VmSettings {
     /// Updates `volume_buses` when the volume at `index` is detached, so that the later volumes stay on their
     /// buses. Returns whether the list changed.
     pub fn remove_volume_bus(&mut self, index: usize) -> bool {
-        // The last entry applies to all further volumes, so a tail of equal entries needs no change.
-        let rest = self.volume_buses.get(index..).unwrap_or_default();
-        let would_shift = rest.iter().any(|bus| Some(bus) != rest.first());
-        if would_shift {
+        // The list has one bus per volume, and its last entry applies to all further volumes. So nothing
+        // needs to change if all entries from `index` on are equal.
+        let tail = self.volume_buses.get(index..).unwrap_or_default();
+        let tail_has_different_buses = tail.iter().any(|bus| Some(bus) != tail.first());
+        if tail_has_different_buses {
             self.volume_buses.remove(index);
         }
-        would_shift
+        tail_has_different_buses
     }
 
     /// Whether the VM starts with UEFI, which Secure Boot implies.
@@ -220,6 +221,7 @@ impl VmSettings {
     /// Fills the unset firmware and device models from `defaults`, except where they would contradict an
     /// explicit setting.
     pub fn inherit_hardware(&mut self, defaults: &Self) {
+        // Secure Boot needs UEFI. So it must not inherit a BIOS, and a BIOS must not inherit Secure Boot.
         if self.has_secure_boot() {
             self.firmware.get_or_insert(Firmware::Uefi);
         }

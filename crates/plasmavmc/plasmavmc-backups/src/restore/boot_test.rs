@@ -22,7 +22,7 @@ use plasmavmc_store::{Stored, WriteSet};
 use plasmavmc_vms::error::{contended, precondition};
 use uuid::Uuid;
 
-use super::job::start;
+use super::job::{commit_for_job, start};
 use super::{RestorePlan, RestoreRequest};
 use crate::jobs::context::Job;
 use crate::metadata::Verification;
@@ -46,10 +46,11 @@ fn test_name(id: Uuid) -> Result<Name, ApiError> {
 }
 
 impl RestoreRequest<'_> {
+    /// Creates the temporary VM and queues the job that restores and boots it.
     pub(crate) async fn boot_test(&self, timeout_s: u32) -> Result<BackupJob, ApiError> {
         let name = test_name(Uuid::now_v7())?;
-        let local = Some(StorageClass::Local);
-        let mut config = self.empty_vm_config(&name, local)?;
+        let storage_class = Some(StorageClass::Local);
+        let mut config = self.empty_vm_config(&name, storage_class)?;
 
         // The copy must not be mistaken for the original, so it has no labels and belongs to no network or
         // group.
@@ -60,12 +61,26 @@ impl RestoreRequest<'_> {
         config.nics.clear();
         config.ha = false;
         config.restart = Some(RestartPolicy::Never);
-        let mut volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
-        self.choose_pools(None, None, Some(&mut config), &mut volumes, &mut Vec::new())
-            .await?;
 
-        // The guest needs its disk serials to boot. Its MAC address is new, and cloud-init configures that
-        // only for a new instance id.
+        // The VM is new and can go to any node and pool. A boot test reports no planning warnings.
+        let attached_volumes = &[];
+        let requested_pool = None;
+        let fixed_node = None;
+        let mut ignored_warnings = Vec::new();
+        let mut volumes = self
+            .plan_volumes(&name, attached_volumes, storage_class, &mut ignored_warnings)
+            .await?;
+        self.choose_pools(
+            requested_pool,
+            fixed_node,
+            Some(&mut config),
+            &mut volumes,
+            &mut ignored_warnings,
+        )
+        .await?;
+
+        // The guest keeps its disk serials, which it needs to boot. It gets a new MAC address, and cloud-init
+        // configures a new MAC address only for a new instance id. So the guest gets a new UUID too.
         let mut identity = self.saved_identity(&volumes);
         identity.uuid = VmId::from_uuid(Uuid::now_v7());
         identity.nics = Vec::new();
@@ -93,8 +108,9 @@ pub(super) async fn run(
     if view.record.value.desired != Desired::Running {
         let mut vm = view.record.value.clone();
         let change = start(job, &mut vm)?.and(vm_rewrite(&view.record, &vm)?);
-        job.update(change, &|_, _| {}).await?;
+        commit_for_job(job, change).await?;
     }
+
     job.step("booting", None).await?;
     job.store().fail_points().reach("verify.booting").await;
     let outcome = wait_for_boot(job, timeout_s).await?;
@@ -139,17 +155,17 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         writes: Vec::new(),
     };
 
-    // This writes nothing if an earlier attempt has already created the group.
+    // Revision 0 means that the group must not exist yet. So this writes nothing if an earlier attempt has
+    // already created the group.
+    let new_group = Stored {
+        value: group,
+        revision: 0,
+    };
     store
-        .write_security_group(
-            before.project_id,
-            &Stored {
-                value: group,
-                revision: 0,
-            },
-            job_guards.clone(),
-        )
+        .write_security_group(before.project_id, &new_group, job_guards.clone())
         .await?;
+
+    // Change only the VM's groups, and keep its desired power state.
     let mut after = DesiredState::current(before).apply_to(before);
     after.security_groups = groups;
     let committed = store
@@ -167,6 +183,9 @@ pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
     let Some(group) = store.security_group(project, &name).await? else {
         return Ok(true);
     };
+
+    // Every new VM changes the revision of the project's quota. The deletion is guarded by that revision, so
+    // it fails if a VM was created after this check.
     let (quota_revision, vms) = store.vms_of(project).await?;
     if vms.iter().any(|vm| vm.security_groups.contains(&name)) {
         return Ok(true);
@@ -190,15 +209,18 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<BootOutcome, ApiErro
     loop {
         let view = job.vm().await?;
         let vm = &view.record.value;
-        let observed = view.observed.as_ref().map(|observed| &observed.value);
-        if let Some(observed) = observed.filter(|observed| {
-            observed.generation >= vm.generation && matches!(observed.phase, Phase::Stopped | Phase::Failed)
-        }) {
+        if let Some(observed) = view.observed.as_ref().map(|observed| &observed.value)
+// An older report is from before the VM was started.
+&& observed.generation >= vm.generation
+&& matches!(observed.phase, Phase::Stopped | Phase::Failed)
+        {
             return Ok(BootOutcome::Failed(format!(
                 "the VM stopped ({})",
                 observed.reason
             )));
         }
+
+        // The arms go from the strongest evidence to the weakest.
         let timed_out = Instant::now() >= deadline;
         match job.app.hub().guest_info(vm).await {
             Ok(guest) if guest.agent == GuestAgentState::Connected => {
@@ -212,7 +234,8 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<BootOutcome, ApiErro
                 ));
             }
 
-            // Firmware sends packets too, when it tries to boot from the network.
+            // Network traffic shows a boot only once the firmware has handed over, because firmware sends
+            // packets too when it tries to boot from the network.
             Ok(guest) if guest.network_active && guest.boot != BootState::Firmware => {
                 let active_for = first_packet_at.get_or_insert_with(Instant::now).elapsed();
                 if active_for >= AGENT_GRACE_PERIOD || timed_out {
@@ -234,6 +257,7 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<BootOutcome, ApiErro
                     error.message
                 )));
             }
+            // There is no evidence yet, so keep waiting.
             Ok(_) | Err(_) => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -18,11 +18,10 @@ impl RestoreRequest<'_> {
     /// Returns the identity saved in the backup, with disk serials keyed by the names of the restored
     /// volumes.
     pub(super) fn saved_identity(&self, volumes: &[RestoredVolume]) -> Identity {
-        let saved = self.metadata.identity.clone();
-        Self::with_restored_volume_names(
-            saved.unwrap_or_else(|| Identity::from_uuid(self.metadata.vm_id)),
-            volumes,
-        )
+        // Backups of older releases record no identity, so only the VM's id is known.
+        let recorded = self.metadata.identity.clone();
+        let identity = recorded.unwrap_or_else(|| Identity::from_uuid(self.metadata.vm_id));
+        Self::with_restored_volume_names(identity, volumes)
     }
 
     /// Returns the original VM's identity from the trash, if the VM is still there.
@@ -57,7 +56,11 @@ impl RestoreRequest<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<Option<Identity>, ApiError> {
         if options.new_identity {
-            return Ok(existing.map(|vm| Identity {
+            // A new VM has a new identity anyway. An overwritten VM needs a new UUID.
+            let Some(vm) = existing else {
+                return Ok(None);
+            };
+            return Ok(Some(Identity {
                 uuid: VmId::from_uuid(Uuid::now_v7()),
                 revision: 0,
                 ..vm.identity()
@@ -65,39 +68,49 @@ impl RestoreRequest<'_> {
         }
         let saved = self.saved_identity(volumes);
 
-        // Backups of older releases record no identity, so only the VM's id is known.
+        // Backups of older releases record no identity. For them, `saved` holds only the VM's id.
         let is_recorded = self.metadata.identity.is_some();
-        let overwritten_original = existing.filter(|vm| vm.guest_uuid() == saved.uuid);
-        if let Some(vm) = overwritten_original {
-            return Ok(Some(if is_recorded {
+
+        // The backup is restored over the VM that it was taken from.
+        if let Some(original) = existing
+            && original.guest_uuid() == saved.uuid
+        {
+            let identity = if is_recorded {
                 saved
             } else {
-                vm.identity_with(&self.config)
-            }));
+                original.identity_with(&self.config)
+            };
+            return Ok(Some(identity));
         }
+
+        // Another VM has the identity, and two VMs must not share one.
         if is_in_use(self.scope.store, saved.uuid).await? {
             if !self.config.user_data.is_empty() {
                 warnings.push("the original VM still exists, so this copy has its own identity, and cloud-init runs its user data again".to_owned());
             }
             return Ok(None);
         }
-        if !is_recorded {
-            if let Some(trashed) = self.identity_in_trash().await? {
-                return Ok(Some(Self::with_restored_volume_names(trashed, volumes)));
-            }
-
-            // cloud-init configures a NIC with a new MAC address only for a new instance. A new identity is
-            // harmless if there is no user data that would run again.
-            let keeps_mac = self.config.nics.iter().any(|nic| {
-                let is_primary = nic.index == Some(0);
-                is_primary && (nic.mac.is_some() || nic.address.is_some())
-            });
-            if self.config.user_data.is_empty() && !keeps_mac {
-                warnings.push("this backup is of an older release, and lacks the VM's addresses and disk serials, so the VM gets a new identity".to_owned());
-                return Ok(None);
-            }
-            warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC_WARNING}"));
+        if is_recorded {
+            return Ok(Some(saved));
         }
+
+        // The backup lacks the identity, but the record of the deleted VM may still be in the trash.
+        if let Some(trashed) = self.identity_in_trash().await? {
+            return Ok(Some(Self::with_restored_volume_names(trashed, volumes)));
+        }
+
+        // Only the UUID is known, so the MAC address is lost unless the primary NIC's settings fix it.
+        // cloud-init configures a new MAC address only for a new instance, so a new identity is better then.
+        // But a new instance also runs its user data again, so a VM with user data keeps the old UUID.
+        let keeps_mac = self.config.nics.iter().any(|nic| {
+            let is_primary = nic.index == Some(0);
+            is_primary && (nic.mac.is_some() || nic.address.is_some())
+        });
+        if self.config.user_data.is_empty() && !keeps_mac {
+            warnings.push("this backup is of an older release, and lacks the VM's addresses and disk serials, so the VM gets a new identity".to_owned());
+            return Ok(None);
+        }
+        warnings.push(format!("this backup is of an older release, and lacks the VM's generated addresses and disk serials; {NEW_MAC_WARNING}"));
         Ok(Some(saved))
     }
 }
@@ -106,9 +119,12 @@ impl RestorePlan {
     /// Returns the plan's warnings, plus one for each IP or MAC address that `vm` could not get back.
     pub(super) fn warnings_for(&self, vm: &VmRecord) -> Vec<String> {
         let mut warnings = self.warnings.clone();
+        let Some(identity) = &self.identity else {
+            return warnings;
+        };
+        // Each of the VM's ports is one NIC, with the addresses that it actually got.
         for port in vm.ports() {
-            let mut nics = self.identity.iter().flat_map(|identity| &identity.nics);
-            let Some(saved) = nics.find(|saved| saved.matches(&port)) else {
+            let Some(saved) = identity.nics.iter().find(|saved| saved.matches(&port)) else {
                 continue;
             };
             let index = port.index;

@@ -32,19 +32,26 @@ pub(super) fn with_root_disk_size(mut config: VmConfig, root_bytes: u64) -> VmCo
     config
 }
 
-/// Plans the stop of a VM for the restore `id`. Returns the stopped VM's record, the stop operation, and the
-/// writes that supersede earlier power requests.
+/// Plans the stop of a VM for the restore job `job_id`. Returns the stopped VM's record, the stop operation,
+/// and the writes that end the VM's earlier power operations, which this stop supersedes.
 pub(super) async fn plan_stop(
     store: &Store,
     vm: &VmRecord,
-    id: Uuid,
+    job_id: Uuid,
     actor: &str,
 ) -> Result<(VmRecord, OperationRecord, WriteSet), ApiError> {
     // A running guest shuts down cleanly. A forced stop that was already requested stays forced.
-    let forced = vm.desired != Desired::Running && vm.forced;
-    let stopped = DesiredState::power_change(vm, Desired::Stopped, forced).apply_to(vm);
-    // `begin_with_id` also records the operation in the VM. The clone discards that change.
-    let mut stop = begin_with_id(id, actor, OperationKind::Restore, &mut stopped.clone(), now_ms());
+    let is_forced_stop_requested = vm.desired != Desired::Running && vm.forced;
+    let stopped = DesiredState::power_change(vm, Desired::Stopped, is_forced_stop_requested).apply_to(vm);
+    // `begin_with_id` also records the operation in the VM that it is given. That is not wanted here, so it
+    // gets a clone.
+    let mut stop = begin_with_id(
+        job_id,
+        actor,
+        OperationKind::Restore,
+        &mut stopped.clone(),
+        now_ms(),
+    );
     let superseded = store.supersede_operations(vm, &mut stop).await?;
     Ok((stopped, stop, superseded))
 }
@@ -78,7 +85,10 @@ impl RestoreRequest<'_> {
         let existing_jobs: Vec<_> = jobs.records().collect();
         let admission =
             Admission::decide(store, &Subject::of_vm(view), &existing_jobs, Activity::Restore).await?;
+        // If any of those activities refuses a restore, fail with `FailedPrecondition`.
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+
+        // The caller also needs the permissions for the stop and the start that the restore implies.
         let was_running = vm.desired == Desired::Running;
         let start = options.start.unwrap_or(was_running);
         if was_running {
@@ -87,24 +97,24 @@ impl RestoreRequest<'_> {
         if start {
             self.require_permission("vmc.vm.start")?;
         }
+
         let mut warnings = self.unrestored_setting_warnings(vm);
         let volumes = self.plan_volumes_in_place(vm, options, &mut warnings).await?;
 
-        // Check the settings now, so that they are not rejected only after the import.
-        reconfigure(
-            self.app,
-            self.scope,
-            view,
-            &with_root_disk_size(self.config.clone(), self.root_bytes),
-        )
-        .await?;
+        // The job applies the settings after the import. Try them now and discard the result, so that
+        // invalid settings are rejected before any disk is touched.
+        let restored_config = with_root_disk_size(self.config.clone(), self.root_bytes);
+        reconfigure(self.app, self.scope, view, &restored_config).await?;
+
+        // Apply the identity to a copy of the record. The response warns about addresses that this copy does
+        // not get back.
         let identity = self
             .choose_identity(Some(vm), options, &volumes, &mut warnings)
             .await?;
-        let mut restored = vm.clone();
+        let mut preview = vm.clone();
         if let Some(identity) = &identity {
-            restored.inherit(identity);
-            restore_nics(self.app, self.scope, &mut restored, &identity.nics).await?;
+            preview.inherit(identity);
+            restore_nics(self.app, self.scope, &mut preview, &identity.nics).await?;
         }
 
         // One transaction queues the job, stops the VM, and puts a hold on it, which keeps it from starting.
@@ -116,27 +126,25 @@ impl RestoreRequest<'_> {
             warnings,
             reported_losses: Vec::new(),
         };
-        let (response, hold, change) = self.queue(&plan, &restored)?;
-        let (stopped, stop, superseded) = plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;
-        let change = change.and(admission.cancel_superseded(&jobs, &stop)?);
+        let (response, hold, queue_writes) = self.queue(&plan, &preview)?;
+        let (stopped, stop, superseded_power_operations) =
+            plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;
+        let mut change = queue_writes.and(admission.cancel_superseded(&jobs, &stop)?);
 
-        // Stopping the VM would interrupt an export that is ahead in the queue. In that case the job stops
-        // the VM when it starts.
-        let (mut held, mut change) = if was_running && admission.waits_for(Activity::Export) {
-            (vm.clone(), change)
+        // Stopping the VM would interrupt an export that is ahead in the queue. In that case the VM keeps
+        // running for now, and the restore job stops it.
+        let is_stop_deferred = was_running && admission.waits_for(Activity::Export);
+        let mut held_vm = if is_stop_deferred {
+            vm.clone()
         } else {
-            (stopped, change.and(superseded))
+            change = change.and(superseded_power_operations);
+            stopped
         };
-        change
-            .guards
-            .extend(admission.guards.into_iter().chain(jobs.guards));
-        held.hold = Some(hold);
-        Ok(self
-            .scope
-            .store
-            .change_desired(&view.record, &held, change)
-            .await?
-            .then_some(response))
+        held_vm.hold = Some(hold);
+        change.guards.extend(admission.guards);
+        change.guards.extend(jobs.guards);
+        let committed = store.change_desired(&view.record, &held_vm, change).await?;
+        Ok(if committed { Some(response) } else { None })
     }
 
     /// Plans which volumes are overwritten and which are created, and checks that the VM can have them.
@@ -153,10 +161,12 @@ impl RestoreRequest<'_> {
             attached.boot || volumes.iter().any(|restored| restored.id == attached.id)
         })
         .await?;
+        let fixed_node = Some(&vm.placement.node);
+        let new_vm_config = None;
         self.choose_pools(
             options.pool.as_deref(),
-            Some(&vm.placement.node),
-            None,
+            fixed_node,
+            new_vm_config,
             &mut volumes,
             warnings,
         )
@@ -186,34 +196,32 @@ impl RestoreRequest<'_> {
                     .hint(rename_hint),
             );
         }
-        match vm
-            .boot_volume()
-            .filter(|volume| volume.size_bytes < self.root_bytes)
+        if let Some(volume) = vm.boot_volume()
+            && volume.size_bytes < self.root_bytes
         {
-            Some(volume) => {
-                let message = format!(
-                    "the boot volume `{}` is smaller than the backup's {}",
-                    volume.name,
-                    rounded_size(self.root_bytes)
-                );
-                Err(precondition(message)
-                    .hint(format!("grow it with `hearth volume resize`, or {rename_hint}")))
-            }
-            None => Ok(()),
+            let message = format!(
+                "the boot volume `{}` is smaller than the backup's {}",
+                volume.name,
+                rounded_size(self.root_bytes)
+            );
+            return Err(
+                precondition(message).hint(format!("grow it with `hearth volume resize`, or {rename_hint}"))
+            );
         }
+        Ok(())
     }
 
     /// Returns a warning for each setting that differs from the backup but is not restored.
     fn unrestored_setting_warnings(&self, vm: &VmRecord) -> Vec<String> {
         let current = vm.config();
         let saved = &self.config;
-        let root_bytes = vm
+        let current_root_bytes = vm
             .boot_volume()
             .map_or(vm.resources.disk_bytes, |volume| volume.size_bytes);
         let retained_settings = [
             (
                 "larger root disk size",
-                root_bytes > self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES),
+                current_root_bytes > self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES),
             ),
             ("network", current.network != saved.network),
             ("NICs", current.nics != saved.nics),

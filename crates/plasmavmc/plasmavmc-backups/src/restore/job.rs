@@ -1,4 +1,7 @@
 //! The job of a restore: stops the VM, imports the backup, and releases the VM.
+//!
+//! The request has put a hold on the VM, which keeps it from starting until the job releases it. A boot test
+//! restores into a temporary VM, and boots that VM instead of releasing it.
 
 use std::time::Duration;
 
@@ -49,7 +52,8 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         }
         wait_until_stopped(job).await?;
         match import(job, task, &repository, &backup).await {
-            // Record the damage in the backup, so that later backups and retention do not rely on it.
+            // The backup is damaged. A verification records that in the backup, so that later backups and
+            // retention do not rely on it.
             Err(error) if error.kind == ErrorKind::DataLoss => {
                 verify::check(job, &repository, &backup).await?;
                 return Err(error);
@@ -58,10 +62,8 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         }
     }
     if let Purpose::BootTest { timeout_s } = task.purpose {
-        return Ok((
-            boot_test::run(job, &repository, &backup, timeout_s).await?,
-            WriteSet::default(),
-        ));
+        let message = boot_test::run(job, &repository, &backup, timeout_s).await?;
+        return Ok((message, WriteSet::default()));
     }
     release_vm(job, task, &backup).await
 }
@@ -71,12 +73,15 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
 async fn release_vm(job: &Job, task: &RestoreTask, backup: &Manifest) -> Result<Success, ApiError> {
     let view = job.vm().await?;
     restore_protection(job, task, &view.record.value, backup).await?;
+
+    // A user may have asked for a stop during the restore, which cancels the start.
     let should_start = task.start && !view.record.value.is_start_cancelled();
     let capacity_error = if should_start {
         claim_capacity(job, task, &view, backup).await?
     } else {
         None
     };
+
     let (mut vm, mut change) = restored_record(job, task, &view, backup).await?;
     vm.hold = None;
     let state = match capacity_error {
@@ -95,8 +100,8 @@ async fn release_vm(job: &Job, task: &RestoreTask, backup: &Manifest) -> Result<
     Ok((result, change.and(vm_rewrite(&view.record, &vm)?)))
 }
 
-/// Turns deletion protection back on for the restored volumes that had it. Their serial numbers are written
-/// in a later transaction.
+/// Turns deletion protection back on for the restored volumes that had it. This commits its own transactions,
+/// because the job's final transaction writes the volumes' serial numbers to the same records.
 #[hearth_service::boxed]
 async fn restore_protection(
     job: &Job,
@@ -104,19 +109,16 @@ async fn restore_protection(
     vm: &VmRecord,
     backup: &Manifest,
 ) -> Result<(), ApiError> {
-    for saved in Metadata::from_manifest(backup)?
-        .volumes
-        .iter()
-        .filter(|saved| saved.protected)
-    {
+    let metadata = Metadata::from_manifest(backup)?;
+    for saved in metadata.volumes.iter().filter(|saved| saved.protected) {
         let file = format!("{VOLUME_PREFIX}{}", saved.name);
-        let id = task
+        let restored_id = task
             .volumes
             .iter()
             .find(|restored| restored.file == file)
             .map(|restored| restored.id);
         let change = protection::protect_volumes_of(job.store(), vm, |attached| {
-            (saved.boot && attached.boot) || Some(attached.id) == id
+            (saved.boot && attached.boot) || Some(attached.id) == restored_id
         })
         .await?;
         commit_for_job(job, change).await?;
@@ -124,8 +126,8 @@ async fn restore_protection(
     Ok(())
 }
 
-/// Claims vCPUs and memory for a VM that has released them. Returns the reason if its node lacks the
-/// capacity.
+/// Claims the vCPUs and memory that the VM needs to start, if it released them when it stopped. Returns
+/// `None` on success, or the reason if its node lacks the capacity.
 ///
 /// This uses a separate transaction, because applying the restored settings may write the node's claims too.
 async fn claim_capacity(
@@ -170,8 +172,10 @@ async fn restored_record(
         }
         return Ok((vm, change));
     }
+
+    // A new VM already has the backup's settings, except for deletion protection. It was created without
+    // that, so that a failed restore could delete it.
     let mut vm = DesiredState::current(before).apply_to(before);
-    // A new VM was created without protection, so that a failed restore could delete it.
     vm.settings.deletion_protection |= config.settings.deletion_protection;
     let change = match &task.identity {
         Some(saved) => identity::restore_serials(job.store(), &mut vm, saved).await?,
@@ -185,6 +189,8 @@ pub(super) fn start(job: &Job, vm: &mut VmRecord) -> Result<WriteSet, ApiError> 
     request_power(job, vm, Desired::Running, OperationKind::Start)
 }
 
+/// Sets the desired state of `vm`, and returns the writes that begin the operation `kind` on behalf of the
+/// job.
 pub(super) fn request_power(
     job: &Job,
     vm: &mut VmRecord,
@@ -193,12 +199,9 @@ pub(super) fn request_power(
 ) -> Result<WriteSet, ApiError> {
     let forced = desired == Desired::Deleted;
     *vm = DesiredState::power_change(vm, desired, forced).apply_to(vm);
-    Ok(create_operation_writes(&begin(
-        &format!("operation/{}", job.record.id),
-        kind,
-        vm,
-        now_ms(),
-    ))?)
+    let actor = format!("operation/{}", job.record.id);
+    let operation = begin(&actor, kind, vm, now_ms());
+    Ok(create_operation_writes(&operation)?)
 }
 
 /// Stops a VM that the request left running because the restore had to wait for an export.
@@ -233,7 +236,7 @@ async fn wait_until_stopped(job: &Job) -> Result<(), ApiError> {
 }
 
 /// Commits `change` on behalf of the job, without editing the job's record or its operation.
-async fn commit_for_job(job: &Job, change: WriteSet) -> Result<(), ApiError> {
+pub(super) async fn commit_for_job(job: &Job, change: WriteSet) -> Result<(), ApiError> {
     job.update(change, &|_, _| {}).await.map(drop)
 }
 
@@ -247,6 +250,19 @@ async fn set_stage(job: &Job, stage: Stage) -> Result<(), ApiError> {
     .map(drop)
 }
 
+/// Returns the disk or piece of VM state that a file of the backup is restored to, or `None` if the file is
+/// unknown.
+fn destination_of(task: &RestoreTask, file: &str) -> Option<Item> {
+    if let Some(name) = file.strip_prefix(STATE_PREFIX) {
+        return Some(Item::State(name.to_owned()));
+    }
+    if file == ROOT_FILE {
+        return Some(Item::Root);
+    }
+    let volume = task.volumes.iter().find(|volume| volume.file == file)?;
+    Some(Item::Volume(volume.id))
+}
+
 /// Streams the backup to the VM's node, which replaces all disks or none. [`Stage::Committing`] is stored
 /// before the commit, so that after a crash the cleanup knows that the disks may have been replaced.
 async fn import(
@@ -255,20 +271,17 @@ async fn import(
     repository: &Repository,
     backup: &Manifest,
 ) -> Result<(), ApiError> {
-    let item_for_file = |file: &str| match file.strip_prefix(STATE_PREFIX) {
-        Some(name) => Some(Item::State(name.to_owned())),
-        None if file == ROOT_FILE => Some(Item::Root),
-        None => task
-            .volumes
-            .iter()
-            .find(|volume| volume.file == file)
-            .map(|volume| Item::Volume(volume.id)),
-    };
-    let items = backup.files.iter().map(|file| {
-        let unknown = || precondition(format!("this build cannot restore `{}` of the backup", file.name));
-        Ok((item_for_file(&file.name).ok_or_else(unknown)?, file.size_bytes))
-    });
-    let items = items.collect::<Result<Vec<_>, ApiError>>()?;
+    let mut items = Vec::new();
+    for file in &backup.files {
+        let Some(item) = destination_of(task, &file.name) else {
+            return Err(precondition(format!(
+                "this build cannot restore `{}` of the backup",
+                file.name
+            )));
+        };
+        items.push((item, file.size_bytes));
+    }
+
     let mut done_bytes = 0;
     let total_bytes = items.iter().map(|(_, size)| size).sum();
     let vm = job.vm().await?.record.value;
@@ -303,11 +316,14 @@ async fn check_before_commit(
     restored_record(job, task, &view, backup).await?;
 
     // The VM may have lost a disk since the request, which makes its replica on another node the last copy.
-    // Skip this check if an interrupted commit must be finished, or if the node is disconnected, in which
-    // case the job is retried.
-    if view.node_alive && !matches!(task.stage, Stage::Committing) {
+    // The check is skipped in two cases. An interrupted commit must be finished in any case. And if the node
+    // is disconnected, the job is retried anyway.
+    let is_resuming_commit = matches!(task.stage, Stage::Committing);
+    if view.node_alive && !is_resuming_commit {
         check_replica_not_last_copy(&view)?;
     }
+
+    // Refuse to overwrite a volume that has been given deletion protection.
     protection::check_volumes_of(job.store(), vm, |attached| {
         attached.boot || task.volumes.iter().any(|restored| restored.id == attached.id)
     })

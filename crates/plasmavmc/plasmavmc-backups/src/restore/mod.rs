@@ -40,21 +40,25 @@ pub async fn request(
     app: &Backups,
     ctx: &OpContext,
     project: &str,
-    id: &str,
+    backup_id: &str,
     locator: &BackupLocator,
     options: &BackupRestore,
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.backup.restore", project)?;
-    let idempotent = scope.idempotent_request(key, "restore_backup", &(id, locator, options))?;
+    let idempotent = scope.idempotent_request(key, "restore_backup", &(backup_id, locator, options))?;
     if let Some(previous_response) = idempotent.stored_response().await? {
         return Ok(previous_response);
     }
-    let entry = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+
+    let entry = Catalog::new(app, ctx, &scope).find(backup_id, locator).await?;
     jobs::check_queue_capacity(&scope).await?;
     let request = RestoreRequest::new(app, ctx, &scope, &idempotent, &entry)?;
+
+    // A cluster backup holds the VMs of all projects, so the selected VM can be from another project.
+    let is_from_cluster_backup = locator.from_vm.is_some();
     let source_project = &request.metadata.project;
-    if locator.from_vm.is_some() && *source_project != scope.project.name && options.name.is_none() {
+    if is_from_cluster_backup && *source_project != scope.project.name && options.name.is_none() {
         return Err(precondition(format!(
             "the VM was in project `{source_project}`, but would be restored into `{project}`"
         ))
@@ -66,6 +70,8 @@ pub async fn request(
         Some(name) => parse_name(name)?,
         None => request.metadata.vm.clone(),
     };
+
+    // An attempt returns `None` if it lost a race, and is then repeated.
     idempotent
         .run(|| async {
             let existing = scope.store.vm_by_name(scope.project.id, &name).await?;
@@ -95,15 +101,21 @@ pub struct RestoreRequest<'a> {
     target: &'a TargetRecord,
     backup: &'a Manifest,
     metadata: Metadata,
+    /// The VM's settings as saved in the backup.
     config: VmConfig,
+    /// The size of the backup's root disk.
     root_bytes: u64,
+    /// `PROJECT/NAME` of the VM, if it is taken from a backup of the whole cluster.
     from_vm: Option<String>,
 }
 
 /// What the restore job will do, with warnings for the caller.
 struct RestorePlan {
     purpose: Purpose,
+    /// Whether the VM is started after the restore.
     start: bool,
+    /// The guest identity (UUID, addresses and disk serials) that the VM inherits. With `None` it keeps its
+    /// own.
     identity: Option<Identity>,
     volumes: Vec<RestoredVolume>,
     warnings: Vec<String>,
@@ -177,6 +189,7 @@ impl<'a> RestoreRequest<'a> {
             Some(vm.id),
             Task::Restore(task),
         );
+
         let mut response = jobs::accepted_response(&job, name);
         response.warnings = plan.warnings_for(vm);
         response.warnings.extend(
@@ -185,16 +198,16 @@ impl<'a> RestoreRequest<'a> {
                 .iter()
                 .map(|omitted_item| format!("the backup does not hold {omitted_item}")),
         );
+
         let reason = match plan.purpose {
             Purpose::BootTest { .. } => {
                 format!("a temporary copy for the boot test of backup {}", job.backup)
             }
             _ => format!("being restored from backup {}", job.backup),
         };
-        let change =
-            self.idempotent
-                .write_set(&response)?
-                .and(jobs::queue(&job, self.ctx.actor().name(), name)?);
+        let idempotency_writes = self.idempotent.write_set(&response)?;
+        let job_writes = jobs::queue(&job, self.ctx.actor().name(), name)?;
+        let change = idempotency_writes.and(job_writes);
         let hold = StartHold {
             id: job.id,
             reason,

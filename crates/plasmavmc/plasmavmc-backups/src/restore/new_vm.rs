@@ -1,7 +1,8 @@
 //! Plans a restore into a new VM.
 //!
-//! The VM's network and security groups protect it, so they must exist or be replaced explicitly. Anything
-//! else that cannot be restored causes only a warning.
+//! The VM's network and security groups decide who can reach it. If one of them no longer exists, the restore
+//! fails unless the caller chooses a replacement. Anything else that cannot be restored causes only a
+//! warning.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -31,9 +32,9 @@ impl RestoreRequest<'_> {
         if let Some(volume) = &self.config.boot_volume {
             warnings.push(format!("the boot volume `{volume}` is restored as the VM's root disk, and will be deleted with the VM"));
         }
-        for name in &self.config.settings.devices {
+        for device in &self.config.settings.devices {
             warnings.push(format!(
-                "the device `{name}` is not restored; add it with `hearth vm update --device`"
+                "the device `{device}` is not restored; add it with `hearth vm update --device`"
             ));
         }
         if options.any_node {
@@ -45,13 +46,17 @@ impl RestoreRequest<'_> {
         self.choose_security_groups(&mut config, options, &mut warnings)
             .await?;
         for nic in &mut config.nics {
+            // MAC addresses that the cluster generates are in a reserved range, and cannot be requested. They
+            // are restored as part of the guest's identity instead.
+            let has_generated_mac = nic
+                .mac
+                .as_ref()
+                .is_some_and(|mac| mac.parse().is_ok_and(MacAddress::is_reserved));
             if options.new_identity {
                 nic.mac = None;
                 nic.address = None;
-            } else {
-                // A generated MAC address cannot be requested. It is restored as part of the identity.
-                nic.mac
-                    .take_if(|mac| mac.parse().is_ok_and(MacAddress::is_reserved));
+            } else if has_generated_mac {
+                nic.mac = None;
             }
         }
         let requested_nics = config.nics.clone();
@@ -74,6 +79,7 @@ impl RestoreRequest<'_> {
             &mut warnings,
         )
         .await?;
+        // Only a root disk on shared storage has a volume class.
         let has_local_root = config.volume_class.is_none();
         let has_local_disk =
             has_local_root || volumes.iter().any(|volume| volume.class == StorageClass::Local);
@@ -81,6 +87,7 @@ impl RestoreRequest<'_> {
             config.ha = false;
             warnings.push("high availability is turned off, because another node could not recreate the VM's local disks".to_owned());
         }
+
         let overwritten_vm = None;
         let identity = self
             .choose_identity(overwritten_vm, options, &volumes, &mut warnings)
@@ -98,24 +105,26 @@ impl RestoreRequest<'_> {
     }
 
     /// Returns the configuration of the backup's VM, stopped and with an empty root disk instead of its
-    /// image.
+    /// image. `class` overrides the storage class of a boot volume.
     pub(super) fn empty_vm_config(
         &self,
         name: &Name,
         class: Option<StorageClass>,
     ) -> Result<VmConfig, ApiError> {
         let mut config = self.config.clone();
-        let boot_volume = self.metadata.volumes.iter().find(|volume| volume.boot);
-        let root_class = boot_volume
-            .map(|volume| volumes::restored_class(volume, class))
-            .transpose()?;
-        config.volume_class = root_class
-            .filter(|class| *class != StorageClass::Local)
-            .map(|class| class.as_str().to_owned());
-        config.pool = match boot_volume {
-            Some(volume) if config.volume_class.is_none() => volume.pool.clone(),
-            _ => None,
-        };
+
+        // If the VM booted from a volume, the new root disk gets that volume's storage: its pool if it is
+        // local, or else its class.
+        config.volume_class = None;
+        config.pool = None;
+        if let Some(boot_volume) = self.metadata.volumes.iter().find(|volume| volume.boot) {
+            let root_class = volumes::restored_class(boot_volume, class)?;
+            if root_class == StorageClass::Local {
+                config.pool.clone_from(&boot_volume.pool);
+            } else {
+                config.volume_class = Some(root_class.as_str().to_owned());
+            }
+        }
         config.disk_bytes = self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES);
         config.name = name.to_string();
         config.image = String::new();
@@ -140,12 +149,16 @@ impl RestoreRequest<'_> {
         Ok(config)
     }
 
+    /// Applies the caller's choice of network, if any, and checks that the VM's network exists.
     async fn choose_network(&self, config: &mut VmConfig, options: &BackupRestore) -> Result<(), ApiError> {
-        match (&options.network, options.shared_network) {
-            (Some(_), true) => return Err(invalid("give either a private network or the shared one")),
-            (None, false) => {}
-            (None, true) => config.network = None,
-            (Some(network), false) => config.network = Some(network.clone()),
+        if options.network.is_some() && options.shared_network {
+            return Err(invalid("give either a private network or the shared one"));
+        }
+        if options.shared_network {
+            // A VM without a private network is in the shared one.
+            config.network = None;
+        } else if let Some(network) = &options.network {
+            config.network = Some(network.clone());
         }
         match lookup::network(self.scope, config.network.as_deref()).await {
             Err(error) if error.kind == ErrorKind::NotFound && options.network.is_none() => {
@@ -156,6 +169,7 @@ impl RestoreRequest<'_> {
         }
     }
 
+    /// Applies the caller's choice of security groups, or else checks that the saved groups still exist.
     async fn choose_security_groups(
         &self,
         config: &mut VmConfig,
@@ -170,8 +184,10 @@ impl RestoreRequest<'_> {
             }
             return Ok(());
         }
+
+        // A VM that named no group was in the default group. The backup has saved that group's rules too, so
+        // the keys of `security_rules` complete the list.
         let names = lookup::group_names(&config.security_groups)?;
-        // The saved rules also name the default group, if the VM was in it implicitly.
         let required_groups: BTreeSet<_> = names.iter().chain(self.metadata.security_rules.keys()).collect();
         for name in required_groups {
             let Some(group) = self
@@ -214,11 +230,11 @@ impl RestoreRequest<'_> {
             .store
             .placement_inputs(self.scope.project.id, &names)
             .await?;
-        for (name, _) in placement_inputs
+        let missing_groups = placement_inputs
             .groups
             .iter()
-            .filter(|(_, group)| group.is_none())
-        {
+            .filter(|(_, group)| group.is_none());
+        for (name, _) in missing_groups {
             config.groups.retain(|group| group != name.as_str());
             warnings.push(format!(
                 "placement group `{name}` does not exist, so the VM is placed without it"
@@ -228,12 +244,12 @@ impl RestoreRequest<'_> {
     }
 
     /// Creates the VM, with a hold that keeps it from starting, and queues its job in the same transaction.
-    /// The VM is placed on a node that can take its volumes and has `feature`.
+    /// The VM is placed on a node that can take its volumes and has `required_feature`.
     pub(super) async fn create(
         &self,
         config: &VmConfig,
         plan: &RestorePlan,
-        feature: Option<&str>,
+        required_feature: Option<&str>,
     ) -> Result<BackupJob, ApiError> {
         self.require_permission("vmc.vm.create")?;
         self.check_new_volumes(&plan.volumes).await?;
@@ -241,16 +257,18 @@ impl RestoreRequest<'_> {
             .volumes
             .iter()
             .map(|volume| volume_feature(volume.class))
-            .chain(feature.map(str::to_owned))
+            .chain(required_feature.map(str::to_owned))
             .collect();
         let local_volumes = plan
             .volumes
             .iter()
             .filter(|volume| volume.class == StorageClass::Local);
 
-        // `create::place` calls `complete` with the new VM's record, and commits the returned writes with it.
+        // The job can be built only once the VM's record exists. So `create::place` calls `queue_job` with
+        // the new record, and commits the returned writes with it. The closure leaves its response in
+        // `response`.
         let response = Mutex::new(None);
-        let complete = |vm: &mut VmRecord| {
+        let queue_job = |vm: &mut VmRecord| {
             let (job, hold, change) = self.queue(plan, vm)?;
             if let Some(identity) = &plan.identity {
                 vm.inherit(identity);
@@ -261,14 +279,15 @@ impl RestoreRequest<'_> {
         };
         let extension = CreationExtension {
             features,
+            // The node must also have room for the local volumes that the job will create.
             spare_disks: local_volumes
                 .map(|volume| (volume.pool.as_deref(), volume.size_bytes))
                 .collect(),
             identity: plan.identity.as_ref(),
-            hook: Some(&complete),
+            hook: Some(&queue_job),
         };
 
-        // The inner request has no idempotency key: `complete` writes the restore's own idempotency record.
+        // The inner request has no idempotency key: `queue_job` writes the restore's own idempotency record.
         let unkeyed_request = IdempotentRequest::new(
             self.scope.store,
             None,
@@ -276,7 +295,7 @@ impl RestoreRequest<'_> {
             "create_vm",
             &(),
         )?;
-        match create::place(
+        let placed = create::place(
             self.app,
             self.ctx,
             self.scope,
@@ -284,8 +303,8 @@ impl RestoreRequest<'_> {
             &unkeyed_request,
             &extension,
         )
-        .await
-        {
+        .await;
+        match placed {
             Ok(_) => response
                 .into_inner()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -296,8 +315,8 @@ impl RestoreRequest<'_> {
     }
 }
 
-/// Returns the addresses that [`copy::adapt_restored`] has dropped, each with a warning, from the NICs that
-/// it kept.
+/// Returns the IP and MAC addresses that [`copy::adapt_restored`] has removed from the NICs that it kept.
+/// That function has already warned about them.
 fn dropped_addresses(requested: &[NicCreate], adapted: &[NicCreate]) -> Vec<LostAddress> {
     let mut dropped = Vec::new();
     for after in adapted {

@@ -37,6 +37,7 @@ pub(super) fn requested_class(options: &BackupRestore) -> Result<Option<StorageC
         .map_err(|reason| volume_error(&reason))
 }
 
+/// Returns the storage class of a restored volume: the `requested` one, or else its original class.
 pub(super) fn restored_class(
     volume: &SavedVolume,
     requested: Option<StorageClass>,
@@ -52,7 +53,7 @@ pub(super) fn restored_class(
 
 impl RestoreRequest<'_> {
     /// Plans where each data volume is restored: into the matching volume among those `attached` to the VM,
-    /// or else into a new volume.
+    /// or else into a new volume. `class` overrides the storage class of the new volumes.
     pub(super) async fn plan_volumes(
         &self,
         vm: &Name,
@@ -60,7 +61,7 @@ impl RestoreRequest<'_> {
         class: Option<StorageClass>,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<RestoredVolume>, ApiError> {
-        let mut unused: Vec<&VmVolume> = attached
+        let mut unmatched: Vec<&VmVolume> = attached
             .iter()
             .filter(|volume| !volume.boot && !volume.detaching)
             .collect();
@@ -73,14 +74,15 @@ impl RestoreRequest<'_> {
                 warnings.push(format!("the backup does not hold volume `{}`", saved.name));
                 continue;
             };
-            let volume = if let Some(index) = self.find_counterpart(saved, size_bytes, &unused) {
+            let volume = if let Some(index) = self.find_counterpart(saved, size_bytes, &unmatched) {
+                // Overwrite an attached volume.
                 let VmVolume {
                     id,
                     name,
                     class,
                     size_bytes,
                     ..
-                } = unused.remove(index).clone();
+                } = unmatched.remove(index).clone();
                 RestoredVolume {
                     file,
                     id,
@@ -92,6 +94,7 @@ impl RestoreRequest<'_> {
                     delete_with_vm: false,
                 }
             } else {
+                // Create a new volume.
                 let name = self.unused_volume_name(vm, &saved.name, &planned).await?;
                 if name != saved.name {
                     warnings.push(format!(
@@ -117,11 +120,12 @@ impl RestoreRequest<'_> {
             };
             planned.push(volume);
         }
+
         let new_volume_count = planned.iter().filter(|volume| volume.created_by_job).count();
         if attached.len() + new_volume_count > MAX_VOLUMES_OF_VM {
             return Err(volume_error(&VolumeRequestError::TooMany));
         }
-        warnings.extend(unused.iter().map(|volume| {
+        warnings.extend(unmatched.iter().map(|volume| {
             format!(
                 "volume `{}` is not in the backup, and stays attached as it is",
                 volume.name
@@ -137,54 +141,70 @@ impl RestoreRequest<'_> {
         size_bytes: u64,
         attached: &[&VmVolume],
     ) -> Option<usize> {
-        // An earlier restore may have given the same disk another name, so the serial is tried first.
         let identity = self.metadata.identity.as_ref();
-        let serial = identity.and_then(|identity| identity.serials.get(&saved.name));
+        let saved_serial = identity.and_then(|identity| identity.serials.get(&saved.name));
+        let is_large_enough = |volume: &VmVolume| volume.size_bytes >= size_bytes;
+
+        // An earlier restore may have given the same disk another name, so the serial is tried first. A
+        // volume whose name occurs in the backup is left to be matched by that name.
         let renamed = attached.iter().position(|volume| {
-            let has_new_name = self
+            let is_named_in_backup = self
                 .metadata
                 .volumes
                 .iter()
-                .all(|other| other.name != volume.name);
-            Some(&volume.guest_serial()) == serial && has_new_name && volume.size_bytes >= size_bytes
+                .any(|other| other.name == volume.name);
+            let has_saved_serial = Some(&volume.guest_serial()) == saved_serial;
+            has_saved_serial && !is_named_in_backup && is_large_enough(volume)
         });
-        renamed.or_else(|| {
-            attached
-                .iter()
-                .position(|volume| volume.name == saved.name && volume.size_bytes >= size_bytes)
-        })
+        if renamed.is_some() {
+            return renamed;
+        }
+        attached
+            .iter()
+            .position(|volume| volume.name == saved.name && is_large_enough(volume))
     }
 
     /// Chooses storage pools for the new local disks: the `requested` pool, or else their original pools if
-    /// one node has capacity in all of them, or else the default pool. Pass `node` for an existing VM and
-    /// `config` for a new one.
+    /// one node has capacity in all of them, or else the default pool. The choice is written to the `pool`
+    /// fields of `volumes` and `new_vm_config`, where `None` means the default pool.
+    ///
+    /// For an existing VM, pass its node as `fixed_node`. For a new VM, pass `new_vm_config`, because its
+    /// root disk needs a pool too.
     pub(super) async fn choose_pools(
         &self,
         requested: Option<&str>,
-        node: Option<&Name>,
-        config: Option<&mut VmConfig>,
+        fixed_node: Option<&Name>,
+        new_vm_config: Option<&mut VmConfig>,
         volumes: &mut [RestoredVolume],
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         // A VM without a volume class has a local root disk.
-        let mut root = config.filter(|config| config.volume_class.is_none());
-        if let Some(config) = &mut root
+        let mut local_root_config = new_vm_config.filter(|config| config.volume_class.is_none());
+        if let Some(config) = &mut local_root_config
             && requested.is_none()
             && config.pool.is_some()
         {
             self.clear_root_pool_if_name_is_taken(config, warnings).await?;
         }
 
-        // Collect the size and the pool setting of each new disk that is to be in a named pool.
-        let local = volumes
-            .iter_mut()
-            .filter(|volume| volume.created_by_job && volume.class == StorageClass::Local);
-        let mut disks = Vec::from_iter(local.map(|volume| (volume.size_bytes, &mut volume.pool)));
-        disks.extend(root.map(|config| (config.disk_bytes, &mut config.pool)));
-        if requested.is_some() {
-            let requested = pools::parse(requested, StorageClass::Local)?;
-            disks.iter_mut().for_each(|(_, pool)| pool.clone_from(&requested));
+        // Collect the size of each new local disk, and a reference to its pool setting.
+        let mut disks: Vec<(u64, &mut Option<String>)> = Vec::new();
+        for volume in volumes {
+            if volume.created_by_job && volume.class == StorageClass::Local {
+                disks.push((volume.size_bytes, &mut volume.pool));
+            }
         }
+        if let Some(config) = local_root_config {
+            disks.push((config.disk_bytes, &mut config.pool));
+        }
+        if requested.is_some() {
+            let requested_pool = pools::parse(requested, StorageClass::Local)?;
+            for (_, pool) in &mut disks {
+                pool.clone_from(&requested_pool);
+            }
+        }
+
+        // Only the disks in named pools are checked for capacity here.
         disks.retain(|(_, pool)| pool.is_some());
         if disks.is_empty() {
             return Ok(());
@@ -194,7 +214,7 @@ impl RestoreRequest<'_> {
         let has_capacity = nodes.iter().any(|candidate| {
             // Try the claims on a copy of the node's allocations. Nothing is reserved yet.
             let mut alloc = candidate.alloc.value.alloc.clone();
-            let is_usable = match node {
+            let is_usable = match fixed_node {
                 Some(node) => candidate.name == *node,
                 None => candidate.alive && candidate.info.value.schedulable,
             };
@@ -219,11 +239,14 @@ impl RestoreRequest<'_> {
         warnings.push(format!(
             "{message}, so the disks are restored to the default pool"
         ));
-        disks.into_iter().for_each(|(_, pool)| *pool = None);
+        for (_, pool) in disks {
+            *pool = None;
+        }
         Ok(())
     }
 
-    /// A root disk in a named pool is a volume with the VM's name, so that name must be free.
+    /// Moves the root disk to the default pool if a volume already has the VM's name. In a named pool, the
+    /// root disk would be a volume with that name.
     async fn clear_root_pool_if_name_is_taken(
         &self,
         config: &mut VmConfig,
@@ -252,24 +275,22 @@ impl RestoreRequest<'_> {
         original_name: &Name,
         planned: &[RestoredVolume],
     ) -> Result<Name, ApiError> {
-        // A root volume takes the name of its VM.
-        let root = self
-            .metadata
-            .volumes
-            .iter()
-            .any(|volume| volume.boot)
-            .then_some(vm);
-        let reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).chain(root).collect();
-        let prefixed = format!("{vm}-{original_name}");
-        // The prefix is cut so that the number fits into a name's 63 characters.
-        let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
+        let mut reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).collect();
+        // A boot volume is restored under the name of its VM.
+        if self.metadata.volumes.iter().any(|volume| volume.boot) {
+            reserved.insert(vm);
+        }
 
+        let mut candidates = Vec::new();
         // A boot test must not use the original name, which a real restore may need while the test runs.
-        let preferred_name = (!super::boot_test::is_test_name(vm)).then(|| original_name.to_string());
-        let candidates = preferred_name
-            .into_iter()
-            .chain([prefixed.clone()])
-            .chain(numbered);
+        if !super::boot_test::is_test_name(vm) {
+            candidates.push(original_name.to_string());
+        }
+        let prefixed = format!("{vm}-{original_name}");
+        candidates.push(prefixed.clone());
+        // The prefix is cut so that the number fits into a name's 63 characters.
+        candidates.extend((2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}")));
+
         for name in candidates {
             if let Ok(name) = parse_name(&name)
                 && !reserved.contains(&name)
@@ -330,19 +351,22 @@ async fn try_create(
     let view = job.vm().await?;
     let vm = &view.record.value;
     let name = &planned.name;
-    if vm
+    let is_attached = vm
         .volumes
         .iter()
-        .any(|volume| volume.id == planned.id && !volume.detaching)
-    {
+        .any(|volume| volume.id == planned.id && !volume.detaching);
+    if is_attached {
         return Ok(Some(()));
     }
+    // A volume that the job does not create was attached when the restore was planned, and a volume that it
+    // creates had a free name. Another request has changed that.
     if !planned.created_by_job || scope.store.volume_by_name(vm.project_id, name).await?.is_some() {
         return Err(precondition(format!(
             "volume `{name}` was detached or created by another request"
         ))
         .hint("restore again"));
     }
+
     let node = vm.placement.node.as_str();
     let volume = Volume {
         serial,
@@ -369,15 +393,17 @@ async fn try_create(
         ..vm.clone()
     };
     check_attachable(&scope, &vm_without_hold, &record).await?;
+
+    // One transaction creates the volume, attaches it, charges the quota, and claims local disk space.
     let (quota, used) = charge_quota(&scope, 1, planned.size_bytes).await?;
-    let alloc = if planned.class == StorageClass::Local {
+    let node_claim = if planned.class == StorageClass::Local {
         Some(claim_on_named_node(&job.app, &scope, node, &record).await?)
     } else {
         None
     };
     let updated_vm = next_vm_generation(vm, |vm| {
         vm.volumes.push(VmVolume {
-            // This flag marks every disk that is deleted with its VM, including data disks.
+            // Despite its name, this flag marks every disk that is deleted with its VM, including data disks.
             is_root_disk: planned.delete_with_vm,
             ..record.new_attachment(vm.generation)
         })
@@ -387,15 +413,16 @@ async fn try_create(
         after: Some(&record),
         vm: Some((&view.record, &updated_vm)),
         quota: Some((&quota, used)),
-        alloc: alloc
+        alloc: node_claim
             .as_ref()
-            .map(|(node, after)| (&node.name, &node.alloc, after)),
+            .map(|(node, new_alloc)| (&node.name, &node.alloc, new_alloc)),
         write_set: WriteSet {
             guards: job.guards().await?,
             writes: Vec::new(),
         },
     };
-    Ok(scope.store.change_volume(change).await?.then_some(()))
+    let committed = scope.store.change_volume(change).await?;
+    Ok(if committed { Some(()) } else { None })
 }
 
 /// Takes the next step towards deleting a volume that the job created. Returns whether nothing is left to do.
@@ -405,7 +432,8 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
         return Ok(true);
     };
     let mut after = before.value.clone();
-    let mut vm = None;
+    // The VM's record before and after the change, if the volume must be detached.
+    let mut vm_update = None;
     match after.volume.vm() {
         // A user has attached the volume to another VM, so it must not be deleted.
         Some(holder) if Some(holder) != job.record.vm => return Ok(true),
@@ -413,20 +441,24 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
         Some(holder) => {
             let view = scope.store.vm(scope.project.id, holder).await?;
             let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
+                // The VM is being deleted, so wait until it no longer holds the volume.
                 return Ok(false);
             };
             after.volume = after.volume.detach().map_err(|reason| volume_error(&reason))?;
             let updated_vm = next_vm_generation(&view.record.value, |vm| {
                 let detaching = true;
-                let leaving = after.to_vm_volume(vm.generation, detaching);
-                vm.volumes
-                    .iter_mut()
-                    .filter(|volume| volume.id == leaving.id)
-                    .for_each(|volume| *volume = leaving.clone());
+                let detaching_volume = after.to_vm_volume(vm.generation, detaching);
+                for volume in &mut vm.volumes {
+                    if volume.id == detaching_volume.id {
+                        *volume = detaching_volume.clone();
+                    }
+                }
             });
-            vm = Some((view.record, updated_vm));
+            vm_update = Some((view.record, updated_vm));
         }
+        // The volume is detached. It is kept if it has deletion protection.
         None if after.volume.protected => return Ok(true),
+        // Its deletion was already requested. Wait until the record is gone.
         None if after.volume.deleting => return Ok(false),
         None => {
             let owning_node = choose_owning_node(&scope, &after).await?;
@@ -441,7 +473,7 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
         let change = VolumeChange {
             before: Some(&before),
             after: Some(&after),
-            vm: vm.as_ref().map(|(before, after)| (before, after)),
+            vm: vm_update.as_ref().map(|(before, after)| (before, after)),
             quota: None,
             alloc: None,
             write_set: WriteSet {

@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::*;
 
-/// Builds a backup from a list of keywords. Words with a slash are file names; `boots` and `fails` set the
-/// boot test result.
+/// Builds a backup from a string of words. Words with a slash are file names; `boots` and `fails` set the
+/// boot test result. The empty string is an untested backup without volumes.
 fn backup(words: &str, created_at_ms: i64) -> (Manifest, Metadata) {
     let files = words.split(' ').filter(|word| word.contains('/'));
     let files = files.map(|name| json!({"name": name, "size_bytes": 0, "stored_bytes": 0, "index": []}));
@@ -36,32 +36,32 @@ fn the_last_backup_of_each_disk_and_the_last_that_booted_are_kept() {
         last: 1,
         ..Retention::default()
     };
-    // A backup's index is also its creation time. `deleted` lists indexes.
-    for (oldest_first, now_ms, deleted) in [
-        (&["", "", ""][..], 9, &[1, 0][..]),
-        // The third backup is dated in the future, so it does not count.
-        (&["", "", ""], 1, &[0]),
-        // The second backup is the last copy of a volume, or of the TPM state.
-        (&["volume/a", "volume/a", "volume/b"], 9, &[0]),
-        (&["state/tpm", "state/tpm", ""], 9, &[0]),
-        // The last backup that booted stays only if a boot test has failed.
-        (&["boots", "boots", ""], 9, &[1, 0]),
-        (&["boots", "boots", "fails"], 9, &[0]),
-        // The last tested backup then stays too.
-        (&["boots", "fails", ""], 9, &[]),
-    ] {
-        let backups = Vec::from_iter(
-            oldest_first
-                .iter()
-                .zip(0..)
-                .map(|(words, at_ms)| backup(words, at_ms)),
-        );
+    // The backups are given oldest first, and a backup's index is also its creation time. `deleted` lists the
+    // indexes of the backups that retention must delete, newest first.
+    let assert_deleted_at = |now_ms: i64, oldest_first: [&str; 3], deleted: &[usize]| {
+        let mut backups = Vec::new();
+        for (words, created_at_ms) in oldest_first.iter().zip(0..) {
+            backups.push(backup(words, created_at_ms));
+        }
         assert_eq!(
             expired(&Candidate::from_vm_backups(&backups), keep_one, now_ms),
             deleted,
             "{oldest_first:?} at {now_ms}"
         );
-    }
+    };
+    let after_all_ms = 9;
+
+    assert_deleted_at(after_all_ms, ["", "", ""], &[1, 0]);
+    // At time 1, the third backup is dated in the future, so it does not count.
+    assert_deleted_at(1, ["", "", ""], &[0]);
+    // The second backup is the last copy of a volume, or of the TPM state.
+    assert_deleted_at(after_all_ms, ["volume/a", "volume/a", "volume/b"], &[0]);
+    assert_deleted_at(after_all_ms, ["state/tpm", "state/tpm", ""], &[0]);
+    // The last backup that booted stays only if a boot test has failed.
+    assert_deleted_at(after_all_ms, ["boots", "boots", ""], &[1, 0]);
+    assert_deleted_at(after_all_ms, ["boots", "boots", "fails"], &[0]);
+    // The last tested backup then stays too.
+    assert_deleted_at(after_all_ms, ["boots", "fails", ""], &[]);
 }
 
 #[test]
@@ -73,11 +73,16 @@ fn a_backup_of_a_newer_release_is_not_read() {
 
 #[test]
 fn a_restore_holds_older_backups_until_that_same_restore_is_confirmed() {
+    // The cluster was restored at time 100. The schedule has confirmed no restore, or a different one.
+    let restored_at_ms = Some(100);
     for confirmed_restore_ms in [None, Some(50), Some(150)] {
-        let hold = RestoreHold::new(Some(100), confirmed_restore_ms);
+        let hold = RestoreHold::new(restored_at_ms, confirmed_restore_ms);
         assert!(hold.protects(99), "{confirmed_restore_ms:?}");
         assert!(!hold.protects(100), "{confirmed_restore_ms:?}");
     }
-    assert!(!RestoreHold::new(Some(100), Some(100)).protects(99));
-    assert!(!RestoreHold::new(None, Some(100)).protects(99));
+
+    // There is no hold once this restore is confirmed, or if the cluster was never restored.
+    let confirmed_restore_ms = Some(100);
+    assert!(!RestoreHold::new(restored_at_ms, confirmed_restore_ms).protects(99));
+    assert!(!RestoreHold::new(None, confirmed_restore_ms).protects(99));
 }

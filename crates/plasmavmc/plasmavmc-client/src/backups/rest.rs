@@ -17,15 +17,16 @@ pub(super) fn path_segment(id: &str) -> String {
 }
 
 impl PlasmaClient {
+    /// Builds a request to the URL of the backup `id`, followed by `path_suffix`, which may be empty.
     fn backup_request(
         &self,
         method: Method,
         project: &Name,
         id: &str,
-        action: &str,
+        path_suffix: &str,
         locator: &BackupLocator,
     ) -> RequestBuilder {
-        let path = format!("/v1/projects/{project}/backups/{}{action}", path_segment(id));
+        let path = format!("/v1/projects/{project}/backups/{}{path_suffix}", path_segment(id));
         self.rest.request(method, &path).query(locator)
     }
 

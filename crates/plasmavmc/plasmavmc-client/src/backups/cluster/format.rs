@@ -45,7 +45,7 @@ pub struct Metadata {
     pub scheduled: bool,
     /// Whether VM disks and volumes were requested.
     pub disks: bool,
-    /// The text of each control-plane node's spec, by node name.
+    /// The text of each control-plane node's spec (its configuration file), by node name.
     pub specs: BTreeMap<String, String>,
     /// The nodes that run VMs.
     pub compute_nodes: Vec<String>,
@@ -79,6 +79,8 @@ fn rfc3339(unix_ms: i64) -> String {
 impl Metadata {
     /// Parses the metadata of the backup `id`.
     pub fn parse(id: &str, fields: &Value) -> Result<Self, MetadataError> {
+        // Check the version first, because a newer format may not deserialize. Without a version, this check
+        // passes and deserializing fails.
         FORMAT.check(id, fields["version"].as_u64().unwrap_or(1))?;
         Self::deserialize(fields).map_err(|_| MetadataError::Invalid(id.to_owned()))
     }
@@ -95,8 +97,8 @@ impl Metadata {
         let state = match self.verification {
             None => "unverified",
             Some((_, false)) => "corrupt",
-            Some(_) if self.omitted.is_empty() => "ok",
-            Some(_) => "partial",
+            Some((_, true)) if self.omitted.is_empty() => "ok",
+            Some((_, true)) => "partial",
         };
         ClusterBackup {
             id: id.to_owned(),
@@ -116,8 +118,8 @@ impl Metadata {
     }
 }
 
-/// File name of the [`Handover`] in PlasmaVMC's data directory. Also used as the encryption context when
-/// sealing [`Handover::target`].
+/// File name of the [`Handover`] in PlasmaVMC's data directory. It is also the context label with which
+/// [`Handover::target`] is encrypted.
 pub const HANDOVER_FILE: &str = "cluster-restore.json";
 
 /// The file that `hearth cluster restore` writes for PlasmaVMC, which then restores the images and disks.
@@ -134,17 +136,20 @@ pub struct Handover {
     pub created_at_ms: i64,
     /// Size of each file in the backup, by name.
     pub files: BTreeMap<String, u64>,
-    /// The repository's current location and secrets, as a sealed [`crate::backups::BackupTargetCreate`].
+    /// The repository's current location and secrets: a [`crate::backups::BackupTargetCreate`] that is
+    /// encrypted with the cluster's seal key.
     pub target: String,
-    /// If set, this node takes over the VMs and volumes of all other nodes, and those nodes are deleted.
+    /// If set, the named node takes over the VMs and volumes of all other nodes, and those nodes are deleted.
     pub move_to: Option<String>,
     /// Whether the shared and RBD volumes are still intact and must not be overwritten.
     pub keep_shared_volumes: bool,
-    /// Set to the first node in a restore drill. Shared and RBD volumes are then restored as local volumes,
-    /// on this node unless they are attached to a VM.
+    /// The name of the cluster's first node if this restore is a drill: a test that must leave the original
+    /// cluster's storage alone. Shared and RBD volumes are then restored as local volumes. Those that are not
+    /// attached to a VM go to this node.
     pub drill_node: Option<String>,
     /// Items that `hearth cluster restore` itself could not restore.
     pub not_restored: Vec<String>,
-    /// Whether the contents of a database were lost. `None` if release 42771329 wrote this file.
+    /// Whether the contents of a database were lost. `None` if an older release, which lacked this field,
+    /// wrote the file.
     pub data_missing: Option<bool>,
 }
