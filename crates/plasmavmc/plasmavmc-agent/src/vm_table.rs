@@ -1,8 +1,11 @@
 //! The table of this node's VMs: their journal entries and the channels to their tasks, under one lock.
 //!
-//! Journal writes happen under that lock, so the epoch check of an assignment and its write are atomic. The
-//! highest epoch of a VM is retained after the VM is removed, so a stale assignment is still rejected after a
-//! deletion or a restart.
+//! An *assignment* is the control plane's desired state for one VM on this node. Its *epoch* is a fencing
+//! token: a higher epoch supersedes all lower ones.
+//!
+//! Journal writes happen under the table's lock, so the epoch check of an assignment and its write are
+//! atomic. The highest epoch of a VM is retained after the VM is removed (`Entry::gone`), so a stale
+//! assignment is still rejected after a deletion or a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -54,7 +57,8 @@ struct VmHandle {
 struct State {
     entries: BTreeMap<MachineId, Entry>,
     handles: BTreeMap<MachineId, VmHandle>,
-    /// When the control plane last assigned each VM, on the guard's clock. Not journaled.
+    /// When the control plane last assigned each VM, in milliseconds since boot. This is not journaled, so a
+    /// VM that was recovered from the journal is absent until the control plane assigns it again.
     assigned_ms: BTreeMap<MachineId, u64>,
     /// Set while the node shuts down. No guest may start then, because it would outlive the agent.
     shutting_down: bool,
@@ -120,10 +124,15 @@ impl VmTable {
     /// Opens a mailbox for every journaled VM. Called once, at startup.
     pub(crate) fn recover(&self) -> Vec<Mailbox> {
         let mut state = self.lock();
-        let live_entries = state.entries.clone().into_iter().filter(|(_, entry)| !entry.gone);
-        live_entries
-            .filter_map(|(id, entry)| Some(state.open_mailbox(id, entry.assignment.clone()?, entry)))
-            .collect()
+        let mut mailboxes = Vec::new();
+        for (id, entry) in state.entries.clone() {
+            if !entry.gone
+                && let Some(assignment) = entry.assignment.clone()
+            {
+                mailboxes.push(state.open_mailbox(id, assignment, entry));
+            }
+        }
+        mailboxes
     }
 
     /// Journals an assignment and passes it to the VM's task. Returns a mailbox if the VM has no task yet.
@@ -138,23 +147,16 @@ impl VmTable {
             .map_err(|_| AssignError::Id(assignment.vm_id.clone()))?;
         let mut state = self.lock();
         let existing = state.entries.get(&id).cloned();
-        let already_removed = !assignment.delete
+
+        let recreates_removed_vm = !assignment.delete
             && existing
                 .as_ref()
-                .is_some_and(|e| e.gone && assignment.epoch <= e.highest_epoch);
-        if already_removed {
+                .is_some_and(|entry| entry.gone && assignment.epoch <= entry.highest_epoch);
+        if recreates_removed_vm {
             // The control plane was restored from a backup that predates the VM's removal. Recreating the VM
             // with an empty disk would hide the data loss, or would run alongside the real VM on the node
-            // that it migrated to.
-            let gone_report = Observed {
-                vm_id: assignment.vm_id.clone(),
-                epoch: assignment.epoch,
-                observed_generation: assignment.generation,
-                state: VmState::Gone.into(),
-                reason: "it was deleted or migrated after the restored backup was taken".to_owned(),
-                ..Observed::default()
-            };
-            observations.put(&id, gone_report);
+            // that it migrated to. Report the VM as gone; one of the next two checks rejects the assignment.
+            observations.put(&id, gone_report(&assignment));
         }
         if let Some(entry) = &existing
             && entry.highest_epoch > assignment.epoch
@@ -164,7 +166,7 @@ impl VmTable {
                 highest: entry.highest_epoch,
             });
         }
-        if already_removed {
+        if recreates_removed_vm {
             return Err(AssignError::Removed);
         }
         if existing.is_none() && state.entries.values().filter(|entry| !entry.gone).count() >= MAX_VMS {
@@ -193,6 +195,7 @@ impl VmTable {
         state.entries.insert(id.clone(), entry.clone());
         state.assigned_ms.insert(id.clone(), fencing::boot_ms());
 
+        // Pass the assignment to the VM's task. The task is woken only if the assignment has changed.
         let Some(handle) = state.handles.get(&id) else {
             return Ok(Some(state.open_mailbox(id, assignment, entry)));
         };
@@ -237,13 +240,14 @@ impl VmTable {
     pub(crate) fn commands_for_volume(&self, volume_id: &str) -> Option<mpsc::Sender<Command>> {
         let state = self.lock();
         let has_volume = |entry: &Entry| {
-            let spec = entry
+            let Some(spec) = entry
                 .assignment
                 .as_ref()
-                .and_then(|assignment| assignment.spec.as_ref());
-            let mut volumes = spec
-                .into_iter()
-                .flat_map(|s| s.volumes.iter().chain(&s.boot_volume));
+                .and_then(|assignment| assignment.spec.as_ref())
+            else {
+                return false;
+            };
+            let mut volumes = spec.volumes.iter().chain(&spec.boot_volume);
             volumes.any(|volume| volume.volume_id == volume_id)
         };
         let (id, _) = state
@@ -258,7 +262,7 @@ impl VmTable {
         self.lock()
             .entries
             .iter()
-            .filter(|(_, e)| !e.gone)
+            .filter(|(_, entry)| !entry.gone)
             .map(|(id, _)| id.clone())
             .collect()
     }
@@ -294,9 +298,14 @@ impl VmTable {
         true
     }
 
-    /// Journals that the guest has shut down and must stay off. `None` clears that record.
-    pub(crate) fn save_guest_off(&self, id: &MachineId, at: Option<(u64, u64)>) -> Result<(), JournalError> {
-        self.update_entry(id, |entry| entry.guest_off = at)
+    /// Journals that the guest has shut itself down, and in which epoch and power generation. The guest stays
+    /// off until one of the two changes. `None` clears that record.
+    pub(crate) fn save_guest_off(
+        &self,
+        id: &MachineId,
+        epoch_and_power_generation: Option<(u64, u64)>,
+    ) -> Result<(), JournalError> {
+        self.update_entry(id, |entry| entry.guest_off = epoch_and_power_generation)
     }
 
     /// Journals the progress of pauses, resets and migrations.
@@ -349,19 +358,16 @@ impl VmTable {
     /// The action is journaled before the reset and again with its outcome. If the agent crashes in between,
     /// a redelivery returns an error instead of resetting the VM a second time.
     pub(crate) async fn reset_once(&self, action_id: &str, vm_id: &str, epoch: u64) -> Result<(), String> {
-        match self.journal.action(action_id) {
-            Some(ActionRecord {
-                outcome: Some(outcome),
-                ..
-            }) => return outcome,
-            Some(_) => {
+        if let Some(earlier_delivery) = self.journal.action(action_id) {
+            let Some(outcome) = earlier_delivery.outcome else {
                 return Err(
                     "the agent was interrupted during this action, which may or may not have taken effect"
                         .to_owned(),
                 );
-            }
-            None => {}
+            };
+            return outcome;
         }
+
         let started_record = ActionRecord {
             id: action_id.to_owned(),
             outcome: None,
@@ -411,19 +417,34 @@ impl VmTable {
                 .map(|(id, handle)| (id.clone(), handle.desired.borrow().clone()))
                 .collect()
         };
-        shutdown::stop_in_order(&vms, limits, |id, grace| async move {
-            let Some((commands, _)) = self.task(&id) else {
-                return Some(StopOutcome::WasOff);
-            };
-            let (done, reply) = oneshot::channel();
-            let request = async {
-                commands.send(Command::Hold { grace, done }).await.ok()?;
-                reply.await.ok()
-            };
-            tokio::time::timeout(grace + COMMAND_TIMEOUT, request)
-                .await
-                .ok()?
-        })
-        .await
+        shutdown::stop_in_order(&vms, limits, |id, grace| self.stop_guest(id, grace)).await
+    }
+
+    /// Tells a VM's task to stop its guest and to keep it stopped. Returns `None` if the task does not report
+    /// an outcome in time.
+    async fn stop_guest(&self, id: MachineId, grace: Duration) -> Option<StopOutcome> {
+        let Some((commands, _)) = self.task(&id) else {
+            return Some(StopOutcome::WasOff);
+        };
+        let (done, reply) = oneshot::channel();
+        let request = async {
+            commands.send(Command::Hold { grace, done }).await.ok()?;
+            reply.await.ok()
+        };
+        tokio::time::timeout(grace + COMMAND_TIMEOUT, request)
+            .await
+            .ok()?
+    }
+}
+
+/// Builds the report for an assignment of a VM that this node has already removed.
+fn gone_report(assignment: &Assignment) -> Observed {
+    Observed {
+        vm_id: assignment.vm_id.clone(),
+        epoch: assignment.epoch,
+        observed_generation: assignment.generation,
+        state: VmState::Gone.into(),
+        reason: "it was deleted or migrated after the restored backup was taken".to_owned(),
+        ..Observed::default()
     }
 }

@@ -67,6 +67,8 @@ fn both_boot_and_data_volumes_count_as_attached() {
 fn an_assignment_from_the_journal_is_unconfirmed_until_it_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     assign(&open(dir.path()), assignment_at_epoch(5)).unwrap();
+
+    // After a restart, the VM has no `assigned_ms` until the control plane's next valid assignment.
     let table = open(dir.path());
     assert_eq!(table.recover().len(), 1);
     assert_eq!(table.assigned_ms(&id()), None);
@@ -82,6 +84,7 @@ fn an_assignment_that_cannot_be_journaled_has_no_effect() {
     let directory = dir.path().join("journal");
     let table = open(&directory);
     let mailbox = assign(&table, assignment_at_epoch(5)).unwrap().unwrap();
+    // Replace the journal's directory with a file, so that every write fails.
     fs::remove_dir_all(&directory).unwrap();
     fs::write(&directory, "not a directory").unwrap();
     for delete in [false, true] {
@@ -101,7 +104,11 @@ fn an_assignment_that_cannot_be_journaled_has_no_effect() {
 #[test]
 fn progress_survives_a_new_assignment_but_not_a_removal() {
     let dir = tempfile::tempdir().unwrap();
-    let stored_entry = || Journal::open(dir.path()).unwrap().1.remove(0).1;
+    let stored_entry = || {
+        let (_, mut entries) = Journal::open(dir.path()).unwrap();
+        let (_, entry) = entries.remove(0);
+        entry
+    };
     let table = open(dir.path());
     let progress = Progress {
         resets: 2,
@@ -133,6 +140,7 @@ fn a_task_ends_only_if_its_vm_was_not_assigned_again() {
     let mut mailbox = assign(&table, assignment_at_epoch(5)).unwrap().unwrap();
     assign(&table, assignment_at_epoch(6)).unwrap();
     assert!(!table.retire(&id(), &mut mailbox.desired));
+    // Once the task has seen the new assignment, it may end.
     mailbox.desired.mark_unchanged();
     assert!(table.retire(&id(), &mut mailbox.desired));
     assert_eq!(table.assigned_ms(&id()), None);

@@ -1,4 +1,7 @@
 //! Tests of the VM task against a fake hypervisor, for situations that are hard to reproduce with a real one.
+//!
+//! An assignment has two counters. The *epoch* is a fencing token, and the *generation* is the version of the
+//! desired state, which a report echoes as `observed_generation`.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -58,6 +61,7 @@ pub(crate) struct AgentFixture {
     pub(crate) tasks: Tasks,
 }
 
+/// Uses `limit` both for each guest and for all guests together.
 fn shutdown_limits(limit: Duration) -> crate::ShutdownLimits {
     crate::ShutdownLimits {
         guest: limit,
@@ -80,9 +84,12 @@ pub(crate) async fn node_with_disks(dir: &std::path::Path) -> Arc<Node> {
         reason: "a test".to_owned(),
     };
     let hypervisor = KvmBackend::new(&dir.join("vms"), accelerator).unwrap();
-    start_node_with(dir, Arc::new(hypervisor)).await.0
+    let (node, _tasks) = start_node_with(dir, Arc::new(hypervisor)).await;
+    node
 }
 
+/// Starts an agent that keeps its data in `dir`. Its control plane and resolver are at port 9, where nothing
+/// listens: the tests assign VMs directly.
 async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>) -> (Arc<Node>, Tasks) {
     let tasks = Tasks::new();
     let config = AgentConfig {
@@ -178,11 +185,11 @@ impl AgentFixture {
         let waiting = async {
             loop {
                 let observations = self.node.observations.all();
-                if let Some(o) = observations
-                    .get(&id())
-                    .filter(|o| o.state() == state && predicate(o))
+                if let Some(observed) = observations.get(&id())
+                    && observed.state() == state
+                    && predicate(observed)
                 {
-                    return o.clone();
+                    return observed.clone();
                 }
                 changed.changed().await.unwrap();
             }
@@ -192,6 +199,7 @@ impl AgentFixture {
     }
 }
 
+/// Assigns the VM [`id`] in [`EPOCH`] and generation 1, with one second for a graceful stop.
 pub(crate) fn vm_assignment(power: Power) -> Assignment {
     let nic = Nic {
         mac: "02:00:00:00:00:01".to_owned(),
@@ -254,6 +262,8 @@ async fn lower_epochs_are_rejected_even_after_restart_and_deletion() {
     assert_rejects_stale(&fixture.node);
     fixture.restart().await;
     assert_rejects_stale(&fixture.node);
+
+    // The agent remembers the epoch even after the VM is deleted.
     fixture
         .assign(Assignment {
             delete: true,
@@ -286,6 +296,7 @@ async fn metrics_count_vms_by_observed_state() {
     let text = health.metrics();
     assert!(text.contains("hearth_agent_vms{state=\"running\"} 1\n"), "{text}");
     assert!(text.contains("hearth_agent_vms{state=\"failed\"} 0\n"), "{text}");
+    // The fixture's node has 512 MiB.
     assert!(text.contains("hearth_agent_memory_bytes 536870912\n"), "{text}");
     fixture.stop_agent().await;
 }
@@ -364,6 +375,8 @@ async fn a_stop_can_be_cancelled_and_an_unresponsive_guest_is_killed_at_the_dead
     };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     let running = fixture.wait_for_state(VmState::Running).await;
+
+    // The guest ignores a stop. Generation 3 cancels the stop before its deadline, so the process survives.
     fixture.host.set_ignore_power_button(true);
     let slow_stop = Assignment {
         graceful_stop_timeout_s: 3600,
@@ -389,6 +402,8 @@ async fn a_stop_can_be_cancelled_and_an_unresponsive_guest_is_killed_at_the_dead
     fixture
         .wait_for_state_with(VmState::Running, |o| o.pid != running.pid)
         .await;
+
+    // This stop is not cancelled. The guest ignores it, and is killed after the one second that it is given.
     let stop_requested_at = tokio::time::Instant::now();
     fixture
         .assign(Assignment {
@@ -415,6 +430,8 @@ async fn a_restarted_agent_adopts_running_guests_and_starts_those_stopped_for_sh
     fixture.restart().await;
     assert_eq!(fixture.wait_for_state(VmState::Running).await.pid, running.pid);
     assert_eq!(fixture.host.starts(), 1);
+
+    // The node shuts down, and the guest obeys the power button.
     let outcomes = fixture
         .node
         .vms
@@ -422,6 +439,8 @@ async fn a_restarted_agent_adopts_running_guests_and_starts_those_stopped_for_sh
         .await;
     assert_eq!(outcomes, BTreeMap::from([(id(), Some(StopOutcome::PoweredOff))]));
     assert!(fixture.host.running(&id()).is_none());
+
+    // The next agent starts the guest again. This time the guest ignores the power button and is killed.
     fixture.host.set_ignore_power_button(true);
     fixture.restart().await;
     fixture.wait_for_state(VmState::Running).await;
@@ -459,12 +478,15 @@ async fn a_redelivered_action_takes_effect_once() {
     };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
+
+    // The same action id resets the guest only once, even across a restart of the agent.
     for _ in 0..3 {
         fixture.node.vms.reset_once("a1", "vm-1", EPOCH).await.unwrap();
     }
     fixture.restart().await;
     fixture.node.vms.reset_once("a1", "vm-1", EPOCH).await.unwrap();
     assert_eq!(fixture.host.resets(&id()), 1);
+
     fixture.wait_for_state(VmState::Running).await;
     assert!(
         fixture
@@ -553,6 +575,7 @@ async fn restart_policy_never_applies_even_if_the_agent_was_down_during_the_cras
             stopped.reason.contains("restart policy is `never`"),
             "{stopped:?}"
         );
+        // Each generation has started the guest exactly once.
         assert_eq!(u64::from(fixture.host.starts()), generation);
     }
     fixture.stop_agent().await;
@@ -592,6 +615,9 @@ async fn rescue_restarts_the_guest_once_even_if_the_agent_is_interrupted() {
     };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
+
+    // A higher `boot_generation` requests a restart, here into the rescue image. The agent stops while it is
+    // waiting for the guest to shut down.
     let mut rescue = Assignment {
         generation: 2,
         boot_generation: 2,
@@ -604,7 +630,9 @@ async fn rescue_restarts_the_guest_once_even_if_the_agent_is_interrupted() {
     fixture.assign(rescue).unwrap();
     fixture.wait_for_state(VmState::Stopping).await;
     fixture.stop_agent().await;
-    // The restarted agent does not know that its predecessor pressed the power button.
+
+    // The guest shuts down while no agent runs. The next agent does not know that the power button was
+    // pressed, but must start the rescue image. The agent after that must not restart the guest again.
     fixture.host.power_off(&id());
     for _ in 0..2 {
         fixture.restart().await;

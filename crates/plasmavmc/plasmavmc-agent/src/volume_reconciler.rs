@@ -72,7 +72,7 @@ impl VolumeReconciler {
                 continue;
             };
             if let Some(sender) = tasks.get(&id) {
-                // An identical request is executed and reported again.
+                // This wakes the task even for an identical request, which is executed and reported again.
                 sender.send_replace(request);
             } else if tasks.len() < MAX_TASKS {
                 let (new_sender, receiver) = watch::channel(request);
@@ -83,6 +83,16 @@ impl VolumeReconciler {
                     Ok(())
                 });
             }
+        }
+    }
+
+    /// Returns the semaphore that limits how many requests like this one run at once.
+    fn slots_for(&self, request: &VolumeTask) -> &Semaphore {
+        let uses_ceph = |volume: &Volume| volume.class == ceph::CLASS || volume.source_class == ceph::CLASS;
+        if request.volume.as_ref().is_some_and(uses_ceph) {
+            &self.ceph_slots
+        } else {
+            &self.slots
         }
     }
 
@@ -113,19 +123,15 @@ async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<V
     loop {
         let request = desired.borrow_and_update().clone();
         let run_attempt = async {
-            let in_ceph = |volume: &Volume| volume.class == ceph::CLASS || volume.source_class == ceph::CLASS;
-            let _slot = if request.volume.as_ref().is_some_and(in_ceph) {
-                reconciler.ceph_slots.acquire().await
-            } else {
-                reconciler.slots.acquire().await
-            };
+            let _slot = reconciler.slots_for(&request).acquire().await;
             attempt(node, &request).await
         };
         let result = tokio::select! {
             result = run_attempt => result,
             // A newer request cancels this attempt. The next attempt continues from whatever state it left.
             changed = desired.changed() => {
-                if changed.is_err() {
+                let is_withdrawn = changed.is_err();
+                if is_withdrawn {
                     return;
                 }
                 desired.mark_changed();
@@ -133,14 +139,18 @@ async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<V
             }
             () = node.tasks.stopping() => return,
         };
+        // `trouble` is the error message, which is empty after a success.
         let failed = result.as_ref().is_some_and(|result| !result.trouble.is_empty());
         if let Some(result) = result {
             reconciler.store_result(result);
         }
+
+        // Wait for the next request. After a failure, the same request is also retried when the backoff ends.
         tokio::select! {
             () = tokio::time::sleep(backoff.next_delay()), if failed => {}
             changed = desired.changed() => {
-                if changed.is_err() {
+                let is_withdrawn = changed.is_err();
+                if is_withdrawn {
                     return;
                 }
                 backoff.reset();

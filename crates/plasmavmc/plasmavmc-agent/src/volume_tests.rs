@@ -1,5 +1,9 @@
 //! Tests of a VM's volumes with a fake hypervisor and real files, including guests that do not release a
 //! volume and agents that are killed during an operation.
+//!
+//! Each assignment has a higher *generation*, and a test waits for the report of that generation. A volume
+//! has an *epoch*, a fencing token that rises when its holder changes. In the report, a volume is `plugged`
+//! if the guest has it, and `kept` if the guest has not released it on request. `trouble` is its error.
 
 use std::sync::Arc;
 
@@ -13,6 +17,7 @@ use crate::volume_reconciler::VolumeReconciler;
 
 const MIB: u64 = 1 << 20;
 
+/// Describes the only volume of these tests.
 fn volume_in_epoch(epoch: u64, size_bytes: u64) -> Volume {
     Volume {
         volume_id: "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned(),
@@ -27,6 +32,7 @@ fn disk() -> DiskId {
     DiskId::try_from(volume_in_epoch(1, MIB).volume_id).unwrap()
 }
 
+/// `power_generation`, the generation of the last change of power, stays at 1.
 fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
     let base = vm_assignment(power);
     Assignment {
@@ -38,6 +44,12 @@ fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) 
         }),
         ..base
     }
+}
+
+/// Claims the volume in `epoch` and releases the lock. The owner record then rejects every earlier epoch.
+async fn record_owner_in_epoch(fixture: &AgentFixture, epoch: u64, size_bytes: u64) {
+    let volume = volume_in_epoch(epoch, size_bytes);
+    drop(fixture.node.volumes.claim(&volume).await.unwrap());
 }
 
 /// Assigns the VM, powered on, with exactly these volumes.
@@ -80,6 +92,8 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
     };
     assign_running(&fixture, 1, Vec::new());
     wait_for_report(&fixture, 1, |report| report.volumes.is_empty()).await;
+
+    // Attach the volume.
     assign_running(&fixture, 2, vec![volume_in_epoch(2, MIB)]);
     let report = wait_for_report(&fixture, 2, |report| {
         report.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
@@ -87,21 +101,26 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
     .await;
     assert_eq!(report.volumes.len(), 1);
     assert_eq!(report.volumes[0].epoch, 2);
+
+    // Grow it.
     assign_running(&fixture, 3, vec![volume_in_epoch(2, 3 * MIB)]);
     wait_for_report(&fixture, 3, |report| {
         report.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
     })
     .await;
+
     check_detach_after_restart(&mut fixture).await;
     check_attach_while_stopped(&fixture).await;
     fixture.stop_agent().await;
 }
 
 /// A restarted agent finds the volume still plugged in. It also reports a guest that refuses to release
-/// the volume.
+/// the volume. Expects a guest that runs in generation 3 with the volume attached.
 async fn check_detach_after_restart(fixture: &mut AgentFixture) {
     fixture.restart().await;
     wait_for_report(fixture, 3, |report| report.volumes.iter().any(|v| v.plugged)).await;
+
+    // The guest ignores the request to release the volume.
     fixture.host.set_ignore_unplug(true);
     assign_running(fixture, 4, Vec::new());
     let report = wait_for_report(fixture, 4, |report| report.volumes.iter().any(|v| v.kept)).await;
@@ -113,11 +132,15 @@ async fn check_detach_after_restart(fixture: &mut AgentFixture) {
         report.volumes[0].epoch, 2,
         "the epoch comes from the volume's owner record"
     );
+
+    // Attaching the volume again withdraws that request.
     assign_running(fixture, 5, vec![volume_in_epoch(2, 3 * MIB)]);
     wait_for_report(fixture, 5, |report| {
         report.volumes.iter().all(|v| v.plugged && !v.kept)
     })
     .await;
+
+    // The guest obeys the next request. It has not been restarted at any point.
     fixture.host.set_ignore_unplug(false);
     assign_running(fixture, 6, Vec::new());
     wait_for_report(fixture, 6, |report| report.volumes.is_empty()).await;
@@ -125,7 +148,8 @@ async fn check_detach_after_restart(fixture: &mut AgentFixture) {
     assert_eq!(fixture.host.starts(), 1);
 }
 
-/// A volume that is attached to a stopped VM is plugged in at the next start.
+/// A volume that is attached to a stopped VM is plugged in at the next start. Expects a guest that runs in
+/// generation 6 without volumes.
 async fn check_attach_while_stopped(fixture: &AgentFixture) {
     fixture
         .assign(assignment_with_volumes(
@@ -172,10 +196,11 @@ async fn the_volume_of_a_stopped_vm_grows() {
     let Some(mut fixture) = start_fixture().await else {
         return;
     };
-    let path = fixture
+    let volume = volume_in_epoch(1, MIB);
+    let disk_path = fixture
         .node
         .volumes
-        .prepare(&volume_in_epoch(1, MIB), None)
+        .prepare(&volume, None)
         .await
         .unwrap()
         .disk
@@ -191,6 +216,8 @@ async fn the_volume_of_a_stopped_vm_grows() {
             .volumes
             .remove(0)
     };
+
+    // Generation 1 attaches the volume at 1 MiB, and generation 2 grows it to 3 MiB.
     for (generation, mib) in [(1, 1), (2, 3)] {
         fixture
             .assign(assignment_with_volumes(
@@ -209,15 +236,9 @@ async fn the_volume_of_a_stopped_vm_grows() {
     fixture.restart().await;
     wait_for_volume(&fixture, 2, 3).await;
 
-    // After a claim in epoch 9, an assignment in epoch 2 cannot grow the volume. It is reported with size 0.
-    drop(
-        fixture
-            .node
-            .volumes
-            .claim(&volume_in_epoch(9, 3 * MIB))
-            .await
-            .unwrap(),
-    );
+    // After a claim in epoch 9, an assignment in epoch 2 cannot grow the volume. It is reported with size 0,
+    // which means unknown.
+    record_owner_in_epoch(&fixture, 9, 3 * MIB).await;
     fixture
         .assign(assignment_with_volumes(
             3,
@@ -230,7 +251,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
         stale_report.trouble.contains("epoch 9, which is later than 2"),
         "{stale_report:?}"
     );
-    assert_eq!(volume_file::size(&path).await.unwrap(), Some(3 * MIB));
+    assert_eq!(volume_file::size(&disk_path).await.unwrap(), Some(3 * MIB));
 
     // A detached volume disappears from the report, which tells the control plane that it is released.
     fixture
@@ -249,14 +270,7 @@ async fn a_volume_claimed_in_a_later_epoch_is_not_plugged_and_the_guest_keeps_ru
     let Some(fixture) = start_fixture().await else {
         return;
     };
-    drop(
-        fixture
-            .node
-            .volumes
-            .claim(&volume_in_epoch(9, MIB))
-            .await
-            .unwrap(),
-    );
+    record_owner_in_epoch(&fixture, 9, MIB).await;
     assign_running(&fixture, 1, Vec::new());
     wait_for_report(&fixture, 1, |_| true).await;
     assign_running(&fixture, 2, vec![volume_in_epoch(8, MIB)]);
@@ -306,12 +320,16 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
             assign_running(&fixture, 1, Vec::new());
         }
         wait_for_report(&fixture, 1, |_| true).await;
-        if point.ends_with("unplugging") {
+        // This fail point is reached by detaching the volume, and all others by attaching it.
+        let interrupts_detach = point.ends_with("unplugging");
+        if interrupts_detach {
             assign_running(&fixture, 2, vec![volume_in_epoch(2, MIB)]);
             wait_for_report(&fixture, 2, |report| report.volumes.iter().any(|v| v.plugged)).await;
         }
+
+        // The VM's task hangs at the armed fail point. Shutting down the runtime then kills the agent.
         let reached = fixture.node.fail_points.arm(point);
-        let next_volumes = if point.ends_with("unplugging") {
+        let next_volumes = if interrupts_detach {
             Vec::new()
         } else {
             vec![volume_in_epoch(2, MIB)]
@@ -320,6 +338,8 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
         let reached = tokio::time::timeout(std::time::Duration::from_secs(20), reached).await;
         assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached");
         first_runtime.shutdown_background();
+
+        // The next agent must be able to attach and to detach the volume, without restarting the guest.
         let second_runtime = start_agent_on_own_runtime(&mut fixture).await;
         assign_running(&fixture, 4, vec![volume_in_epoch(2, MIB)]);
         wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.plugged)).await;
@@ -361,6 +381,7 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
             .await
             .unwrap()
     };
+
     // Create the volume, then grow it.
     submit(VolumeTask {
         volume: Some(volume_in_epoch(1, 2 * MIB)),
@@ -374,6 +395,7 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
         delete: false,
     });
     assert_eq!(wait_for_result(2).await.size_bytes, 4 * MIB);
+
     // A deletion fails in a stale epoch, and succeeds in a later one.
     submit(VolumeTask {
         volume: Some(volume_in_epoch(1, 4 * MIB)),
@@ -389,6 +411,8 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
     let deletion = wait_for_result(4).await;
     assert!(deletion.gone, "{deletion:?}");
     assert!(deletion.trouble.is_empty(), "{deletion:?}");
+
+    // A full update without tasks withdraws the request, and with it the result.
     reconciler.apply(VolumeWork {
         full: true,
         ..VolumeWork::default()

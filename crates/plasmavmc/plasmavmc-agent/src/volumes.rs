@@ -39,8 +39,8 @@ pub(crate) const SHARED_MARKER_FILE: &str = ".hearth-shared";
 pub(crate) const DISK_FILE: &str = "disk.qcow2";
 const LOCK_FILE: &str = "lock";
 pub(crate) const OWNER_FILE: &str = "owner.json";
-/// Marker file of a copy that is not yet known to have become the volume. A claim in a later epoch removes
-/// the marker.
+/// Marker file in a copy of a volume that is being moved here. While the marker exists, the copy is not known
+/// to have replaced the original and may be discarded. A claim in a later epoch removes the marker.
 pub(crate) const INCOMING_MARKER_FILE: &str = "incoming";
 /// How long a claim waits for another holder to release the volume's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,9 +100,12 @@ impl VolumeError {
 #[derive(Debug)]
 pub(crate) struct Volumes {
     node: String,
+    /// The directory `volumes` in the agent's data directory.
     local: PathBuf,
+    /// The mount point of the shared directory.
     shared: Option<PathBuf>,
     pub(crate) ceph: Option<Ceph>,
+    /// The path of each named pool.
     pub(crate) pools: BTreeMap<String, PathBuf>,
     fail_points: FailPoints,
 }
@@ -190,7 +193,9 @@ impl Volumes {
 
     /// Returns why the shared directory is not permanent storage, or `None` if it is.
     pub(crate) fn shared_volatility(&self) -> Option<Volatility> {
-        Volatility::relative_to(self.shared.as_ref()?, self.local.parent()?)
+        let shared_dir = self.shared.as_ref()?;
+        let data_dir = self.local.parent()?;
+        Volatility::relative_to(shared_dir, data_dir)
     }
 
     /// Returns the directory for a class's volumes, without checking that it is mounted.
@@ -202,6 +207,7 @@ impl Volumes {
         }
     }
 
+    /// Returns the directory for a class's volumes. Fails if it is not mounted.
     fn root(&self, class: &str) -> Result<PathBuf, VolumeError> {
         match (class, &self.shared) {
             ("local", _) => Ok(self.local.clone()),
@@ -246,13 +252,14 @@ impl Volumes {
         self.claim_directory(volume).await
     }
 
-    /// Claims a copy that has become the volume. This removes its `INCOMING_MARKER_FILE` marker, so that a control plane
-    /// restored from a backup cannot discard the copy by repeating an old request.
+    /// Claims a copy that has replaced the original volume, if the copy still has its
+    /// [`INCOMING_MARKER_FILE`]. The claim removes the marker, so that a control plane restored from a backup
+    /// cannot discard the copy by repeating an old request.
     pub(crate) async fn confirm_copy(&self, volume: &Volume) -> Result<(), VolumeError> {
-        if self
+        let is_incoming = self
             .disk(volume)
-            .is_ok_and(|disk| disk.path.with_file_name(INCOMING_MARKER_FILE).exists())
-        {
+            .is_ok_and(|disk| disk.path.with_file_name(INCOMING_MARKER_FILE).exists());
+        if is_incoming {
             self.claim(volume).await?;
         }
         Ok(())
@@ -285,7 +292,7 @@ impl Volumes {
         // The directory is private regardless of the mode of the shared directory.
         let create_result = durable::create_dir_all(&dir, durable::PRIVATE_DIR_MODE);
         create_result.map_err(VolumeError::io("make", &dir))?;
-        let path = dir.join(LOCK_FILE);
+        let lock_path = dir.join(LOCK_FILE);
         let started_at = Instant::now();
         let claimant = Owner {
             epoch: volume.epoch,
@@ -296,29 +303,30 @@ impl Volumes {
                 .create(true)
                 .truncate(false)
                 .write(true)
-                .open(&path);
-            let file = file.map_err(VolumeError::io("open", &path))?;
+                .open(&lock_path);
+            let file = file.map_err(VolumeError::io("open", &lock_path))?;
             let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).ok();
+            let has_lock = lock.is_some();
             let last_owner = read_owner_record(&dir)?;
-            match (may_open(last_owner.as_ref(), &claimant, lock.is_some()), lock) {
-                (Ok(()), Some(lock)) => {
-                    if last_owner.as_ref() != Some(&claimant) {
-                        record_new_owner(&dir, &claimant)?;
-                    }
-                    if let Some(ceph) = self.ceph_for(&volume.class)? {
-                        ceph.claim(volume).await?;
-                    }
-                    self.fail_points.reach("agent.volume.claimed").await;
-                    return Ok(VolumeClaim { dir, _lock: lock });
-                }
-                (Err(OpenRefused::Locked(_) | OpenRefused::LockedByUnknown), _)
-                    if started_at.elapsed() < LOCK_TIMEOUT =>
-                {
+            if let Err(refusal) = may_open(last_owner.as_ref(), &claimant, has_lock) {
+                // A busy lock is worth waiting for. A refused epoch is final.
+                let is_busy = matches!(refusal, OpenRefused::Locked(_) | OpenRefused::LockedByUnknown);
+                if is_busy && started_at.elapsed() < LOCK_TIMEOUT {
                     tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+                    continue;
                 }
-                (Err(refusal), _) => return Err(refusal.into()),
-                (Ok(()), None) => return Err(OpenRefused::LockedByUnknown.into()),
+                return Err(refusal.into());
             }
+            let lock = lock.ok_or(OpenRefused::LockedByUnknown)?;
+
+            if last_owner.as_ref() != Some(&claimant) {
+                record_new_owner(&dir, &claimant)?;
+            }
+            if let Some(ceph) = self.ceph_for(&volume.class)? {
+                ceph.claim(volume).await?;
+            }
+            self.fail_points.reach("agent.volume.claimed").await;
+            return Ok(VolumeClaim { dir, _lock: lock });
         }
     }
 
@@ -347,7 +355,7 @@ impl Volumes {
         image: Option<(&Path, ImageFormat)>,
     ) -> Result<ReadyVolume, VolumeError> {
         if let Some(ceph) = self.ceph_for(&volume.class)? {
-            return self.ready_rbd(ceph, volume, image).await;
+            return self.prepare_rbd(ceph, volume, image).await;
         }
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let claim = self.claim(volume).await?;
@@ -374,37 +382,39 @@ impl Volumes {
         })
     }
 
-    /// Whether the volume has yet to be created.
+    /// Whether the volume has yet to be created. `volume.exists` says that the control plane knows of its
+    /// creation. Without that flag, a file-based volume is new only if it has no disk file either.
     pub(crate) fn is_new(&self, volume: &Volume) -> Result<bool, VolumeError> {
-        if volume.exists || volume.class == ceph::CLASS {
-            return Ok(!volume.exists);
+        if volume.exists {
+            return Ok(false);
+        }
+        if volume.class == ceph::CLASS {
+            return Ok(true);
         }
         let id = DiskId::try_from(volume.volume_id.clone())?;
-        Ok(!self
-            .pool_root(&volume.class, &volume.pool)?
-            .join(id.as_str())
-            .join(DISK_FILE)
-            .exists())
+        let dir = self.pool_root(&volume.class, &volume.pool)?.join(id.as_str());
+        Ok(!dir.join(DISK_FILE).exists())
     }
 
     /// Returns the highest epoch in the volume's owner records on this node's storage, or 0 if there is no
     /// readable record.
     pub(crate) fn recorded_epoch(&self, id: &DiskId) -> u64 {
-        let roots = [
+        let class_roots = [
             Some(self.local.clone()),
             self.root(ceph::CLASS).ok(),
             self.shared.as_ref().map(|dir| dir.join("volumes")),
         ];
-        let records = roots
-            .into_iter()
-            .flatten()
-            .chain(self.pool_directories())
-            .filter_map(|root| read_owner_record(&root.join(id.as_str())).ok()?);
-        records.map(|record| record.epoch).max().unwrap_or(0)
+        let mut highest_epoch = 0;
+        for root in class_roots.into_iter().flatten().chain(self.pool_directories()) {
+            if let Ok(Some(owner)) = read_owner_record(&root.join(id.as_str())) {
+                highest_epoch = highest_epoch.max(owner.epoch);
+            }
+        }
+        highest_epoch
     }
 }
 
-/// Fails if a disk's file, or a layer below it, is missing or has lost its header.
+/// Fails if a disk's file, or one of its qcow2 backing files (layers), is missing or has lost its header.
 pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
     let find_problem = || match plasmavmc_hypervisor::kvm::layers::Chain::read(top) {
         Err(HypervisorError::Io { path, .. }) if !path.exists() => Some(VolumeError::Missing(path)),
@@ -472,6 +482,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let a = node("a", dir.path());
         let b = node("b", dir.path());
+
+        // The class `shared` is available only once its directory has the marker file.
         assert_eq!(a.classes(), ["local"]);
         let error = a.claim(&volume(1, "shared", 0)).await.unwrap_err().to_string();
         assert!(error.contains("check that it is mounted"), "{error}");
@@ -479,6 +491,7 @@ mod tests {
         fs::write(dir.path().join("shared").join(SHARED_MARKER_FILE), "").unwrap();
         assert_eq!(a.classes(), ["local", "shared"]);
 
+        // Even a later epoch is refused while another node holds the lock.
         let first = a.claim(&volume(1, "shared", 0)).await.unwrap();
         let refusal = b.claim(&volume(2, "shared", 0)).await.unwrap_err().to_string();
         assert!(
@@ -486,6 +499,8 @@ mod tests {
             "{refusal}"
         );
         drop(first);
+
+        // Once `b` has claimed epoch 2, `a` is refused in epochs 1 and 2, and `b` may repeat its claim.
         drop(b.claim(&volume(2, "shared", 0)).await.unwrap());
         for (volumes, epoch, expected) in [(&a, 1, "which is later than 1"), (&a, 2, "in the same epoch 2")] {
             let refusal = volumes
@@ -524,6 +539,7 @@ mod tests {
         let grown = a.prepare(&volume(1, "local", 3 << 20), None).await.unwrap();
         assert_eq!(grown.size_bytes, 3 << 20);
         drop(grown);
+        // A request for a smaller size does not shrink the volume.
         assert_eq!(
             a.prepare(&volume(2, "local", 1 << 20), None)
                 .await
@@ -536,6 +552,7 @@ mod tests {
             "the epoch is stale"
         );
         a.remove(&volume(3, "local", 0)).await.unwrap();
+        // A repeated removal succeeds too.
         a.remove(&volume(3, "local", 0)).await.unwrap();
         assert_eq!(fs::read_dir(dir.path().join("a/volumes")).unwrap().count(), 0);
     }
@@ -567,6 +584,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_volume_its_epoch_and_its_deletion_survive_a_power_cut() {
+        // The test runs again under `strace`, and each acknowledged step must be durable in that trace.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
@@ -574,6 +592,7 @@ mod tests {
         let volumes = node("a", scenario.dir());
         let ready = volumes.prepare(&volume(1, "local", 1 << 20), None).await.unwrap();
         scenario.acknowledge("create");
+        // Setup for the next step: mark the volume as an incoming copy.
         fs::write(ready.disk.path.with_file_name(INCOMING_MARKER_FILE), "").unwrap();
         drop(ready);
         scenario.assume_durable();

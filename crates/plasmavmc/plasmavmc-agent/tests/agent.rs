@@ -1,5 +1,5 @@
 //! End-to-end tests of the agent with a real guest (the tiny image on QEMU with TCG) and a mock control
-//! plane.
+//! plane, the *hub*. The same lifecycle runs in two network modes: `user` and `routed`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -38,6 +38,7 @@ struct Fixture {
     hub_address: String,
     consoles: Consoles,
     agent_tls: TlsConfig,
+    /// The agent's network mode.
     network: &'static str,
     resolver: String,
     hub_tasks: Tasks,
@@ -74,6 +75,7 @@ impl Fixture {
             "tls": {"ca": self.agent_tls.ca, "cert": self.agent_tls.cert, "key": self.agent_tls.key},
             // Nothing listens on this port. Guests must work without Chainfire.
             "chainfire_client": {"endpoints": ["127.0.0.1:9"]},
+            // The first hub is unreachable too, so the agent must try the second.
             "agent": {"node": "node01", "hubs": ["127.0.0.1:9", self.hub_address], "network": self.network,
                       "accelerator": "tcg", "resolver": self.resolver, "forward_ports": [22, 7]},
         });
@@ -99,11 +101,10 @@ impl Fixture {
 /// Kills the remaining guests, which would otherwise outlive a failed test.
 impl Drop for Fixture {
     fn drop(&mut self) {
-        for dir in std::fs::read_dir(self.data_dir().join("vms"))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        let Ok(vm_dirs) = std::fs::read_dir(self.data_dir().join("vms")) else {
+            return;
+        };
+        for dir in vm_dirs.flatten() {
             let pid_file = dir.path().join("qemu.pid");
             let pid = std::fs::read_to_string(&pid_file).unwrap_or_default();
             // A killed QEMU leaves its pid file behind, and the pid may have been reused.
@@ -267,21 +268,23 @@ fn is_alive(pid: u32) -> bool {
 fn leftover_files(fixture: &Fixture) -> Vec<String> {
     let mut paths = Vec::new();
     for dir in ["vms", "seeds"] {
-        let entries = std::fs::read_dir(fixture.data_dir().join(dir))
-            .into_iter()
-            .flatten()
-            .flatten();
-        paths.extend(entries.map(|entry| entry.path().display().to_string()));
+        if let Ok(entries) = std::fs::read_dir(fixture.data_dir().join(dir)) {
+            paths.extend(entries.flatten().map(|entry| entry.path().display().to_string()));
+        }
     }
     paths
 }
 
 /// Takes a VM through its lifecycle: boot, consoles, an agent restart, stop, start, reset and deletion.
+///
+/// `settings_source` is where the guest must find its settings: `seed` (a drive) or `metadata` (the service).
+/// `resolver` is the socket that receives the guest's DNS queries. Only routed mode passes one, and the
+/// guest's isolation is then checked too.
 async fn run_lifecycle(
     fixture: &mut Fixture,
     mut desired: Assignment,
     address: Ipv4Addr,
-    settings: &str,
+    settings_source: &str,
     resolver: Option<UdpSocket>,
 ) {
     let agent = fixture.start_agent();
@@ -304,7 +307,10 @@ async fn run_lifecycle(
     let mut first = Viewer::open(fixture, "c1").await;
     let boot = first.read_until("web login: ").await;
     println!("login after {:.2} s", started.elapsed().as_secs_f64());
-    assert!(boot.contains(&format!("settings from {settings}")), "{boot}");
+    assert!(
+        boot.contains(&format!("settings from {settings_source}")),
+        "{boot}"
+    );
     wait_for_echo(address).await;
     println!("echo after {:.2} s", started.elapsed().as_secs_f64());
 
@@ -340,9 +346,9 @@ async fn run_lifecycle(
         third.buffer
     );
 
-    // A reset takes a full boot and does not involve the network, so the standard test level checks it in
-    // only one network mode.
-    if test_env::size(fixture.network == "user", true) {
+    // A reset takes a full boot and does not involve the network, so it is checked in routed mode only under
+    // `./test --full`.
+    if fixture.network == "user" || test_env::is_full() {
         check_repeated_and_stale_resets(fixture, &mut third).await;
     }
     stop_guests_restart_and_delete(fixture, restarted.pid, agent).await;
@@ -361,6 +367,7 @@ async fn check_viewers_share_the_console(first: &mut Viewer, second: &mut Viewer
     first.type_text("root\n").await;
     first.read_until("# ").await;
     second.wait_for_login().await;
+    // Wait until the user data has written `/run/ud`. Then print the SSH key, that file and the hostname.
     second
         .type_text(
             "while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n",
@@ -372,6 +379,7 @@ async fn check_viewers_share_the_console(first: &mut Viewer, second: &mut Viewer
     }
 }
 
+/// Checks that the restarted agent reports the guest with its old `pid`.
 async fn check_second_inventory(fixture: &Fixture, pid: u32) {
     let inventory = fixture.hub.wait_for_inventory(1).await;
     assert_eq!(
@@ -407,10 +415,12 @@ async fn stop_guests_restart_and_delete(fixture: &Fixture, pid: u32, agent: Task
     let guests = control_request(&fixture.data_dir(), "GET /guests").await;
     assert!(guests.contains("\"state\":\"stopped\""), "{guests}");
     assert!(guests.contains("shutting down"), "{guests}");
+
     stop_agent(agent).await;
     fixture.hub.clear_observations(VM_ID);
     let agent = fixture.start_agent();
     let last = fixture.hub.wait_for_state(VM_ID, VmState::Running).await;
+
     fixture.hub.assign_deletion(VM_ID);
     fixture.hub.wait_for_state(VM_ID, VmState::Gone).await;
     assert!(!is_alive(last.pid));
@@ -428,12 +438,15 @@ async fn check_repeated_and_stale_resets(fixture: &mut Fixture, viewer: &mut Vie
         kind: Some(action::Kind::Reset(Reset {})),
     };
     viewer.buffer.clear();
+
+    // The same action is delivered twice, and both deliveries report success.
     fixture.hub.send(hub_message::Kind::Action(reset.clone()));
     let result = fixture.hub.wait_for_result("act-1", 0).await;
     assert!(result.ok, "{}", result.error);
     fixture.hub.send(hub_message::Kind::Action(reset));
     assert!(fixture.hub.wait_for_result("act-1", 1).await.ok);
     viewer.read_until("hearth-tiny: kernel is up").await;
+
     let stale = Action {
         action_id: "act-2".to_owned(),
         vm_id: VM_ID.to_owned(),
@@ -464,6 +477,7 @@ async fn user_mode() {
     if Command::new("genisoimage").arg("--version").output().is_err() {
         return println!("SKIPPED: `genisoimage` is not installed (package genisoimage)");
     }
+    // The address is derived from the pid, so that concurrent test runs are unlikely to share it.
     let pid_bytes = std::process::id().to_be_bytes();
     let address = Ipv4Addr::new(127, 77, pid_bytes[2], pid_bytes[3] | 1);
     if std::net::TcpListener::bind((address, ECHO_PORT)).is_err() {
@@ -494,6 +508,7 @@ fn routed_mode() {
     if !probe.is_ok_and(|result| result.status.success()) || !Path::new("/dev/net/tun").exists() {
         return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
     }
+    // `$0` is this test binary.
     let script = "ip link set lo up && exec \"$0\" --exact routed_mode_inside --ignored --nocapture";
     let output = Command::new("unshare")
         .args(["--net", "sh", "-c", script])
@@ -533,6 +548,8 @@ async fn routed_mode_inside() {
         Some(resolver),
     )
     .await;
+
+    // The deleted VM has left no tap (named `hv*`), route or firewall rule.
     let links = Command::new("ip").args(["-o", "link"]).output().unwrap();
     let links = String::from_utf8_lossy(&links.stdout).into_owned();
     assert!(!links.contains(": hv"), "a tap is left: {links}");
@@ -559,6 +576,7 @@ async fn check_guest_isolation(viewer: &mut Viewer, resolver: UdpSocket) {
     let query_text = String::from_utf8_lossy(&query[..length]).into_owned();
     assert!(query_text.contains("hearth"), "{query_text:?}");
     assert!(query_text.contains("internal"), "{query_text:?}");
+    // Interrupt `nslookup` with Ctrl-C, because this resolver never answers.
     viewer.type_text("\x03").await;
     viewer.read_until("# ").await;
 
@@ -579,8 +597,10 @@ async fn check_guest_isolation(viewer: &mut Viewer, resolver: UdpSocket) {
         async || {
             let counters = Command::new("nft").args(["list", "counters"]).output().unwrap();
             let counters = String::from_utf8_lossy(&counters.stdout).into_owned();
+            // The counter `TAP_source` counts these drops. Its value is on the line after its name.
             let mut lines = counters.lines().skip_while(|line| !line.contains("_source {"));
-            lines.nth(1).is_some_and(|line| !line.contains("packets 0 "))
+            let value_line = lines.nth(1);
+            value_line.is_some_and(|line| !line.contains("packets 0 "))
         },
     )
     .await;

@@ -3,10 +3,12 @@
 //! A target is a directory or S3 bucket that holds a repository, in which each project has a namespace.
 //!
 //! A project sees its own namespace on the targets that are offered to it. A cluster administrator can access
-//! every backup by id. Their lists also include foreign backups: those whose project does not exist in this
-//! cluster.
+//! every backup by id. An administrator's lists also include foreign backups: those whose project does not
+//! exist in this cluster.
 
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use hearth_api::Pagination;
 use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -68,6 +70,7 @@ impl<'a> Catalog<'a> {
         }
     }
 
+    /// Returns the targets that the caller may use or, if `name` is given, only that target.
     async fn targets(&self, name: Option<&str>) -> Result<Vec<Stored<TargetRecord>>, ApiError> {
         let mut targets = self.scope.store.backup_targets().await?;
         targets.retain(|Stored { value: target, .. }| {
@@ -97,11 +100,10 @@ impl<'a> Catalog<'a> {
 
     /// Returns whether a namespace belongs to no project of this cluster.
     fn is_foreign(&self, namespace: &str) -> bool {
-        namespace
-            .parse()
-            .ok()
-            .and_then(|id| self.app.authorizer().project_by_id(id))
-            .is_none()
+        let Ok(project_id) = namespace.parse() else {
+            return true;
+        };
+        self.app.authorizer().project_by_id(project_id).is_none()
     }
 
     /// Searches all accessible targets concurrently for a backup. A target's error is reported only if no
@@ -123,12 +125,13 @@ impl<'a> Catalog<'a> {
         }
         let id = id.parse::<Uuid>().map_err(|_| not_found())?.to_string();
         let targets = self.targets(locator.target.as_deref()).await?;
-        let searches = targets
+
+        let mut searches: FuturesUnordered<_> = targets
             .iter()
-            .map(|target| with_target_timeout(&target.value.name, self.search(target, &id, locator)));
-        let mut searches: futures::stream::FuturesUnordered<_> = searches.collect();
+            .map(|target| with_target_timeout(&target.value.name, self.search(target, &id, locator)))
+            .collect();
         let mut failure = None;
-        while let Some(result) = futures::StreamExt::next(&mut searches).await {
+        while let Some(result) = searches.next().await {
             match result {
                 Ok(Some(backup)) => return Ok(backup),
                 Ok(None) => {}
@@ -138,10 +141,10 @@ impl<'a> Catalog<'a> {
 
         // A backup is not in its repository until the job that takes it, which has the same id, commits it.
         let jobs = self.scope.store.backup_jobs(Some(self.scope.project.id)).await?;
-        if jobs
+        let is_being_taken = jobs
             .iter()
-            .any(|job| job.id.to_string() == id && job.backup == id)
-        {
+            .any(|job| job.id.to_string() == id && job.backup == id);
+        if is_being_taken {
             return Err(
                 precondition(format!("backup `{id}` is still being taken")).hint(format!(
                     "wait with `hearth op wait {id}`, or stop it with `hearth backup cancel {id}`"
@@ -151,6 +154,7 @@ impl<'a> Catalog<'a> {
         Err(failure.unwrap_or_else(not_found))
     }
 
+    /// Looks for a backup on one target. With `from_vm`, only the namespaces of cluster backups are searched.
     async fn search(
         &self,
         target: &Stored<TargetRecord>,
@@ -167,35 +171,35 @@ impl<'a> Catalog<'a> {
             self.namespaces(&repository).await?
         };
         for namespace in namespaces {
-            let manifest = match (repository.manifest(&namespace, id).await, &locator.from_vm) {
-                (Ok(cluster_manifest), Some(vm)) => {
-                    Ok(cluster::single_vm::select_vm(&repository, cluster_manifest, vm).await?)
-                }
-                (other, _) => other,
-            };
-            match manifest {
-                Err(BackupError::NotFound(_)) => {}
+            let manifest = match repository.manifest(&namespace, id).await {
+                Ok(manifest) => match &locator.from_vm {
+                    Some(vm) => Ok(cluster::single_vm::select_vm(&repository, manifest, vm).await?),
+                    None => Ok(manifest),
+                },
                 // A backup with a damaged manifest counts as found, so that it can be deleted.
-                manifest @ (Ok(_) | Err(BackupError::Damaged { .. })) => {
-                    return Ok(Some(LocatedBackup {
-                        target: target.clone(),
-                        from_vm: locator.from_vm.clone(),
-                        repository,
-                        namespace,
-                        manifest,
-                    }));
-                }
+                Err(damage @ BackupError::Damaged { .. }) => Err(damage),
+                Err(BackupError::NotFound(_)) => continue,
                 Err(error) => return Err(api_error(error)),
-            }
+            };
+            return Ok(Some(LocatedBackup {
+                target: target.clone(),
+                from_vm: locator.from_vm.clone(),
+                repository,
+                namespace,
+                manifest,
+            }));
         }
         Ok(None)
     }
 
+    /// Lists the backups on one target. The namespaces of this cluster's other projects are included only
+    /// with `all_projects`.
     async fn list(&self, target: &TargetRecord, all_projects: bool) -> Result<BackupList, ApiError> {
         let repository = self.app.repositories.open(target).await?;
         let mut list = BackupList::default();
-        for (index, namespace) in self.namespaces(&repository).await?.iter().enumerate() {
-            let is_own = index == 0;
+        let own_namespace = self.scope.project.id.to_string();
+        for namespace in &self.namespaces(&repository).await? {
+            let is_own = *namespace == own_namespace;
             if !is_own && !all_projects && !self.is_foreign(namespace) {
                 continue;
             }
@@ -289,6 +293,7 @@ pub async fn list(
                 merged.items.extend(list.items);
                 merged.warnings.extend(list.warnings);
             }
+            // A failed target is only a warning, unless there is no other target to show.
             Err(error) if targets.len() == 1 => return Err(error),
             Err(error) => merged.warnings.push(describe_error(&error)),
         }
@@ -329,7 +334,8 @@ pub async fn delete(
     let scope = app.authorize_in_project(ctx, "vmc.backup.delete", project)?;
     cluster::single_vm::reject_single_vm(locator, "delete")?;
     let idempotent = scope.idempotent_request(key, "delete_backup", &(id, locator))?;
-    if let Some(()) = idempotent.stored_response().await? {
+    let is_repeated_request = idempotent.stored_response::<()>().await?.is_some();
+    if is_repeated_request {
         return Ok(());
     }
     let LocatedBackup {
@@ -338,6 +344,7 @@ pub async fn delete(
         namespace,
         ..
     } = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+    // Jobs store the id in its canonical form.
     let id = id
         .parse::<Uuid>()
         .map_err(|error| ApiError::internal("deleting a backup", error))?
@@ -359,5 +366,6 @@ pub async fn delete(
     })
     .await?;
     scope.store.request_garbage_collection(target, &namespace).await?;
-    idempotent.store_response(&(), Vec::new()).await.map(drop)
+    idempotent.store_response(&(), Vec::new()).await?;
+    Ok(())
 }

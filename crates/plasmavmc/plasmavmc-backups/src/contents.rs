@@ -26,39 +26,42 @@ pub async fn download(
     let mut locator = BackupLocator::default();
     locator.target = query.target;
     locator.from_vm = query.from_vm;
-    let entry = Catalog::new(app, ctx, &scope).find(id, &locator).await?;
-    let (backup, metadata) = entry.manifest_and_metadata()?;
-    let name = match (&query.volume, &metadata.database) {
-        (None, Some(saved_database)) => {
-            database::authorize(ctx, scope.project.id, saved_database)?;
-            format!("{DATABASE_PREFIX}{}", saved_database.name)
-        }
-        (volume, _) => {
-            ctx.check("vmc.volume.download", &ResourceRef::Project(scope.project.id))?;
-            match volume {
-                Some(volume) => format!("{VOLUME_PREFIX}{volume}"),
-                None => ROOT_FILE.to_owned(),
-            }
+    let located = Catalog::new(app, ctx, &scope).find(id, &locator).await?;
+    let (backup, metadata) = located.manifest_and_metadata()?;
+
+    // A request that names no volume selects the database of a database backup, or else the root disk.
+    let file_name = if query.volume.is_none()
+        && let Some(saved_database) = &metadata.database
+    {
+        database::authorize(ctx, scope.project.id, saved_database)?;
+        format!("{DATABASE_PREFIX}{}", saved_database.name)
+    } else {
+        ctx.check("vmc.volume.download", &ResourceRef::Project(scope.project.id))?;
+        match &query.volume {
+            Some(volume) => format!("{VOLUME_PREFIX}{volume}"),
+            None => ROOT_FILE.to_owned(),
         }
     };
-    let file = backup.file(&name).ok_or_else(|| {
+    let file = backup.file(&file_name).ok_or_else(|| {
         ApiError::new(
             ErrorKind::NotFound,
-            format!("`{name:.80}` not found in backup `{id}`"),
+            format!("`{file_name:.80}` not found in backup `{id}`"),
         )
         .hint("`hearth backup show` lists its disks")
     })?;
+
+    // Clamp the requested range to the file.
     let start = query.offset.unwrap_or(0).min(file.size_bytes);
     let length = query.length.unwrap_or(u64::MAX).min(file.size_bytes - start);
     let permit = app.repositories.downloads.try_acquire(scope.project.id)?;
     let open_stream = async {
-        entry
+        located
             .repository
-            .read_range(backup, &name, start..start + length)
+            .read_range(backup, &file_name, start..start + length)
             .await
             .map_err(api_error)
     };
-    let chunks = with_target_timeout(&entry.target.value.name, open_stream)
+    let chunks = with_target_timeout(&located.target.value.name, open_stream)
         .await?
         .inspect(move |chunk| {
             // The stream owns the permit, so the download counts against the limit until the body is dropped.

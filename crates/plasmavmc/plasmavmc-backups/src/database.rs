@@ -31,6 +31,7 @@ use crate::{Backups, cluster, jobs, target_lookup};
 pub(crate) struct Databases {
     layout: Layout,
     identity: Identity,
+    /// The client of FlareDB's placement driver.
     pd: Pd,
     databases: Vec<Database>,
 }
@@ -113,6 +114,7 @@ pub(crate) fn operation_subject(database: &str, project: &Name) -> Name {
     database.parse().unwrap_or_else(|_| project.clone())
 }
 
+/// Returns a job that takes a new backup and belongs to no VM.
 pub(crate) fn new_job(scope: &Scope<'_>, target: &TargetRecord, task: BackupTask) -> JobRecord {
     jobs::new_job(scope, target, None, None, Task::Backup(task))
 }
@@ -147,15 +149,13 @@ pub(crate) async fn queue_backup(
     let job = new_job(scope, &target, task);
     let subject = operation_subject(name, &scope.project.name);
     let mut response = jobs::accepted_response(&job, &subject);
+    // The response names its subject in `vm`, which does not apply to a database.
     response.vm.clear();
     let change = idempotent
         .write_set(&response)?
         .and(jobs::queue(&job, ctx.actor().name(), &subject)?);
-    Ok(scope
-        .store
-        .commit("queueing a backup", change)
-        .await?
-        .then_some(response))
+    let committed = scope.store.commit("queueing a backup", change).await?;
+    Ok(committed.then_some(response))
 }
 
 /// Dumps a database and adds the dump to the backup. The name and the keyspace must both match: a database
@@ -171,13 +171,12 @@ pub(crate) async fn write_backup(
         layout,
         identity,
         pd,
-        databases: all,
+        databases,
     } = Databases::load(&job.app, job.record.project_id).await?;
-    let database = all
+    let database = databases
         .iter()
-        .find(|database| database.keyspace == requested.keyspace && database.name == requested.name);
-    let database =
-        database.ok_or_else(|| precondition("the database was deleted, or moved to another project"))?;
+        .find(|database| database.keyspace == requested.keyspace && database.name == requested.name)
+        .ok_or_else(|| precondition("the database was deleted, or moved to another project"))?;
     let mut metadata = Metadata::new(
         &job.record.project,
         &operation_subject(&requested.name, &job.record.project),
@@ -202,7 +201,7 @@ pub(crate) async fn dump(
     identity: &Identity,
     database: &Database,
 ) -> Result<File, ApiError> {
-    let subject = KeyspaceHandle {
+    let keyspace = KeyspaceHandle {
         pd: pd.clone(),
         identity: Some(identity.clone()),
         keyspace: KeyspaceId(database.keyspace),
@@ -214,7 +213,8 @@ pub(crate) async fn dump(
         directory: &directory,
     };
     let writer = BufWriter::with_capacity(CHUNK_BYTES, checked_file);
-    let result = save(&subject, database, writer, |_| {}).await;
+    let ignore_progress = |_| {};
+    let result = save(&keyspace, database, writer, ignore_progress).await;
     match result {
         Ok(_) => Ok(file),
         Err(BackupError::Database(error)) => Err(unavailable(&error)),

@@ -1,5 +1,7 @@
 //! Garbage collection in backup repositories.
 //!
+//! Each target (a directory or bucket) holds a repository, in which each project has a namespace.
+//!
 //! Deleting or interrupting a backup leaves unreferenced chunks, and marks the backup's namespace with a key
 //! in Chainfire. The leader collects the marked namespaces and then clears their marks, so a collection that
 //! is interrupted by a crash is repeated.
@@ -46,12 +48,13 @@ async fn collect_all(app: &Backups) -> PassResult {
     let mut collections = Vec::new();
     for (target, mut marks) in load_marks(store).await? {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
-            // The run of a deleted project does not advance, so it must not postpone the collection.
+            // A schedule whose project was deleted never finishes its run, so it must not postpone anything.
             if schedule.is_running()
                 && schedule.target.as_ref() == Some(&target)
                 && app.authorizer().project_by_id(schedule.project_id).is_some()
             {
-                marks.retain(|(namespace, _)| *namespace != schedule.project_id.to_string());
+                let busy_namespace = schedule.project_id.to_string();
+                marks.retain(|(namespace, _)| *namespace != busy_namespace);
             }
         }
         for job in store.backup_jobs(None).await? {
@@ -61,14 +64,13 @@ async fn collect_all(app: &Backups) -> PassResult {
         }
         collections.push(async move { collect(app, &target, marks).await });
     }
-    let results = futures::future::join_all(collections).await;
-    results
-        .into_iter()
-        .collect::<Result<(), _>>()
-        .map(|()| Next::Idle)
+    for result in futures::future::join_all(collections).await {
+        result?;
+    }
+    Ok(Next::Idle)
 }
 
-/// Reads the garbage marks, grouped by target.
+/// Reads the garbage marks, grouped by target. Below the prefix, a mark's key is `TARGET/NAMESPACE`.
 async fn load_marks(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
     let listing = store
         .client()
@@ -94,7 +96,7 @@ async fn load_marks(store: &Store) -> Result<BTreeMap<Name, Marks>, ApiError> {
 ///
 /// A mark is kept if a retry may succeed. It is also kept if it was written again during the collection,
 /// because the namespace may then hold new garbage.
-async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiError> {
+async fn collect(app: &Backups, target: &Name, marks: Marks) -> Result<(), ApiError> {
     let store = app.store();
     let mut record = CollectionRecord {
         version: VERSION,
@@ -105,19 +107,17 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
     let mut marks_to_clear = Vec::new();
     let mark_count = marks.len();
     for (namespace, revision) in marks {
-        let collected = async {
-            let repository = app
-                .repositories
-                .open(&target_lookup::find(store, name.as_str()).await?.value)
-                .await?;
+        let collection = async {
+            let stored_target = target_lookup::find(store, target.as_str()).await?;
+            let repository = app.repositories.open(&stored_target.value).await?;
             repository.collect_garbage(&namespace).await.map_err(api_error)
         };
-        match collected.await {
+        match collection.await {
             Ok(collected) => record.freed_bytes += collected.bytes,
-            // The namespace is locked.
+            // The namespace is locked, so its mark stays for a retry.
             Err(error) if error.kind == ErrorKind::Conflict => continue,
             Err(error) => {
-                tracing::warn!(target = %name, %namespace, error = %error.message, "garbage collection failed");
+                tracing::warn!(target = %target, %namespace, error = %error.message, "garbage collection failed");
                 record.error = Some(describe_error(&error));
                 let may_succeed_later = error.kind == ErrorKind::Unavailable;
                 if may_succeed_later {
@@ -125,16 +125,18 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
                 }
             }
         }
-        marks_to_clear.push((garbage_key(name, &namespace), revision));
+        marks_to_clear.push((garbage_key(target, &namespace), revision));
     }
+
+    // Record the result, unless nothing was attempted or every namespace was locked.
     if !marks_to_clear.is_empty() || record.error.is_some() {
         record.ended_at_ms = now_ms();
-        let writes = vec![encode(&collection_key(name), &record)?];
+        let writes = vec![encode(&collection_key(target), &record)?];
         store
             .commit(
                 "recording a garbage collection",
                 WriteSet {
-                    guards: vec![Compare::exists(target_key(name))],
+                    guards: vec![Compare::exists(target_key(target))],
                     writes,
                 },
             )
@@ -151,7 +153,7 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
     if marks_to_clear.len() < mark_count {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
-            format!("target `{name}` is locked or unreachable"),
+            format!("target `{target}` is locked or unreachable"),
         ));
     }
     Ok(())

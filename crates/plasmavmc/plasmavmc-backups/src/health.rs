@@ -1,4 +1,7 @@
-//! Checks for the cluster monitor that each target's repository is reachable and has not disappeared.
+//! Checks for the cluster monitor that each backup target's repository is reachable and has not disappeared.
+//!
+//! A target's report has its `name` and one of three fields: `unreachable`, `missing`, or `volatility`. The
+//! last one is null for a healthy target, and otherwise says why its storage is not permanent.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -20,7 +23,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Returns the health of each target, as JSON for the monitor.
 #[hearth_service::boxed]
 pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
-    // A restore drill need not be able to reach the original cluster's other targets.
+    // A drill, a cluster that was restored as a test, need not reach the original cluster's other targets.
     if app.repositories.is_drill() {
         return Ok(Vec::new());
     }
@@ -31,6 +34,7 @@ pub async fn targets(app: &Backups) -> Result<Vec<Value>, ApiError> {
     Ok(join_all(results).await)
 }
 
+/// Returns the check's report or, after [`CHECK_TIMEOUT`], the channel's initial "unreachable" report.
 async fn wait_for_result(mut check: watch::Receiver<Value>) -> Value {
     let _ = tokio::time::timeout(CHECK_TIMEOUT, check.changed()).await;
     check.borrow().clone()
@@ -45,27 +49,32 @@ fn start_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
 
-    // Drop the checks that have ended.
+    // A check has ended once it has sent its report (`Ok(true)`) or dropped its sender (`Err`).
     checks.retain(|_, check| matches!(check.has_changed(), Ok(false)));
-    let running = checks.entry(target.name.clone()).or_insert_with(|| {
-        let (sender, receiver) =
-            watch::channel(json!({ "name": target.name, "unreachable": "it does not respond" }));
-        let backups = app.clone();
-        app.tasks()
-            .spawn("backup target check", Kind::Background, async move {
-                let result = tokio::select! {
-                    result = check(&backups, &target) => result,
-                    () = backups.tasks().stopping() => return Ok(()),
-                };
-                sender
-                    .send_replace(result.unwrap_or_else(
-                        |error| json!({ "name": target.name, "unreachable": error.message }),
-                    ));
-                Ok(())
-            });
-        receiver
-    });
-    running.clone()
+    checks
+        .entry(target.name.clone())
+        .or_insert_with(|| spawn_check(app, target))
+        .clone()
+}
+
+fn spawn_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
+    let no_response = json!({ "name": target.name, "unreachable": "it does not respond" });
+    let (sender, receiver) = watch::channel(no_response);
+    let backups = app.clone();
+    app.tasks()
+        .spawn("backup target check", Kind::Background, async move {
+            let result = tokio::select! {
+                result = check(&backups, &target) => result,
+                () = backups.tasks().stopping() => return Ok(()),
+            };
+            let report = match result {
+                Ok(report) => report,
+                Err(error) => json!({ "name": target.name, "unreachable": error.message }),
+            };
+            sender.send_replace(report);
+            Ok(())
+        });
+    receiver
 }
 
 async fn check(app: &Backups, target: &TargetRecord) -> Result<Value, ApiError> {
@@ -74,9 +83,8 @@ async fn check(app: &Backups, target: &TargetRecord) -> Result<Value, ApiError> 
     let missing_reason = match location.repository_id().await {
         Ok(Some(id)) if id == target.repository => {
             let volatility = repositories.volatility(&target.location).await?;
-            return Ok(
-                json!({ "name": target.name, "volatility": volatility.map(|reason| reason.to_string()) }),
-            );
+            let volatility = volatility.map(|reason| reason.to_string());
+            return Ok(json!({ "name": target.name, "volatility": volatility }));
         }
         Ok(Some(_)) => format!("{location} holds another repository"),
         Ok(None) => format!("{location} is empty or not mounted"),

@@ -25,12 +25,9 @@ pub(super) fn display_location(target_location: &TargetLocation) -> String {
 
 /// Returns the Chainfire key that records the name of the deleted target that last used a location.
 fn former_target_key(target_location: &TargetLocation) -> String {
-    format!(
-        "{BACKUPS_PREFIX}former/{}",
-        hex::encode(Sha256::digest(
-            display_location(target_location).trim_end_matches('/')
-        ))
-    )
+    let location = display_location(target_location);
+    let digest = Sha256::digest(location.trim_end_matches('/'));
+    format!("{BACKUPS_PREFIX}former/{}", hex::encode(digest))
 }
 
 /// Returns the write that records where a deleted target had its repository.
@@ -61,8 +58,15 @@ pub(super) fn volatile_location_error(target_location: &TargetLocation, volatili
 
 /// Returns the location that a new target should use, and warnings for the user.
 ///
-/// A temporary directory is refused unless it already holds a repository or is below `/var/tmp`. An empty
-/// location is refused if another target uses it, because that target's file system is probably not mounted.
+/// Backups must not stay in a temporary (*volatile*) directory:
+///
+/// - If it already holds a repository, it is accepted, and a background task moves the repository to the
+///   permanent rescue directory.
+/// - If it is below `/var/tmp`, the target is redirected to the rescue directory.
+/// - Otherwise it is refused.
+///
+/// An empty location is refused if another target uses it, because that target's file system is probably not
+/// mounted.
 pub(super) async fn validate_new_location(
     app: &Backups,
     requested: &TargetLocation,
@@ -76,10 +80,8 @@ pub(super) async fn validate_new_location(
     let rescue_dir = rescue::rescue_directory(repositories);
     if let Some(volatility) = repositories.volatility(&target_location).await? {
         let path = canonical_location(&target_location).await;
-
-        // `/var/tmp` is persistent on other machines and scripts rely on that, so such a path is redirected
-        // instead of refused.
         if !repository_exists {
+            // Scripts use `/var/tmp` because it is persistent on most machines, so they must keep working.
             let Some(rest) = path.strip_prefix("/var/tmp/") else {
                 return Err(volatile_location_error(&target_location, volatility));
             };
@@ -90,6 +92,7 @@ pub(super) async fn validate_new_location(
             rescue_dir.display()
         ));
     }
+    // The second check is for a redirected location, which may already hold a repository.
     if repository_exists || has_repository(&target_location, secrets).await? {
         return Ok((target_location, warnings));
     }
@@ -110,8 +113,9 @@ pub(super) async fn validate_new_location(
         .store()
         .client()
         .get(former_target_key(&target_location))
-        .await;
-    if let Some(former_target) = former_target.map_err(while_doing("reading former backup targets"))? {
+        .await
+        .map_err(while_doing("reading former backup targets"))?;
+    if let Some(former_target) = former_target {
         warnings.push(format!(
             "`{canonical_path}` once held the repository of target `{}`, and now has a new, empty one; if its file system is not mounted, delete this target, mount it, and create the target again",
             String::from_utf8_lossy(&former_target.value)
@@ -121,9 +125,7 @@ pub(super) async fn validate_new_location(
 }
 
 async fn has_repository(target_location: &TargetLocation, secrets: &Secrets) -> Result<bool, ApiError> {
-    Ok(repository_location(target_location, secrets)
-        .repository_id()
-        .await
-        .map_err(api_error)?
-        .is_some())
+    let location = repository_location(target_location, secrets);
+    let repository_id = location.repository_id().await.map_err(api_error)?;
+    Ok(repository_id.is_some())
 }

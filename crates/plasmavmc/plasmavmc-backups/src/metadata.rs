@@ -37,8 +37,13 @@ pub(crate) fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> 
         Item::Root => ROOT_FILE.to_owned(),
         Item::State(name) => format!("{STATE_PREFIX}{name}"),
         Item::Volume(id) => {
-            let volume = vm.volumes.iter().find(|volume| volume.id == *id);
-            format!("{VOLUME_PREFIX}{}", volume.ok_or_else(contended)?.name)
+            // The volume is not found if it was detached concurrently.
+            let volume = vm
+                .volumes
+                .iter()
+                .find(|volume| volume.id == *id)
+                .ok_or_else(contended)?;
+            format!("{VOLUME_PREFIX}{}", volume.name)
         }
     })
 }
@@ -76,7 +81,7 @@ pub(super) struct Metadata {
     pub(super) verification: Option<Verification>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) excluded_volumes: BTreeSet<Name>,
-    /// Set for a database backup, in which case the VM fields are blank.
+    /// Set for a database backup, in which case the VM fields other than `vm` are blank.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) database: Option<SavedDatabase>,
 }
@@ -109,7 +114,8 @@ pub(super) struct Verification {
 }
 
 impl Metadata {
-    /// Creates the metadata of a backup that starts now, with the VM fields blank.
+    /// Creates the metadata of a backup that starts now. `subject`, the name of the VM or database, is stored
+    /// in `vm`; the other VM fields are blank.
     pub(super) fn new(project: &Name, subject: &Name, task: &BackupTask) -> Self {
         Self {
             version: VERSION,
@@ -142,20 +148,22 @@ impl Metadata {
             let is_implicit_default = vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP;
             is_implicit_default || vm.security_groups.contains(&group.name)
         });
-        let records = store.volumes_of_vm(vm).await?;
+
+        let volume_records = store.volumes_of_vm(vm).await?;
         let volumes = vm.volumes.iter().map(|volume| SavedVolume {
-            protected: records
+            protected: volume_records
                 .iter()
                 .any(|stored| stored.value.id == volume.id && stored.value.volume.protected),
             name: volume.name.clone(),
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,
             pool: volume.pool.clone(),
-            // `is_root_disk` is also set for data disks that were created with the VM.
+            // Despite its name, `is_root_disk` marks every volume that was created with the VM.
             delete_with_vm: volume.is_root_disk,
         });
         let (volumes, excluded): (Vec<_>, Vec<_>) =
             volumes.partition(|volume| volume.boot || !task.excluded_volumes.contains(&volume.name));
+
         let isos = vm
             .cdroms
             .iter()
@@ -189,12 +197,15 @@ impl Metadata {
     /// Records whether the export was incremental, and how consistent its disks are.
     pub(super) fn record_export(&mut self, export: &Export) {
         self.incremental = export.items.iter().any(|item| item.incremental);
-        self.consistency = match (export.running, export.frozen) {
-            (false, _) => "stopped",
-            (true, true) => "filesystem",
-            (true, false) => "crash",
-        }
-        .to_owned();
+        let consistency = if !export.running {
+            "stopped"
+        } else if export.frozen {
+            // The guest agent had frozen the file systems.
+            "filesystem"
+        } else {
+            "crash"
+        };
+        self.consistency = consistency.to_owned();
     }
 
     pub(super) fn from_manifest(backup: &Manifest) -> Result<Self, ApiError> {

@@ -1,8 +1,8 @@
 //! Checks that a directory is the same one on every control-plane machine.
 //!
-//! The probing server writes a file with a random name and announces it at `PROBES/NAME`. Every server
-//! reports at `PROBES/NAME/ADDRESS` whether it can open the file. A copy of the repository fails the check,
-//! because it lacks that file.
+//! The probing server writes a file with a random name and announces it at the Chainfire key `PROBES/NAME`.
+//! Every server responds at `PROBES/NAME/ADDRESS`: with an empty value if it can open the file, and otherwise
+//! with the error. A mere copy of the directory fails the check, because it lacks that file.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -77,13 +77,12 @@ async fn collect_responses(
             .list(format!("{key}/"))
             .await
             .map_err(while_doing("reading a probe's answers"))?;
-        let responses = listing.kvs.iter().filter_map(|kv| {
-            Some((
-                keys::parse_last_segment(&kv.key)?,
-                String::from_utf8_lossy(&kv.value).into_owned(),
-            ))
-        });
-        let responses: BTreeMap<_, _> = responses.collect();
+        let mut responses = BTreeMap::new();
+        for kv in &listing.kvs {
+            if let Some(server) = keys::parse_last_segment::<SocketAddr>(&kv.key) {
+                responses.insert(server, String::from_utf8_lossy(&kv.value).into_owned());
+            }
+        }
         if servers.iter().all(|server| responses.contains_key(server)) || Instant::now() >= deadline {
             // If revoking fails, the lease expires by itself.
             let _ = lease.revoke().await;
@@ -110,21 +109,22 @@ async fn respond_to_probes(store: &Store, address: SocketAddr) -> PassResult {
         .map_err(while_doing("listing probes"))?;
     for kv in listing.kvs {
         // Announcements end in a UUID; responses end in an address.
-        if keys::parse_last_segment::<Uuid>(&kv.key).is_some() {
-            let open_result = tokio::fs::File::open(&*String::from_utf8_lossy(&kv.value)).await;
-            let error = open_result
-                .err()
-                .map(|error| error.to_string())
-                .unwrap_or_default();
-            let key = format!("{}/{address}", kv.key_text());
-            let txn = Txn::new().when([Compare::exists(&kv.key), Compare::absent(&key)]);
-            store
-                .txn(
-                    "answering a probe",
-                    txn.then([Op::put_with_lease(key, error, kv.lease)]),
-                )
-                .await?;
+        let is_announcement = keys::parse_last_segment::<Uuid>(&kv.key).is_some();
+        if !is_announcement {
+            continue;
         }
+        let path = String::from_utf8_lossy(&kv.value).into_owned();
+        let response = match tokio::fs::File::open(&path).await {
+            Ok(_) => String::new(),
+            Err(error) => error.to_string(),
+        };
+
+        // Respond once, and only while the probe exists. The response expires with the probe's lease.
+        let response_key = format!("{}/{address}", kv.key_text());
+        let txn = Txn::new()
+            .when([Compare::exists(&kv.key), Compare::absent(&response_key)])
+            .then([Op::put_with_lease(response_key, response, kv.lease)]);
+        store.txn("answering a probe", txn).await?;
     }
     Ok(Next::Idle)
 }

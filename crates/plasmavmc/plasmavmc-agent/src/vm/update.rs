@@ -17,6 +17,7 @@ use crate::journal::{LiveConfig, Progress};
 pub(super) struct LiveChanges {
     /// The last generation that was fully applied, and the pid of the guest that it was applied to.
     applied: Option<(u64, u32)>,
+    /// Why the last attempt failed. Empty if it succeeded, or if there has been none.
     error: String,
 }
 
@@ -39,27 +40,31 @@ impl VmTask {
         let (Some(machine), Some(spec)) = (self.machine.as_mut(), &assignment.spec) else {
             return Ok(());
         };
-        let applied = Some((assignment.generation, machine.info().pid));
-        if self.live_changes.applied == applied
+        let generation_and_pid = (assignment.generation, machine.info().pid);
+        if self.live_changes.applied == Some(generation_and_pid)
             || matches!(machine.status().await?, RunState::PoweredOff | RunState::Gone)
         {
             return Ok(());
         }
+
+        // A guest that an older agent started has no journaled configuration, so `spec` stands in for it.
         let mut running = self
             .progress
             .running
             .clone()
             .unwrap_or_else(|| LiveConfig::inherited(spec));
-        let is_first_attempt = self.live_changes.error.is_empty();
+        // Only the first attempt waits for the guest to release an unplugged NIC. Retries just check.
+        let wait_for_unplug = self.live_changes.error.is_empty();
+        // Every step runs even if an earlier step fails. The first error is reported.
         let outcomes = [
-            Box::pin(self.reconcile_nics(assignment, is_first_attempt)).await,
+            Box::pin(self.reconcile_nics(assignment, wait_for_unplug)).await,
             self.update_fencing(spec, &mut running),
             self.grow(spec, &mut running).await,
         ];
         self.save_running(running)?;
         self.live_changes = match outcomes.into_iter().find_map(Result::err) {
             None => LiveChanges {
-                applied,
+                applied: Some(generation_and_pid),
                 error: String::new(),
             },
             Some(error) => {
@@ -73,8 +78,9 @@ impl VmTask {
         Ok(())
     }
 
-    /// Updates whether the guest may be failed over. The fencing agent reads this from the machine's record,
-    /// so the record is written before the change is reported to the control plane.
+    /// Updates `movable`, which says whether the guest may be failed over to another node. The fencing agent
+    /// reads the flag from the machine's record, so that record is written before the change is reported to
+    /// the control plane.
     fn update_fencing(&mut self, spec: &VmSpec, running: &mut LiveConfig) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
@@ -82,6 +88,7 @@ impl VmTask {
         if spec.movable && !running.movable {
             self.node.check_fencing_allows_start(&self.id)?;
         }
+        // Some hypervisors can change the flag only at a start.
         let is_applied = machine.set_movable(spec.movable)?;
         if is_applied {
             running.movable = spec.movable;
@@ -89,6 +96,8 @@ impl VmTask {
         Ok(())
     }
 
+    /// Adds vCPUs, memory and disk space. A resize can fail halfway, so the guest's actual size is recorded
+    /// in `running` even after an error.
     async fn grow(&mut self, spec: &VmSpec, running: &mut LiveConfig) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());

@@ -17,8 +17,10 @@ impl Volumes {
     /// Returns the volume directory of a storage class or, if `pool` is not empty, of that pool. Fails if it
     /// is not mounted.
     pub(crate) fn pool_root(&self, class: &str, pool: &str) -> Result<PathBuf, VolumeError> {
+        if pool.is_empty() {
+            return self.root(class);
+        }
         match self.pools.get(pool) {
-            _ if pool.is_empty() => self.root(class),
             Some(path) if path.join(POOL_MARKER).is_file() => Ok(path.join(&self.node).join(pool)),
             Some(path) => Err(VolumeError::PoolNotMounted(path.clone())),
             None => Err(VolumeError::NoPool(pool.to_owned())),

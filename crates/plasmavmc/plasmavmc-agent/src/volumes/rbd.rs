@@ -22,21 +22,23 @@ fn copy_snapshot(copy: &Volume) -> String {
 impl Volumes {
     /// Returns the Ceph client for the `rbd` class, or `None` for the file-based classes.
     pub(crate) fn ceph_for(&self, class: &str) -> Result<Option<&Ceph>, VolumeError> {
+        if class != CLASS {
+            return Ok(None);
+        }
         match &self.ceph {
-            _ if class != CLASS => Ok(None),
             Some(ceph) => Ok(Some(ceph)),
             None => Err(VolumeError::Class(class.to_owned())),
         }
     }
 
     /// [`Self::prepare`] for an RBD volume. It also blocklists the volume's earlier clients.
-    pub(super) async fn ready_rbd(
+    pub(super) async fn prepare_rbd(
         &self,
         ceph: &Ceph,
         volume: &Volume,
         contents: Option<(&Path, ImageFormat)>,
     ) -> Result<ReadyVolume, VolumeError> {
-        let claimed = self.claim(volume).await?;
+        let claim = self.claim(volume).await?;
         let image = ceph.image(&volume.volume_id)?;
         let size_bytes = match image.size().await? {
             Some(size_bytes) => size_bytes,
@@ -56,7 +58,7 @@ impl Volumes {
         Ok(ReadyVolume {
             disk: self.disk(volume)?,
             size_bytes: size_bytes.max(volume.size_bytes),
-            _claim: claimed,
+            _claim: claim,
         })
     }
 
@@ -65,29 +67,32 @@ impl Volumes {
     pub(crate) async fn copy_rbd(
         &self,
         volume: &Volume,
-        copying: &VolumeCopyPaths,
+        paths: &VolumeCopyPaths,
     ) -> Result<bool, VolumeError> {
-        let target = self.disk(volume)?.rbd;
-        let exists = match &target {
-            Some(target) => target.size().await?.is_some(),
+        // The copy is an RBD image or, if this is `None`, a file.
+        let target_image = self.disk(volume)?.rbd;
+        let is_already_copied = match &target_image {
+            Some(image) => image.size().await?.is_some(),
             None => false,
         };
         let Some(ceph) = self.ceph_for(&volume.source_class)? else {
-            return Ok(exists);
+            // The source is a file, which the caller must copy.
+            return Ok(is_already_copied);
         };
+
         let source = ceph.image(&volume.source_id)?;
         let snapshot = copy_snapshot(volume);
-        if !exists {
+        if !is_already_copied {
             source.create_snapshot(&snapshot).await?;
-            match &target {
-                Some(target) => target.create_clone(&source, &snapshot, volume.epoch).await?,
-                None => source.export(&snapshot, &copying.partial_path).await?,
+            match &target_image {
+                Some(image) => image.create_clone(&source, &snapshot, volume.epoch).await?,
+                None => source.export(&snapshot, &paths.partial_path).await?,
             }
             self.fail_points.reach("agent.volume.copied").await;
         }
         source.remove_snapshot(&snapshot).await?;
-        if target.is_none() {
-            volume_file::rename_into_place(&copying.partial_path, &copying.target_path)?;
+        if target_image.is_none() {
+            volume_file::rename_into_place(&paths.partial_path, &paths.target_path)?;
         }
         Ok(true)
     }
@@ -96,20 +101,20 @@ impl Volumes {
     pub(crate) async fn finish_copy(
         &self,
         volume: &Volume,
-        copying: &VolumeCopyPaths,
+        paths: &VolumeCopyPaths,
     ) -> Result<(), VolumeError> {
         let Some(target) = self.disk(volume)?.rbd else {
             return Ok(volume_file::rename_into_place(
-                &copying.partial_path,
-                &copying.target_path,
+                &paths.partial_path,
+                &paths.target_path,
             )?);
         };
         // The source may have grown since the copy was requested.
-        let copied_bytes = volume_file::size(&copying.partial_path).await?.unwrap_or(0);
-        let contents = Some((copying.partial_path.as_path(), ImageFormat::Qcow2));
+        let copied_bytes = volume_file::size(&paths.partial_path).await?.unwrap_or(0);
+        let contents = Some((paths.partial_path.as_path(), ImageFormat::Qcow2));
         let size_bytes = volume.size_bytes.max(copied_bytes);
         target.create(size_bytes, contents, volume.epoch).await?;
-        fs::remove_file(&copying.partial_path).map_err(VolumeError::io("remove", &copying.partial_path))
+        fs::remove_file(&paths.partial_path).map_err(VolumeError::io("remove", &paths.partial_path))
     }
 
     /// Removes the snapshot that an unfinished copy has left on its source.
@@ -127,17 +132,18 @@ impl Volumes {
     pub(crate) async fn prune_rbd(&self, ceph: &Ceph) -> Result<(), VolumeError> {
         // List the directories before reading the owners. Each listed volume is then either still locked or
         // already has its owner record, so a volume that is being created is not pruned.
-        let directories: Vec<_> = fs::read_dir(self.root(CLASS)?)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .collect();
+        let directories: Vec<_> = match fs::read_dir(self.root(CLASS)?) {
+            Ok(entries) => entries.flatten().collect(),
+            Err(_) => Vec::new(),
+        };
         let owners = ceph.owners().await?;
         for directory in directories {
             let path = directory.path();
-            let lock = File::open(path.join(LOCK_FILE)).ok();
-            let lock = lock.and_then(|file| Flock::lock(file, FlockArg::LockExclusiveNonblock).ok());
-            if lock.is_some() && !owners.contains_key(&*directory.file_name().to_string_lossy()) {
+            let lock_file = File::open(path.join(LOCK_FILE)).ok();
+            let lock = lock_file.and_then(|file| Flock::lock(file, FlockArg::LockExclusiveNonblock).ok());
+            let has_owner = owners.contains_key(&*directory.file_name().to_string_lossy());
+            // The lock is held during the removal. If it could not be taken, the volume may be in use.
+            if lock.is_some() && !has_owner {
                 fs::remove_dir_all(&path).map_err(VolumeError::io("remove", &path))?;
             }
         }

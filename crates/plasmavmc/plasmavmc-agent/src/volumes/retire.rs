@@ -1,6 +1,9 @@
 //! Deletes volumes, and restores them from the trash.
 //!
 //! To *retire* a volume is to destroy it or to move it to the trash.
+//!
+//! To *claim* a volume is to lock its directory and to write this node and the volume's epoch, a fencing
+//! token, to its owner record. A claim in an earlier epoch than the recorded one fails.
 
 use std::path::Path;
 
@@ -64,8 +67,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Performs a pending restore from the trash, and returns whether there was one. No guest may have the
-    /// volume open.
+    /// Performs a pending restore from the trash, and returns whether there was one. The restored snapshots
+    /// are reassigned to `vm`. No guest may have the volume open.
     pub(crate) async fn restore(&self, volume: &Volume, vm: Option<&MachineId>) -> Result<bool, VolumeError> {
         let Some(source) = &volume.restore else {
             return Ok(false);
@@ -80,7 +83,8 @@ impl Volumes {
         Box::pin(trash::restore(disk, source, vm)).await?;
         drop(claim);
         // Claim the volume again, because the owner record was moved away with the old directory.
-        self.claim_directory(volume).await.map(|_| true)
+        self.claim_directory(volume).await?;
+        Ok(true)
     }
 }
 

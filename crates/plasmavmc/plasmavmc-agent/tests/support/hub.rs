@@ -1,4 +1,5 @@
-//! A mock control plane that sends the test's assignments to the agent and records the agent's reports.
+//! A mock of the hub, the control plane's endpoint for agents. It sends the test's assignments to the agent
+//! and records the agent's reports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,8 +35,10 @@ struct State {
     inventories: Vec<Inventory>,
     status: Option<NodeStatus>,
     results: Vec<ActionResult>,
+    /// The certificate identity of the agent in each session.
     peers: Vec<String>,
-    acked: u64,
+    acked_revision: u64,
+    /// The number of image downloads.
     fetches: u32,
 }
 
@@ -159,11 +162,13 @@ impl TestHub {
         .await
     }
 
+    /// Waits for the inventory of session number `index`, counted from 0.
     pub(crate) async fn wait_for_inventory(&self, index: usize) -> Inventory {
         self.wait("inventory", |state| state.inventories.get(index).cloned())
             .await
     }
 
+    /// Waits for the result of delivery number `index` of an action, counted from 0.
     pub(crate) async fn wait_for_result(&self, action_id: &str, index: usize) -> ActionResult {
         let find_result = |state: &State| {
             state
@@ -180,9 +185,10 @@ impl TestHub {
         self.wait("status", |state| state.status.clone()).await
     }
 
+    /// Waits until the agent has acknowledged the latest revision of its assignments.
     pub(crate) async fn wait_for_ack(&self) {
         self.wait("acknowledgement", |state| {
-            (state.acked == state.revision).then_some(())
+            (state.acked_revision == state.revision).then_some(())
         })
         .await;
     }
@@ -214,12 +220,15 @@ fn send(state: &State, kind: hub_message::Kind) {
 
 impl State {
     fn record_observation(&mut self, observed: Observed) {
-        let last = self.observed.get(&observed.vm_id);
-        if let Some(last) =
-            last.filter(|previous| previous.epoch == observed.epoch && previous.state() != VmState::Gone)
+        // Within an epoch, a VM's sequence numbers must rise. A second inventory means that a new session has
+        // begun, as after a restart of the agent, and they are no longer checked.
+        if let Some(last) = self.observed.get(&observed.vm_id)
+            && last.epoch == observed.epoch
+            && last.state() != VmState::Gone
         {
+            let has_reconnected = self.inventories.len() > 1;
             assert!(
-                observed.seq > last.seq || self.inventories.len() > 1,
+                observed.seq > last.seq || has_reconnected,
                 "{observed:?} after {last:?}"
             );
         }
@@ -232,15 +241,14 @@ impl State {
             agent_message::Kind::Hello(hello) => self.status = hello.status,
             agent_message::Kind::Inventory(inventory) => {
                 self.inventories.push(inventory.clone());
-                inventory
-                    .vms
-                    .into_iter()
-                    .for_each(|vm| self.record_observation(vm));
+                for observed in inventory.vms {
+                    self.record_observation(observed);
+                }
             }
             agent_message::Kind::Observed(observed) => self.record_observation(observed),
             agent_message::Kind::Status(status) => self.status = Some(status),
             agent_message::Kind::ActionResult(result) => self.results.push(result),
-            agent_message::Kind::AckRevision(revision) => self.acked = revision,
+            agent_message::Kind::AckRevision(revision) => self.acked_revision = revision,
             agent_message::Kind::VolumeResult(_)
             | agent_message::Kind::EdgeStatus(_)
             | agent_message::Kind::StorageReport(_) => {}

@@ -1,4 +1,7 @@
 //! API handlers for cluster backups and their schedule.
+//!
+//! A *run* is one backup or verification. The schedule and the runs are stored in one record (`state`), and a
+//! job executes the active run. A *target* is the directory or bucket that holds the backups.
 
 use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -15,18 +18,16 @@ use plasmavmc_vms::error::{describe_error, invalid, precondition};
 
 use super::manifest::parse_metadata;
 use super::permissions::{CREATE_PERMISSION, DELETE_PERMISSION, LIST_PERMISSION, SET_PERMISSION};
-use super::state::{self, Outcome, Run, Schedule, Task};
+use super::state::{self, NO_LEADER_GUARD, Outcome, Run, Schedule, Task};
 use super::{node, restore};
 use crate::repositories::{api_error, with_target_timeout};
 use crate::{Backups, schedule_settings, target_lookup};
 
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
-fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
-    let mut view = parse_metadata(backup)?.summary(
-        &backup.id,
-        backup.files.iter().map(|file| file.stored_bytes).sum(),
-    );
+fn to_api(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
+    let stored_bytes = backup.files.iter().map(|file| file.stored_bytes).sum();
+    let mut view = parse_metadata(backup)?.summary(&backup.id, stored_bytes);
     view.target = target.to_string();
     view.vms = super::single_vm::vm_names(backup);
     Ok(view)
@@ -61,7 +62,8 @@ async fn locate(app: &Backups, id: &str) -> Result<BackupLocation, ApiError> {
         let search = with_target_timeout(&target.value.name, async {
             let repository = app.repositories.open(&target.value).await?;
             let ids = repository.ids(&namespace).await.map_err(api_error)?;
-            Ok(ids.iter().any(|backup_id| backup_id == id).then_some(repository))
+            let has_backup = ids.iter().any(|backup_id| backup_id == id);
+            Ok(has_backup.then_some(repository))
         });
         match search.await {
             Ok(Some(repository)) => {
@@ -94,7 +96,7 @@ async fn is_backup_in_use(store: &Store, id: &str) -> Result<bool, ApiError> {
 }
 
 async fn start_run(store: &Store, run: Run) -> Result<ClusterBackupRun, ApiError> {
-    state::update(store, None, &|state| state.start(run.clone())).await?;
+    state::update(store, NO_LEADER_GUARD, &|state| state.start(run.clone())).await?;
     Ok(run.to_api())
 }
 
@@ -105,6 +107,7 @@ pub async fn create(
     request: ClusterBackupCreate,
 ) -> Result<ClusterBackupRun, ApiError> {
     let store = app.authorize_in_cluster(ctx, CREATE_PERMISSION)?;
+    // A drill, a cluster that was restored as a test, may only read the repositories.
     app.repositories.check_not_drill()?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(
@@ -126,17 +129,10 @@ pub async fn create(
 pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
     let store = app.authorize_in_cluster(ctx, CREATE_PERMISSION)?;
     let target = locate(app, id).await?.target;
-    start_run(
-        store,
-        Run::new(
-            target,
-            Task::Verify {
-                backup: id.to_owned(),
-            },
-            ctx.actor().name(),
-        ),
-    )
-    .await
+    let task = Task::Verify {
+        backup: id.to_owned(),
+    };
+    start_run(store, Run::new(target, task, ctx.actor().name())).await
 }
 
 #[hearth_service::boxed]
@@ -149,12 +145,13 @@ pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
             "no cluster backup or verification is running",
         )
     };
-    state::update(store, None, &|state| {
-        state.active_run_mut().ok_or_else(not_found)?.outcome = Some(Outcome::Failed(reason.clone()));
+    state::update(store, NO_LEADER_GUARD, &|state| {
+        let run = state.active_run_mut().ok_or_else(not_found)?;
+        run.outcome = Some(Outcome::Failed(reason.clone()));
         Ok(())
     })
-    .await
-    .map(drop)
+    .await?;
+    Ok(())
 }
 
 #[hearth_service::boxed]
@@ -165,10 +162,8 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
         let name = &target.value.name;
         let listing = with_target_timeout(name, async {
             let repository = app.repositories.open(&target.value).await?;
-            repository
-                .list(&app.repositories.cluster_namespace().await?)
-                .await
-                .map_err(api_error)
+            let namespace = app.repositories.cluster_namespace().await?;
+            repository.list(&namespace).await.map_err(api_error)
         });
         let listing = match listing.await {
             Ok(listing) => listing,
@@ -178,7 +173,7 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
             }
         };
         for backup in &listing.backups {
-            match summary(name, backup) {
+            match to_api(name, backup) {
                 Ok(view) => list.items.push(view),
                 Err(error) => list.warnings.push(error.message),
             }
@@ -200,7 +195,7 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
     let backup = with_target_timeout(&target, async {
         repository.manifest(&namespace, id).await.map_err(api_error)
     });
-    summary(&target, &backup.await?)
+    to_api(&target, &backup.await?)
 }
 
 #[hearth_service::boxed]
@@ -224,7 +219,8 @@ pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiE
 
 #[hearth_service::boxed]
 pub async fn status(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupStatus, ApiError> {
-    super::status(app.authorize_in_cluster(ctx, LIST_PERMISSION)?).await
+    let store = app.authorize_in_cluster(ctx, LIST_PERMISSION)?;
+    super::status(store).await
 }
 
 #[hearth_service::boxed]
@@ -245,11 +241,12 @@ pub async fn set_schedule(
         created_at_ms: now_ms(),
         handled_at_ms: now_ms(),
     };
+    // The default retention keeps every backup.
     let deletes_backups = schedule.retention != Retention::default();
     if deletes_backups {
         app.authorize_in_cluster(ctx, DELETE_PERMISSION)?;
     }
-    state::update(store, None, &|state| {
+    state::update(store, NO_LEADER_GUARD, &|state| {
         // If the cron expression is unchanged, keep the timestamps. Resetting them would skip a due run or
         // hide an overdue one.
         let mut new = schedule.clone();
@@ -268,12 +265,19 @@ pub async fn set_schedule(
 
 #[hearth_service::boxed]
 pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
-    let not_found = || ApiError::new(ErrorKind::NotFound, "the cluster has no backup schedule");
-    state::update(app.authorize_in_cluster(ctx, SET_PERMISSION)?, None, &|state| {
-        state.schedule.take().map(drop).ok_or_else(not_found)
+    let store = app.authorize_in_cluster(ctx, SET_PERMISSION)?;
+    state::update(store, NO_LEADER_GUARD, &|state| {
+        if state.schedule.is_none() {
+            return Err(ApiError::new(
+                ErrorKind::NotFound,
+                "the cluster has no backup schedule",
+            ));
+        }
+        state.schedule = None;
+        Ok(())
     })
-    .await
-    .map(drop)
+    .await?;
+    Ok(())
 }
 
 /// Fails if the schedule, a run or an unfinished restore needs `target`.
@@ -284,7 +288,8 @@ pub(crate) async fn check_unused(store: &Store, target: &Name) -> Result<(), Api
         state.schedule.map(|schedule| schedule.target),
         restore::needed_backup(store).await?.map(|(target, _)| target),
     ];
-    if targets_in_use.iter().flatten().all(|used| used != target) {
+    let is_in_use = targets_in_use.iter().flatten().any(|used| used == target);
+    if !is_in_use {
         return Ok(());
     }
     Err(precondition(format!("cluster backups use target `{target}`"))

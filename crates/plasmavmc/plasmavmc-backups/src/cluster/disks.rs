@@ -46,14 +46,11 @@ pub(super) async fn open_volume(
 ) -> Result<(VolumeRecord, Opener), ApiError> {
     let project = app.authorizer().project_by_id(volume.project_id);
     let project = project.ok_or_else(|| precondition("its project was not found"))?;
-    let (current, opener) = open(
-        &Scope {
-            store: app.store(),
-            project,
-        },
-        volume.name.as_str(),
-    )
-    .await?;
+    let scope = Scope {
+        store: app.store(),
+        project,
+    };
+    let (current, opener) = open(&scope, volume.name.as_str()).await?;
     if current.id != volume.id {
         return Err(precondition("it was deleted, and another volume has its name"));
     }
@@ -84,29 +81,34 @@ async fn add_vms(
     for stored in store.list_all::<VmRecord>(keys::VMS).await? {
         let vm = stored.value;
         attempt.step(&format!("copying {}", vm_label(&vm))).await?;
-        match export_vm(app, &vm).await {
-            Ok(Some((vm, export))) => {
-                let names = export
-                    .items
-                    .iter()
-                    .map(|item| item_file(&vm, &item.item))
-                    .collect();
-                let metadata = Metadata::from_vm(store, &vm, &BackupTask::default()).await?;
-                let entry = VmEntry::new(&vm, metadata, &export)?;
-                // A name can pass from one VM to another during a backup. Only the first VM gets an entry.
-                if handled_files.insert(entry_file(&vm)) {
-                    entry.write(&entry_file(&vm), writer).await?;
-                }
-                if let Err(error) = copy_export(export, names, writer, handled_files).await {
-                    return Err(retry_if_deleted(is_vm_deleted(app, &vm).await?, error));
-                }
-            }
-            Ok(None) => {}
-            Err(_) if is_vm_deleted(app, &vm).await? => {}
+        let (vm, export) = match export_vm(app, &vm).await {
+            Ok(Some(started)) => started,
+            // A VM that was deleted in the meantime is left out silently.
+            Ok(None) => continue,
+            Err(_) if is_vm_deleted(app, &vm).await? => continue,
             Err(error) => {
                 omitted.push(format!("the disks of {}: {}", vm_label(&vm), error.message));
                 handled_files.extend(vm.volumes.iter().map(|volume| volume_file(volume.id)));
+                continue;
             }
+        };
+
+        // The VM's entry holds its settings, so that it can be restored on its own. The entry's file is named
+        // after the VM. If that name passes to another VM during the backup, only the first VM gets an entry.
+        let metadata = Metadata::from_vm(store, &vm, &BackupTask::default()).await?;
+        let entry = VmEntry::new(&vm, metadata, &export)?;
+        if handled_files.insert(entry_file(&vm)) {
+            entry.write(&entry_file(&vm), writer).await?;
+        }
+
+        let file_names = export
+            .items
+            .iter()
+            .map(|info| item_file(&vm, &info.item))
+            .collect();
+        if let Err(error) = copy_export(export, file_names, writer, handled_files).await {
+            let is_deleted = is_vm_deleted(app, &vm).await?;
+            return Err(retry_if_deleted(is_deleted, error));
         }
     }
     Ok(())
@@ -121,10 +123,8 @@ async fn add_remaining_volumes(
     let app = attempt.app;
     for stored in app.store().list_all::<VolumeRecord>(keys::VOLUMES).await? {
         let volume = stored.value;
-        if volume.volume.deleting
-            || !volume.volume.provisioned
-            || handled_files.contains(&volume_file(volume.id))
-        {
+        let has_data = volume.volume.provisioned && !volume.volume.deleting;
+        if !has_data || handled_files.contains(&volume_file(volume.id)) {
             continue;
         }
         attempt
@@ -132,10 +132,10 @@ async fn add_remaining_volumes(
             .await?;
         match export_volume(app, &volume).await {
             Ok(export) => {
-                if let Err(error) =
-                    copy_export(export, vec![volume_file(volume.id)], writer, handled_files).await
-                {
-                    return Err(retry_if_deleted(is_volume_deleted(app, &volume).await?, error));
+                let file_names = vec![volume_file(volume.id)];
+                if let Err(error) = copy_export(export, file_names, writer, handled_files).await {
+                    let is_deleted = is_volume_deleted(app, &volume).await?;
+                    return Err(retry_if_deleted(is_deleted, error));
                 }
             }
             Err(_) if is_volume_deleted(app, &volume).await? => {}
@@ -185,7 +185,8 @@ async fn export_vm(app: &Backups, listed_vm: &VmRecord) -> Result<Option<(VmReco
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                 sleep(BUSY_POLL_INTERVAL).await
             }
-            export => return Ok(Some((vm, export?))),
+            Ok(export) => return Ok(Some((vm, export))),
+            Err(error) => return Err(error),
         }
     }
 }
@@ -206,30 +207,38 @@ async fn export_volume(app: &Backups, volume: &VolumeRecord) -> Result<Export, A
     }
 }
 
-/// Stores the items of an export under `names`. Skips a file that is already in the backup, as when a volume
-/// moved from another VM during the backup.
+/// Stores each item (disk or state file) of an export under its name in `file_names`. Skips a file that is
+/// already in the backup, as when a volume moved from another VM during the backup.
 async fn copy_export(
     mut export: Export,
-    names: Vec<String>,
+    file_names: Vec<String>,
     writer: &mut BackupWriter,
     handled_files: &mut BTreeSet<String>,
 ) -> Result<(), ApiError> {
+    // The export is one stream with the extents of all items in order. This is the first unprocessed extent.
     let mut next = export.next().await?;
-    for (index, (name, item)) in names.into_iter().zip(export.items.clone()).enumerate() {
-        let mut file = None;
-        if handled_files.insert(name.clone()) {
-            file = Some(
+    for (index, (name, item)) in file_names.into_iter().zip(export.items.clone()).enumerate() {
+        let is_new = handled_files.insert(name.clone());
+        let mut file = if is_new {
+            let base_file = None;
+            Some(
                 writer
-                    .file(&name, item.size_bytes, None)
+                    .file(&name, item.size_bytes, base_file)
                     .await
                     .map_err(api_error)?,
-            );
-        }
+            )
+        } else {
+            None
+        };
 
-        // The export is one stream, so the extents of a skipped file must be consumed too.
-        while let Some((_, offset, extent)) = next.take_if(|(item_index, ..)| *item_index == index) {
-            if let (Some(file), Extent::Data(data)) = (&mut file, extent) {
-                file.write(offset, &data).await.map_err(api_error)?;
+        // The extents of a skipped file must be consumed too. Ranges that are not written read as zeroes.
+        while let Some((item_index, offset, extent)) = &next
+            && *item_index == index
+        {
+            if let Some(file) = &mut file
+                && let Extent::Data(data) = extent
+            {
+                file.write(*offset, data).await.map_err(api_error)?;
             }
             next = export.next().await?;
         }

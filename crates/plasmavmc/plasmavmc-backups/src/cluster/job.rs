@@ -1,9 +1,10 @@
 //! The job that takes or verifies a cluster backup.
 //!
-//! A run is the entry of one backup or verification in the state record. Its job has the same id.
+//! A *run* is the entry of one backup or verification in the state record. The job that executes a run has
+//! the run's id.
 //!
-//! The job's outcome is taken from its run in the state record, because older servers start, cancel and
-//! execute runs without a job.
+//! Older servers start, cancel and execute runs without a job. The run is therefore authoritative, and the
+//! job's outcome is copied from it.
 
 use chainfire_client::Compare;
 use hearth_backup::{BackupError, Manifest, Repository};
@@ -44,6 +45,8 @@ async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
         if is_drill { Ok(()) } else { state.advance(now_ms()) }
     })
     .await?;
+
+    // Stop each unfinished job whose run has ended, for example because the run was cancelled.
     for job in store.jobs(Some(CLUSTER)).await?.all {
         if job.value.outcome.is_none()
             && let Some(outcome) = state.outcome_of(job.value.id)
@@ -80,10 +83,11 @@ pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
         };
         state = finish(job, outcome).await?;
     }
-    state
-        .outcome_of(id)
-        .unwrap_or_else(|| Err("its result has expired".to_owned()))
-        .map_err(precondition)
+    match state.outcome_of(id) {
+        Some(outcome) => outcome.map_err(precondition),
+        // The state record keeps only the most recent runs.
+        None => Err(precondition("its result has expired".to_owned())),
+    }
 }
 
 async fn finish(job: &Job, outcome: Outcome) -> Result<StateRecord, ApiError> {
@@ -94,8 +98,8 @@ async fn finish(job: &Job, outcome: Outcome) -> Result<StateRecord, ApiError> {
     .await
 }
 
-/// Ends the run if it is still active, and replaces `outcome` with the one recorded in the run. A failed or
-/// retried backup may have left unreferenced chunks, so it also requests garbage collection.
+/// Ends the run if it is still active, and replaces the job's `outcome` with the run's. Also requests garbage
+/// collection after a failed or retried backup, which may have left unreferenced chunks.
 #[hearth_service::boxed]
 pub async fn clean_up(
     app: &Backups,
@@ -110,14 +114,16 @@ pub async fn clean_up(
     if let Some(recorded) = state.outcome_of(job.record.id) {
         *outcome = recorded;
     }
-    let run = state
+
+    let backup_run = state
         .runs
         .iter()
         .find(|run| run.id == job.record.id && matches!(run.task, Task::Backup { .. }));
     let may_have_left_chunks = outcome.is_err() || job.record.attempts > 1;
-    if may_have_left_chunks && let Some(run) = run {
+    if may_have_left_chunks && let Some(run) = backup_run {
+        let namespace = app.repositories.cluster_namespace().await?;
         app.store()
-            .request_garbage_collection(&run.target, &app.repositories.cluster_namespace().await?)
+            .request_garbage_collection(&run.target, &namespace)
             .await?;
     }
     Ok(())
@@ -152,24 +158,27 @@ impl Attempt<'_> {
         let repository = repositories.open(&target.value).await?;
         let namespace = repositories.cluster_namespace().await?;
         let id = self.run.backup_id();
-        let backup = match (repository.manifest(&namespace, &id).await, &self.run.task) {
-            (
-                Err(BackupError::NotFound(_)),
-                Task::Backup {
-                    disks,
-                    description,
-                    scheduled,
-                },
-            ) => {
-                let mut metadata = Metadata::default();
-                metadata.disks = *disks;
-                metadata.scheduled = *scheduled;
-                metadata.description.clone_from(description);
-                let writer = repository.begin(&namespace, &id).await.map_err(api_error)?;
-                take::write(self, writer, metadata).await?
-            }
-            (existing, _) => existing.map_err(api_error)?,
+
+        // The backup already exists if this run only verifies it, or if an earlier attempt has stored it.
+        let existing = repository.manifest(&namespace, &id).await;
+        let is_missing = matches!(existing, Err(BackupError::NotFound(_)));
+        let backup = if is_missing
+            && let Task::Backup {
+                disks,
+                description,
+                scheduled,
+            } = &self.run.task
+        {
+            let mut metadata = Metadata::default();
+            metadata.disks = *disks;
+            metadata.scheduled = *scheduled;
+            metadata.description.clone_from(description);
+            let writer = repository.begin(&namespace, &id).await.map_err(api_error)?;
+            take::write(self, writer, metadata).await?
+        } else {
+            existing.map_err(api_error)?
         };
+
         self.verify(&repository, &backup).await?;
         if self.run.is_scheduled() {
             self.prune(&repository, &namespace).await?;
@@ -189,7 +198,8 @@ impl Attempt<'_> {
         let problems = repository.verify(backup).await.map_err(api_error)?.problems;
         let mut metadata = backup.metadata.clone();
         let is_intact = problems.is_empty();
-        metadata["verification"] = serde_json::json!((now_ms(), is_intact));
+        let verified_at_ms = now_ms();
+        metadata["verification"] = serde_json::json!((verified_at_ms, is_intact));
         if repository.check_writable().is_ok() {
             repository
                 .set_metadata(&backup.namespace, &backup.id, metadata)
@@ -206,8 +216,8 @@ impl Attempt<'_> {
         .hint("check the target's storage, then take a new backup"))
     }
 
-    /// Deletes expired scheduled backups, except those that a job, an unfinished restore or a [`RestoreHold`]
-    /// still needs.
+    /// Deletes the scheduled backups that the schedule's retention no longer keeps. Spares those that a job
+    /// or an unfinished restore needs, and those that a [`RestoreHold`] protects after a cluster restore.
     async fn prune(&self, repository: &Repository, namespace: &str) -> Result<(), ApiError> {
         let store = self.app.store();
         let schedule = state::load(store).await?.value.schedule;
@@ -215,7 +225,8 @@ impl Attempt<'_> {
             return Ok(());
         };
         let listing = repository.list(namespace).await.map_err(api_error)?;
-        // These two lists have the same order, because `expired` returns indexes.
+        // `backups` and `candidates` have the same order, because `expired` returns indexes into
+        // `candidates`.
         let mut backups = Vec::new();
         let mut candidates = Vec::new();
         for backup in &listing.backups {
@@ -239,8 +250,11 @@ impl Attempt<'_> {
             .collect();
         let jobs = store.backup_jobs(None).await?;
         expired_ids.retain(|id| {
-            Some(*id) != needed_by_restore.as_deref() && jobs.iter().all(|job| job.backup != *id)
+            let is_being_restored = needed_by_restore.as_deref() == Some(*id);
+            let is_used_by_job = jobs.iter().any(|job| job.backup == *id);
+            !is_being_restored && !is_used_by_job
         });
+
         for id in &expired_ids {
             repository.delete(namespace, id).await.map_err(api_error)?;
         }

@@ -20,10 +20,12 @@ pub(super) fn volume_file(volume: VolumeId) -> String {
     format!("volume/{volume}")
 }
 
+/// The prefix of a VM's state files, such as its UEFI variables and TPM state.
 pub(super) fn state_prefix(vm: VmId) -> String {
     format!("vm/{vm}/state/")
 }
 
+/// The file of one of a VM's disks or state files. A root disk that is a volume is stored as that volume.
 pub(super) fn item_file(vm: &VmRecord, item: &Item) -> String {
     match (item, vm.boot_volume()) {
         (Item::Root, None) => format!("vm/{}/root", vm.id),

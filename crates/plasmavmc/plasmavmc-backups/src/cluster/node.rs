@@ -1,5 +1,6 @@
-//! The key files and node specs of control-plane nodes in a cluster backup. Every server publishes its node's
-//! spec in Chainfire, so that any server can back up all of them.
+//! The key files and node specs of control-plane nodes in a cluster backup. A node's *spec* is the file from
+//! which its processes are configured. Every server publishes its node's spec in Chainfire, so that any
+//! server can back up all specs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,14 +31,13 @@ fn unreadable_spec_error(error: &NodeError) -> ApiError {
     precondition(format!("cannot read the node spec: {}", chain(error)))
 }
 
-/// The data directory of the node whose seal key this server uses. The key is `DATA/pki/seal.key`.
+/// Returns the data directory of this server's node, derived from the path of its seal key,
+/// `DATA/pki/seal.key`. Returns `None` if that is not a node's directory.
 fn node_dir(app: &Backups) -> Option<&Path> {
-    app.config()
-        .seal_key_file
-        .as_deref()?
-        .ancestors()
-        .nth(2)
-        .filter(|directory| Layout::exists(directory))
+    let seal_key_file = app.config().seal_key_file.as_deref()?;
+    let pki_dir = seal_key_file.parent()?;
+    let data_dir = pki_dir.parent()?;
+    Layout::exists(data_dir).then_some(data_dir)
 }
 
 pub(crate) fn layout(app: &Backups) -> Result<Layout, ApiError> {
@@ -54,12 +54,15 @@ pub(crate) fn load_identity(layout: &Layout, name: &str) -> Result<Identity, Api
     Identity::load(&layout.tls(name)).map_err(|error| precondition(chain(&error)))
 }
 
-/// The node's spec, with the edits in `conf/NAME.toml` as overrides.
+/// Returns the text of the node's spec. Settings that were edited by hand in a process's `conf/NAME.toml` are
+/// added as overrides.
 fn spec_text(layout: &Layout) -> Result<String, NodeError> {
     let mut file = SpecFile::from_spec(&layout.data, &layout.spec)?;
     for process in layout.processes() {
         for setting in layout.settings(&process)? {
-            if let (Source::FileEdit, Some(value)) = (setting.source, &setting.value) {
+            if matches!(setting.source, Source::FileEdit)
+                && let Some(value) = &setting.value
+            {
                 file.set(&setting.key, value)?;
             }
         }
@@ -129,38 +132,16 @@ pub(super) async fn specs(
     Ok(specs)
 }
 
-/// Reads the CA's certificate and key, which must match the backup's snapshot of Chainfire.
+/// Reads the CA's certificate and key, so that the caller can detect a rotation during the backup. An
+/// unreadable file is `None`.
 pub(super) fn read_ca_files(layout: &Layout) -> [Option<Vec<u8>>; 2] {
     ["ca.crt", "ca.key"].map(|file| fs::read(layout.pki(file)).ok())
 }
 
-/// Adds the cluster's keys and credentials to the backup. The leaf certificates in `pki/` are left out,
-/// because a restore issues new ones.
+/// Adds the cluster's keys and credentials to the backup. An unreadable file is skipped, unless it is one of
+/// [`REQUIRED_FILES`].
 pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Result<(), ApiError> {
-    let mut files: BTreeMap<String, PathBuf> = BTreeMap::new();
-    let mut leaf_names: Vec<String> = layout
-        .processes()
-        .into_iter()
-        .map(|process| process.name)
-        .collect();
-    leaf_names.push("root".to_owned());
-    for entry in fs::read_dir(layout.pki("")).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let is_leaf = leaf_names
-            .iter()
-            .any(|leaf_name| name.split('.').next() == Some(leaf_name.as_str()));
-        if !is_leaf && !name.starts_with('.') && entry.path().is_file() {
-            files.insert(format!("pki/{name}"), entry.path());
-        }
-    }
-    let fixed_names = REQUIRED_FILES.into_iter().chain(["admin-credentials"]);
-    files.extend(fixed_names.map(|name| (name.to_owned(), layout.data.join(name))));
-    let public_tls_paths = [&layout.spec.public.certificate, &layout.spec.public.key];
-    for (name, path) in PUBLIC_CERTIFICATE_FILES.into_iter().zip(public_tls_paths) {
-        if let Some(path) = path {
-            files.insert(name.to_owned(), path.clone());
-        }
-    }
+    let files = files_to_back_up(layout);
     for (name, path) in files {
         match File::open(&path) {
             Ok(file) => writer
@@ -174,4 +155,38 @@ pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Res
         }
     }
     Ok(())
+}
+
+/// Returns the path of each key and credential file, by its name in the backup.
+fn files_to_back_up(layout: &Layout) -> BTreeMap<String, PathBuf> {
+    let mut files = BTreeMap::new();
+
+    // Take all of `pki/` except the leaf certificates and their keys, because a restore issues new ones. Each
+    // process has a leaf, and so has the operator `root`.
+    let mut leaf_names: Vec<String> = layout
+        .processes()
+        .into_iter()
+        .map(|process| process.name)
+        .collect();
+    leaf_names.push("root".to_owned());
+    if let Ok(entries) = fs::read_dir(layout.pki("")) {
+        for entry in entries.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let stem = name.split('.').next().unwrap_or_default();
+            let is_leaf = leaf_names.iter().any(|leaf_name| leaf_name == stem);
+            if !is_leaf && !name.starts_with('.') && entry.path().is_file() {
+                files.insert(format!("pki/{name}"), entry.path());
+            }
+        }
+    }
+
+    let fixed_names = REQUIRED_FILES.into_iter().chain(["admin-credentials"]);
+    files.extend(fixed_names.map(|name| (name.to_owned(), layout.data.join(name))));
+    let public_tls_paths = [&layout.spec.public.certificate, &layout.spec.public.key];
+    for (name, path) in PUBLIC_CERTIFICATE_FILES.into_iter().zip(public_tls_paths) {
+        if let Some(path) = path {
+            files.insert(name.to_owned(), path.clone());
+        }
+    }
+    files
 }

@@ -32,13 +32,15 @@ pub(super) fn entry_file(vm: &VmRecord) -> String {
 impl VmEntry {
     pub(super) fn new(vm: &VmRecord, mut metadata: Metadata, export: &Export) -> Result<Self, ApiError> {
         metadata.record_export(export);
-        let files = export
-            .items
-            .iter()
-            .map(|item| Ok((item_file(vm, &item.item), file_name(vm, &item.item)?)));
+        let mut files = Vec::new();
+        for info in &export.items {
+            let name_in_cluster_backup = item_file(vm, &info.item);
+            let name_in_vm_backup = file_name(vm, &info.item)?;
+            files.push((name_in_cluster_backup, name_in_vm_backup));
+        }
         Ok(Self {
             metadata: json!(metadata),
-            files: files.collect::<Result<_, ApiError>>()?,
+            files,
         })
     }
 
@@ -58,11 +60,13 @@ pub(super) fn vm_names(backup: &Manifest) -> Vec<String> {
     backup
         .files
         .iter()
-        .filter_map(|file| Some(file.name.strip_prefix(VM_ENTRY_PREFIX)?.to_owned()))
+        .filter_map(|file| file.name.strip_prefix(VM_ENTRY_PREFIX))
+        .map(str::to_owned)
         .collect()
 }
 
-/// Reduces a cluster backup's manifest to the VM `PROJECT/NAME`. The result must not be written to the repository.
+/// Reduces a cluster backup's manifest to one VM, given as `PROJECT/NAME`. The result must not be written to
+/// the repository.
 #[hearth_service::boxed]
 pub(crate) async fn select_vm(
     repository: &Repository,
@@ -85,6 +89,7 @@ pub(crate) async fn select_vm(
         )
         .hint(hint));
     }
+
     let mut text = Vec::new();
     repository
         .extract(&backup, &name, &mut text)
@@ -95,12 +100,18 @@ pub(crate) async fn select_vm(
             .hint("use the build that took it")
     };
     let entry: VmEntry = serde_json::from_slice(&text).map_err(|_| unreadable())?;
-    let files = entry.files.into_iter().map(|(stored_name, name)| {
-        let mut file = backup.file(&stored_name)?.clone();
-        file.name = name;
-        Some(file)
-    });
-    backup.files = files.collect::<Option<_>>().ok_or_else(unreadable)?;
+
+    // Keep only this VM's files, under the names that they have in a VM backup.
+    let mut files = Vec::new();
+    for (name_in_cluster_backup, name_in_vm_backup) in entry.files {
+        let mut file = backup
+            .file(&name_in_cluster_backup)
+            .ok_or_else(unreadable)?
+            .clone();
+        file.name = name_in_vm_backup;
+        files.push(file);
+    }
+    backup.files = files;
     backup.metadata = entry.metadata;
     backup.added_bytes = 0;
     Ok(backup)

@@ -31,6 +31,8 @@ pub(super) const RESTORED: &str = "restored";
 const MAX_RUNS: usize = 10;
 /// How long after its due time a scheduled backup counts as overdue.
 const OVERDUE_GRACE_MS: i64 = 6 * 3_600_000;
+/// The `leader_guard` of an [`update`] that any server may make.
+pub(super) const NO_LEADER_GUARD: Option<&Compare> = None;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StateRecord {
@@ -39,8 +41,8 @@ pub struct StateRecord {
     /// The most recent runs, newest first. Only the first can be active.
     pub(super) runs: Vec<Run>,
     pub last_success_at_ms: Option<i64>,
-    /// The start of the last backup that satisfied the schedule. `None` means that it equals
-    /// `last_success_at_ms`.
+    /// The start of the last backup that satisfied the schedule. A manual backup may not; see
+    /// [`Self::finish`]. `None` means that the last successful backup did, so `last_success_at_ms` applies.
     pub(super) schedule_met_at_ms: Option<i64>,
 }
 
@@ -50,11 +52,12 @@ pub struct Schedule {
     pub(super) cron: String,
     pub(super) disks: bool,
     pub(super) retention: Retention,
-    /// The cluster's `restored_at_ms` when the retention was last set.
+    /// The time of the cluster's last restore, as of when the retention was last set. After any later
+    /// restore, a [`RestoreHold`] suspends the retention of older backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) confirmed_restore_ms: Option<i64>,
     pub(super) created_at_ms: i64,
-    /// Every run up to this time was started or skipped.
+    /// Every run that was due up to this time has been started or skipped.
     pub(super) handled_at_ms: i64,
 }
 
@@ -94,10 +97,10 @@ pub(super) enum Outcome {
     Failed(String),
 }
 
-/// The first scheduled backup since the schedule was last satisfied.
+/// The scheduled backup that is owed next: the first one after the schedule was last satisfied.
 struct OutstandingBackup<'a> {
     due_ms: Option<i64>,
-    /// Why its most recent failed attempt failed.
+    /// The error of the latest scheduled run that failed to deliver this backup.
     error: Option<&'a String>,
 }
 
@@ -182,38 +185,39 @@ impl StateRecord {
         }
         self.runs.insert(0, run);
         if self.runs.len() > MAX_RUNS {
-            // Drop the oldest run, unless it is the last finished scheduled run, whose result health checks
-            // need.
-            let last_scheduled = self
+            // Drop the oldest run. If that is the last finished scheduled run, whose result the health checks
+            // need, drop the second oldest instead.
+            let last_scheduled_index = self
                 .runs
                 .iter()
                 .position(|run| run.is_scheduled() && run.outcome.is_some());
-            let oldest = MAX_RUNS;
-            if last_scheduled == Some(oldest) {
-                self.runs.remove(oldest - 1);
+            let oldest_index = MAX_RUNS;
+            if last_scheduled_index == Some(oldest_index) {
+                self.runs.remove(oldest_index - 1);
             } else {
-                self.runs.remove(oldest);
+                self.runs.remove(oldest_index);
             }
         }
         Ok(())
     }
 
-    /// The outcome of a run's job, once the run has ended.
+    /// Returns the result message that the job of the run `id` reports. Returns `None` if the run is still
+    /// active or no longer recorded.
     pub(super) fn outcome_of(&self, id: Uuid) -> Option<jobs::Outcome> {
         let run = self.runs.iter().find(|run| run.id == id)?;
-        Some(match run.outcome.clone()? {
+        let outcome = run.outcome.clone()?;
+        let has_stored_backup = run.step == VERIFYING && matches!(run.task, Task::Backup { .. });
+        Some(match outcome {
             Outcome::Succeeded if run.step == RESTORED => {
                 Ok(format!("this cluster was restored from backup {id}"))
-            }
-            Outcome::Failed(reason) if run.step == VERIFYING && matches!(run.task, Task::Backup { .. }) => {
-                Err(format!(
-                    "{reason}; backup {id} is stored, and `hearth cluster backup verify` checks it"
-                ))
             }
             Outcome::Succeeded => Ok(format!(
                 "backup {} on target `{}` is intact",
                 run.backup_id(),
                 run.target
+            )),
+            Outcome::Failed(reason) if has_stored_backup => Err(format!(
+                "{reason}; backup {id} is stored, and `hearth cluster backup verify` checks it"
             )),
             Outcome::Partial(reason) | Outcome::Failed(reason) => Err(reason),
         })
@@ -231,18 +235,25 @@ impl StateRecord {
         };
         run.outcome = Some(outcome);
         let run = run.clone();
-        if let (Some(Outcome::Succeeded), Task::Backup { disks, .. }) = (&run.outcome, &run.task) {
-            let is_equivalent =
-                |schedule: &Schedule| schedule.target == run.target && (*disks || !schedule.disks);
-            let meets_schedule = run.is_scheduled() || self.schedule.as_ref().is_none_or(is_equivalent);
-            self.schedule_met_at_ms = if meets_schedule {
-                None
-            } else {
-                // Preserve the earlier time before `last_success_at_ms` advances.
-                Some(self.schedule_met_at_ms())
-            };
-            self.last_success_at_ms = Some(run.started_at_ms);
+
+        // Only a successful backup advances the timestamps.
+        let Task::Backup { disks: has_disks, .. } = run.task else {
+            return;
+        };
+        if run.outcome != Some(Outcome::Succeeded) {
+            return;
         }
+        let is_equivalent =
+            |schedule: &Schedule| schedule.target == run.target && (has_disks || !schedule.disks);
+        let meets_schedule = run.is_scheduled() || self.schedule.as_ref().is_none_or(is_equivalent);
+        self.schedule_met_at_ms = if meets_schedule {
+            // The new `last_success_at_ms` applies.
+            None
+        } else {
+            // Preserve the earlier time before `last_success_at_ms` advances.
+            Some(self.schedule_met_at_ms())
+        };
+        self.last_success_at_ms = Some(run.started_at_ms);
     }
 
     /// Starts the scheduled run if it is due and nothing else is running.
@@ -292,6 +303,7 @@ impl StateRecord {
         Some(OutstandingBackup { due_ms, error })
     }
 
+    /// Whether the outstanding backup has failed, or is late by more than the grace period.
     fn is_overdue(&self, now_ms: i64) -> bool {
         self.outstanding_backup().is_some_and(|backup| {
             backup.error.is_some() || backup.due_ms.is_some_and(|due| now_ms > due + OVERDUE_GRACE_MS)
@@ -317,12 +329,14 @@ pub async fn load(store: &Store) -> Result<Stored<StateRecord>, ApiError> {
     Ok(store.get(KEY).await?.unwrap_or_else(empty))
 }
 
-/// Applies `change` to the record in a transaction that also checks `guard`, and returns the new record.
+/// Applies `change` to the record, and returns the new record. With a `leader_guard`, the transaction commits
+/// only while this server is still the leader.
+///
 /// Retries on a conflict, and writes only if something changed. The job of an active run is queued in the
 /// same transaction, so a crash cannot leave a new run without its job.
 pub(super) async fn update(
     store: &Store,
-    guard: Option<&Compare>,
+    leader_guard: Option<&Compare>,
     change: &(dyn Fn(&mut StateRecord) -> Result<(), ApiError> + Sync),
 ) -> Result<StateRecord, ApiError> {
     retry("updating cluster backups", || async {
@@ -330,7 +344,7 @@ pub(super) async fn update(
         let mut after = before.value.clone();
         change(&mut after)?;
         let mut guards = vec![unchanged(KEY, before.revision)];
-        guards.extend(guard.cloned());
+        guards.extend(leader_guard.cloned());
         let mut write_set = WriteSet {
             guards,
             writes: Vec::new(),
@@ -385,6 +399,8 @@ mod tests {
 
     const DAY_MS: i64 = 24 * 3_600_000;
 
+    /// Returns a state without runs, whose schedule was created at 1 ms and is due at each multiple of
+    /// `DAY_MS`.
     fn state_with_daily_schedule(handled_at_ms: i64) -> StateRecord {
         let schedule = Schedule {
             target: "nas".parse().unwrap(),
@@ -408,6 +424,8 @@ mod tests {
         assert!(state.runs.is_empty());
         assert!(!state.is_overdue(DAY_MS + OVERDUE_GRACE_MS));
         assert!(state.is_overdue(DAY_MS + OVERDUE_GRACE_MS + 1));
+
+        // The schedule is next checked on day 5, and that run fails. A failure counts as overdue at any time.
         state.advance(5 * DAY_MS).unwrap();
         state.active_run_mut().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
         state.advance(5 * DAY_MS + 1).unwrap();
@@ -422,6 +440,8 @@ mod tests {
         state.schedule.as_mut().unwrap().disks = true;
         state.advance(DAY_MS).unwrap();
         state.finish(state.runs[0].id, Outcome::Failed("no space".to_owned()));
+
+        // Takes a successful manual backup, and returns whether the schedule still reports the failure.
         let mut is_failed_after = |target: &str, disks| {
             let task = Task::Backup {
                 disks,
@@ -466,11 +486,15 @@ mod tests {
         let mut state = state_with_daily_schedule(1);
         state.advance(DAY_MS).unwrap();
         let run = state.runs[0].clone();
+
+        // While the run is active, a second start, a due schedule and another job's result all change
+        // nothing.
         state.start(run.clone()).unwrap_err();
         state.advance(2 * DAY_MS).unwrap();
         state.finish(Uuid::nil(), Outcome::Succeeded);
         assert_eq!(state.runs, std::slice::from_ref(&run));
 
+        // The first outcome is final, and a partial backup is no success. The postponed run can now start.
         state.finish(run.id, Outcome::Partial("a disk is missing".to_owned()));
         state.finish(run.id, Outcome::Succeeded);
         assert!(state.outcome_of(run.id).unwrap().is_err());
@@ -481,6 +505,7 @@ mod tests {
 
     #[test]
     fn future_timestamp_does_not_block_schedule() {
+        // The schedule was last handled while the clock was 700 days ahead.
         let mut state = state_with_daily_schedule(700 * DAY_MS);
         state.advance(DAY_MS + 1).unwrap();
         state.advance(2 * DAY_MS).unwrap();

@@ -1,8 +1,11 @@
 //! Writes one cluster backup.
 //!
-//! Chainfire is copied first. Data that it refers to (audit blocks, images, disks) is always written before
-//! the reference, so the later copies contain everything that the snapshot refers to. A part that cannot be
-//! read is listed as omitted instead of failing the backup, because a damaged cluster needs backups too.
+//! Chainfire, the metadata store, is copied first. Hearth always writes data (audit blocks, images, disks)
+//! before the record that refers to it. The copies that follow the snapshot therefore contain everything that
+//! the snapshot refers to.
+//!
+//! A database, image or disk that cannot be read is listed as omitted instead of failing the backup, because
+//! a damaged cluster needs backups too.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -80,13 +83,14 @@ async fn add_chainfire_and_keys(
     writer: &mut BackupWriter,
     metadata: &mut Metadata,
 ) -> Result<(), ApiError> {
+    // The first endpoint is this node's own member.
     let local_endpoint: Vec<_> = layout.chainfire_endpoints().into_iter().take(1).collect();
     let identity = node::load_identity(layout, &layout.operator())?;
     let chainfire = Client::connect(&ClientConfig::new(local_endpoint), Some(identity))
         .map_err(while_doing("connecting"))?;
 
-    // These reads are linearizable, so afterwards the member's snapshot contains every write that was
-    // acknowledged before them.
+    // `specs` makes linearizable reads through this member. The member's snapshot, taken afterwards,
+    // therefore contains every write that was acknowledged before those reads.
     metadata.specs = node::specs(attempt.app, layout, &chainfire).await?;
     let ca_files = node::read_ca_files(layout);
     let snapshot = download_snapshot(
@@ -127,29 +131,31 @@ async fn download_snapshot(chainfire: &Client, mut file: File) -> Result<File, A
     Ok(file)
 }
 
-/// Lists the tenants' databases and the built-in ones, which hold the audit log. The metrics keyspace is left
-/// out because of its size.
+/// Connects to FlareDB's placement driver (`Pd`), and lists the tenants' databases and the built-in ones,
+/// which hold the audit log. The metrics keyspace is left out because of its size.
 async fn list_databases(layout: &Layout, identity: &Identity) -> flaredb_client::Result<(Pd, Vec<Database>)> {
     let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))?;
     let tenant_databases = pd.databases().await?;
-    let keyspaces = pd
-        .status()
-        .await?
-        .keyspaces
-        .into_iter()
-        .filter(|keyspace| keyspace.id != METRICS.0);
-    let databases = keyspaces.map(|keyspace| {
-        let tenant = tenant_databases
+    let keyspaces = pd.status().await?.keyspaces;
+    let mut databases = Vec::new();
+    for keyspace in keyspaces {
+        if keyspace.id == METRICS.0 {
+            continue;
+        }
+        let tenant_database = tenant_databases
             .iter()
-            .find(|database| database.keyspace == keyspace.id)
-            .cloned();
-        tenant.unwrap_or_else(|| Database {
-            keyspace: keyspace.id,
-            name: keyspace.name,
-            ..Database::default()
-        })
-    });
-    Ok((pd, databases.collect()))
+            .find(|database| database.keyspace == keyspace.id);
+        databases.push(match tenant_database {
+            Some(database) => database.clone(),
+            // A built-in keyspace has no database record, so one is made up for it.
+            None => Database {
+                keyspace: keyspace.id,
+                name: keyspace.name,
+                ..Database::default()
+            },
+        });
+    }
+    Ok((pd, databases))
 }
 
 async fn add_databases(

@@ -25,10 +25,13 @@ fn a_database_backup_needs_the_permission_to_read_keys_in_its_project() {
         name: "orders".to_owned(),
         keyspace: 7,
     };
+
+    // Ada administers `shop` and cannot see `other`.
     authorize(&ctx, shop, &database).unwrap();
     let error = authorize(&ctx, other, &database).unwrap_err();
     assert_eq!(error.kind, ErrorKind::NotFound);
 
+    // A cluster-wide rule now denies reading keys. Ada may still back up VMs, but not the database.
     let key = deny_key("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".parse().unwrap());
     let deny = json!({"v": 1, "node": {"kind": "root"}, "actions": ["db.key.read"]}).to_string();
     authorizer.apply(authorizer.revision() + 1, [(key.as_str(), Some(deny.as_bytes()))]);

@@ -13,11 +13,13 @@ use super::{take, verify};
 use crate::restore;
 
 impl Job {
+    /// Makes one attempt. Returns the result message, and the writes to commit together with it.
     #[hearth_service::boxed]
     pub async fn attempt(&self) -> Result<Success, ApiError> {
         match &self.record.task {
             Task::Backup(task) => Ok((take::run(self, task).await?, WriteSet::default())),
             Task::Restore(task) => restore::job::run(self, task).await,
+            // The runner passes only one other task to this job: `Task::Verify`.
             _ => Ok((verify::run(self).await?, WriteSet::default())),
         }
     }
@@ -34,15 +36,16 @@ impl Job {
             return Ok(WriteSet::default());
         };
         let mut change = self.record_in_schedule_run(task, outcome).await?;
-        if outcome.is_err() || self.record.attempts > 1 {
-            change
-                .writes
-                .push(Op::put(garbage_key(&self.target, &self.record.namespace), ""));
+        let may_have_left_chunks = outcome.is_err() || self.record.attempts > 1;
+        if may_have_left_chunks {
+            let garbage_mark = garbage_key(&self.target, &self.record.namespace);
+            change.writes.push(Op::put(garbage_mark, ""));
         }
         Ok(change)
     }
 
-    /// Returns the write that records a finished backup in its schedule's run.
+    /// Returns the write that records a finished backup in its schedule's run. A run is one pass of the
+    /// schedule over its VMs, with one job at a time.
     async fn record_in_schedule_run(
         &self,
         task: &BackupTask,
@@ -58,6 +61,7 @@ impl Job {
         if let Some(run) = &mut schedule.run {
             run.job = None;
             run.pending = run.pending.saturating_sub(1);
+            // The job's operation, its user-visible record, has the VM's name for the error message.
             let operation = self
                 .store()
                 .operation(self.record.project_id, self.record.id)

@@ -49,6 +49,7 @@ impl Job {
         self.app.repositories.open(&target.value).await
     }
 
+    /// Opens the job's backup. For a restore from a cluster backup, the manifest covers only the selected VM.
     pub async fn backup(&self) -> Result<(Repository, Manifest), ApiError> {
         let repository = self.repository().await?;
         let manifest = repository

@@ -41,7 +41,8 @@ pub(super) fn new_job(
     task: Task,
 ) -> JobRecord {
     // `queue` fills in the requester.
-    let job = jobs::new_job(&scope.project, "", task);
+    let requested_by = "";
+    let job = jobs::new_job(&scope.project, requested_by, task);
     let namespace = match backup {
         Some(backup) => backup.namespace.clone(),
         None => scope.project.id.to_string(),
@@ -95,21 +96,24 @@ pub(super) async fn check_queue_capacity(scope: &Scope<'_>) -> Result<(), ApiErr
         .hint("wait for them; `hearth op list` shows them"))
 }
 
+/// Checks that each of `names` is a data volume of the VM, and returns them as a set.
 fn excluded_volumes(vm: &VmRecord, names: &[String]) -> Result<BTreeSet<Name>, ApiError> {
-    let find = |name: &String| {
+    let mut excluded = BTreeSet::new();
+    for name in names {
         let volume = vm
             .volumes
             .iter()
             .find(|volume| !volume.boot && volume.name.as_str() == name);
-        volume.map(|volume| volume.name.clone()).ok_or_else(|| {
-            invalid(format!(
+        let Some(volume) = volume else {
+            return Err(invalid(format!(
                 "VM `{}` has no data volume `{name:.70}` to exclude",
                 vm.name
             ))
-            .hint("see `hearth volume list`; the root disk is always backed up")
-        })
-    };
-    names.iter().map(find).collect()
+            .hint("see `hearth volume list`; the root disk is always backed up"));
+        };
+        excluded.insert(volume.name.clone());
+    }
+    Ok(excluded)
 }
 
 #[hearth_service::boxed]
@@ -121,6 +125,7 @@ pub async fn create_backup(
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.vm.backup", project)?;
+    // A drill, a cluster that was restored as a test, may only read the repositories.
     app.repositories.check_not_drill()?;
     let idempotent = scope.idempotent_request(key, "create_backup", request)?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
@@ -135,10 +140,11 @@ pub async fn create_backup(
     }
     idempotent
         .run(|| async {
-            // Refuse the backup if it conflicts with what the VM is doing or has queued.
-            let jobs = scope.store.jobs(Some(scope.project.id)).await?;
+            // Refuse the backup if exporting the VM's disks conflicts with what the VM is doing or has
+            // queued.
+            let project_jobs = scope.store.jobs(Some(scope.project.id)).await?;
             let view = find_vm(&scope, &request.vm).await?;
-            let existing_jobs: Vec<_> = jobs.records().collect();
+            let existing_jobs: Vec<_> = project_jobs.records().collect();
             let admission = Admission::decide(
                 scope.store,
                 &Subject::of_vm(&view),
@@ -147,6 +153,7 @@ pub async fn create_backup(
             )
             .await?;
             admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
+
             let vm = view.record.value;
             let target = target_lookup::choose(&scope, request.target.as_deref()).await?;
             check_queue_capacity(&scope).await?;
@@ -157,21 +164,28 @@ pub async fn create_backup(
                 excluded_volumes: excluded_volumes(&vm, &request.exclude_volumes)?,
                 ..BackupTask::default()
             };
-            let job = new_job(&scope, &target.value, None, Some(vm.id), Task::Backup(task));
+            let existing_backup = None;
+            let job = new_job(
+                &scope,
+                &target.value,
+                existing_backup,
+                Some(vm.id),
+                Task::Backup(task),
+            );
             let response = accepted_response(&job, &vm.name);
             let change = idempotent
                 .write_set(&response)?
                 .and(queue(&job, ctx.actor().name(), &vm.name)?);
-            let guards = admission.guards.into_iter().chain(jobs.guards).collect();
+
+            // Commit only if the records that the admission was based on are unchanged. Otherwise `None`
+            // makes `idempotent.run` try again.
+            let guards = admission.guards.into_iter().chain(project_jobs.guards).collect();
             let change = change.and(WriteSet {
                 guards,
                 writes: Vec::new(),
             });
-            Ok(scope
-                .store
-                .commit("queueing a backup", change)
-                .await?
-                .then_some(response))
+            let committed = scope.store.commit("queueing a backup", change).await?;
+            Ok(committed.then_some(response))
         })
         .await
 }

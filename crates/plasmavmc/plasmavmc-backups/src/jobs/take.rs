@@ -1,4 +1,7 @@
 //! Takes a backup: streams a VM's export into the repository, then applies its schedule's retention.
+//!
+//! An *export* is the stream in which the VM's node sends the disks and state files (its *items*). For an
+//! incremental backup it has only the changes since an earlier backup, the *base*.
 
 use std::collections::BTreeSet;
 
@@ -31,18 +34,19 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
         .manifest(&job.record.namespace, &job.record.backup)
         .await
     {
+        Ok(committed_earlier) => committed_earlier,
         Err(BackupError::NotFound(_)) => write(job, task, &repository).await?,
-        earlier_attempt => earlier_attempt.map_err(api_error)?,
+        Err(error) => return Err(api_error(error)),
     };
     job.store().fail_points().reach("backup.committed").await;
     let metadata = Metadata::from_manifest(&backup)?;
+    let kind = if metadata.incremental {
+        "incremental"
+    } else {
+        "full"
+    };
     let mut result = format!(
-        "{} backup: read {}, added {} to the target",
-        if metadata.incremental {
-            "incremental"
-        } else {
-            "full"
-        },
+        "{kind} backup: read {}, added {} to the target",
         rounded_size(metadata.read_bytes),
         rounded_size(backup.added_bytes),
     );
@@ -60,18 +64,20 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
 /// The backups of the job's VM or database that are not known to be corrupt.
 async fn existing_backups(job: &Job, repository: &Repository) -> Result<Vec<(Manifest, Metadata)>, ApiError> {
     let listing = repository.list(&job.record.namespace).await.map_err(api_error)?;
-    let readable = listing.backups.into_iter().filter_map(|backup| {
-        Metadata::from_manifest(&backup)
-            .ok()
-            .map(|metadata| (backup, metadata))
-    });
     let has_same_source = |metadata: &Metadata| match &job.record.task {
         Task::Backup(task) if task.database.is_some() => metadata.database == task.database,
         _ => Some(metadata.vm_id) == job.record.vm,
     };
-    Ok(readable
-        .filter(|(_, metadata)| has_same_source(metadata) && !metadata.is_corrupt())
-        .collect())
+    let mut backups = Vec::new();
+    for backup in listing.backups {
+        if let Ok(metadata) = Metadata::from_manifest(&backup)
+            && has_same_source(&metadata)
+            && !metadata.is_corrupt()
+        {
+            backups.push((backup, metadata));
+        }
+    }
+    Ok(backups)
 }
 
 /// Returns the base for an incremental backup: the VM's newest backup, if all of its chunks still exist.
@@ -100,18 +106,21 @@ async fn find_base(
 /// Whether the schedule's retention will delete an older backup once this one is taken. A full quota must not
 /// stop that rotation.
 ///
-/// A [`RestoreHold`], which keeps the backups from before a cluster restore, is ignored so that backups
-/// continue. The quota is then exceeded by at most the number of backups that the retention keeps.
+/// This ignores a [`RestoreHold`], which suspends the deletion of backups from before a cluster restore.
+/// Backups therefore continue during a hold, and exceed the quota by at most the number that retention keeps.
 async fn replaces_older_backup(
     job: &Job,
     task: &BackupTask,
     repository: &Repository,
 ) -> Result<bool, ApiError> {
-    // The default retention keeps all backups.
-    let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
-    let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
+    let Some(schedule) = job.schedule(task).await? else {
         return Ok(false);
     };
+    let retention = schedule.value.retention;
+    let keeps_all_backups = retention == Retention::default();
+    if keeps_all_backups {
+        return Ok(false);
+    }
     let mut backups = existing_backups(job, repository).await?;
     backups.retain(|(_, metadata)| metadata.schedule == task.schedule);
     let Some((newest, _)) = backups.iter().max_by_key(|(_, metadata)| metadata.created_at_ms) else {
@@ -175,9 +184,10 @@ async fn write_vm(
         find_base(job, repository, writer).await?
     };
 
-    // A base that excluded a volume which is now included cannot be used: an older agent tracks the changes
-    // of excluded volumes too, and would send only those.
-    let base = base.filter(|(_, base)| base.excluded_volumes.is_subset(&task.excluded_volumes));
+    // The base is unusable if it excluded a volume that is now included. An older agent tracks the changes of
+    // excluded volumes too, so it would send only the changes of a volume that the base does not have.
+    let base = base.filter(|(_, metadata)| metadata.excluded_volumes.is_subset(&task.excluded_volumes));
+
     // A checkpoint names the point in time from which the node tracks changes for the next backup.
     let checkpoint = Checkpoint {
         series: repository.id().to_owned(),
@@ -185,15 +195,17 @@ async fn write_vm(
         name: Uuid::now_v7().to_string(),
         since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
     };
+
     let vm = job.vm().await?.record.value;
     cluster::restore::check_has_disks(&vm)?;
     let mut metadata = Metadata::from_vm(job.store(), &vm, task).await?;
     metadata.checkpoint.clone_from(&checkpoint.name);
-    let excluded = vm
+    let excluded: Vec<VolumeId> = vm
         .volumes
         .iter()
-        .filter(|volume| metadata.excluded_volumes.contains(&volume.name));
-    let excluded: Vec<VolumeId> = excluded.map(|volume| volume.id).collect();
+        .filter(|volume| metadata.excluded_volumes.contains(&volume.name))
+        .map(|volume| volume.id)
+        .collect();
     let options = ExportOptions {
         checkpoint: Some(checkpoint),
         excluded: excluded.clone(),
@@ -201,15 +213,8 @@ async fn write_vm(
     };
     let mut export = job.app.hub().export_vm(&vm, options).await?;
     metadata.record_export(&export);
-    metadata.read_bytes = copy_export(
-        job,
-        &vm,
-        &excluded,
-        &mut export,
-        writer,
-        base.as_ref().map(|(backup, _)| backup),
-    )
-    .await?;
+    let base_backup = base.as_ref().map(|(backup, _)| backup);
+    metadata.read_bytes = copy_export(job, &vm, &excluded, &mut export, writer, base_backup).await?;
     Ok(metadata)
 }
 
@@ -237,6 +242,7 @@ async fn copy_export(
             }
             continue;
         }
+
         let name = file_name(vm, &item.item)?;
         let base_file = match base {
             Some(base) if item.incremental => base.file(&name),
@@ -252,16 +258,19 @@ async fn copy_export(
             .file(&name, item.size_bytes, base_file)
             .await
             .map_err(api_error)?;
-        while let Some((_, offset, extent)) = next.take_if(|(item_index, _, _)| *item_index == index) {
+        while let Some((item_index, offset, extent)) = &next
+            && *item_index == index
+        {
             match extent {
                 Extent::Data(data) => {
                     read_bytes += data.len() as u64;
-                    file.write(offset, &data).await.map_err(api_error)?;
+                    file.write(*offset, data).await.map_err(api_error)?;
                 }
-                Extent::Zero(length) => file.zero(offset, length).await.map_err(api_error)?,
+                Extent::Zero(length) => file.zero(*offset, *length).await.map_err(api_error)?,
+                // A range that is not written keeps the contents of `base_file`.
                 Extent::Unchanged(_) => {}
             }
-            job.progress("copying", done_bytes + offset, total_bytes).await;
+            job.progress("copying", done_bytes + *offset, total_bytes).await;
             next = export.next().await?;
         }
         file.finish().await.map_err(api_error)?;
@@ -276,8 +285,8 @@ async fn copy_export(
 /// Deletes the expired backups that the same schedule took of this VM or database, except those that a job is
 /// using. Returns how many were deleted.
 ///
-/// The chunks by which `newest` differs from them are read back first, so that a damaged backup never
-/// replaces an intact one.
+/// Before anything is deleted, the chunks by which `newest` differs from the expired backups are read back,
+/// so that a damaged backup never replaces an intact one.
 async fn prune(
     job: &Job,
     task: &BackupTask,
@@ -310,6 +319,7 @@ async fn prune(
             expired.push(backup);
         }
     }
+
     if !expired.is_empty() {
         let report = repository
             .verify_replacement(newest, &expired)

@@ -31,9 +31,8 @@ pub async fn request(
 ) -> Result<BackupJob, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.backup.verify", project)?;
     let idempotent = scope.idempotent_request(key, "verify_backup", &(id, locator, options))?;
-    if options
-        .boot_timeout_s
-        .is_some_and(|seconds| !options.boot || !(1..=MAX_BOOT_TIMEOUT_S).contains(&seconds))
+    if let Some(seconds) = options.boot_timeout_s
+        && (!options.boot || !(1..=MAX_BOOT_TIMEOUT_S).contains(&seconds))
     {
         return Err(invalid(format!(
             "a boot timeout needs a boot test, and must be 1 to {MAX_BOOT_TIMEOUT_S} seconds"
@@ -41,20 +40,20 @@ pub async fn request(
     }
     idempotent
         .run(|| async {
-            let entry = Catalog::new(app, ctx, &scope).find(id, locator).await?;
+            let located = Catalog::new(app, ctx, &scope).find(id, locator).await?;
             check_queue_capacity(&scope).await?;
             if options.boot {
-                let request = restore::RestoreRequest::new(app, ctx, &scope, &idempotent, &entry)?;
-                return request
-                    .boot_test(options.boot_timeout_s.unwrap_or(DEFAULT_BOOT_TIMEOUT_S))
-                    .await
-                    .map(Some);
+                // A boot test restores the backup and starts it, so it is queued as a restore.
+                let request = restore::RestoreRequest::new(app, ctx, &scope, &idempotent, &located)?;
+                let timeout_s = options.boot_timeout_s.unwrap_or(DEFAULT_BOOT_TIMEOUT_S);
+                let response = request.boot_test(timeout_s).await?;
+                return Ok(Some(response));
             }
             crate::cluster::single_vm::reject_single_vm(locator, "verify")?;
-            let (manifest, metadata) = entry.manifest_and_metadata()?;
+            let (manifest, metadata) = located.manifest_and_metadata()?;
             let job = new_job(
                 &scope,
-                &entry.target.value,
+                &located.target.value,
                 Some(manifest),
                 Some(metadata.vm_id),
                 Task::Verify,
@@ -63,11 +62,9 @@ pub async fn request(
             let change = idempotent
                 .write_set(&response)?
                 .and(queue(&job, ctx.actor().name(), &metadata.vm)?);
-            Ok(scope
-                .store
-                .commit("queueing a verification", change)
-                .await?
-                .then_some(response))
+            // After a conflict, `None` makes `idempotent.run` try again.
+            let committed = scope.store.commit("queueing a verification", change).await?;
+            Ok(committed.then_some(response))
         })
         .await
 }

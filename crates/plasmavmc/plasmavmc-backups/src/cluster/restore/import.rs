@@ -50,14 +50,15 @@ async fn queue_jobs(store: &Store) -> PassResult {
         let task = Task::ClusterRestore { item: item.id };
         let is_running = |job: &JobRecord| job.task == task && job.outcome.is_none();
         if item.pending.is_some() && !jobs.records().any(is_running) {
-            // Operations list the job under the name of the VM or volume, which ends the item's name.
+            // Operations list the job under the name of its VM or volume: `web` for the item `VM shop/web`.
             let subject = item.name.rsplit('/').next().and_then(|name| name.parse().ok());
-            let change =
-                new_job(&cluster, ROOT_OPERATOR, task).queue(subject.as_ref().unwrap_or(&cluster.name))?;
+            let job = new_job(&cluster, ROOT_OPERATOR, task);
+            let change = job.queue(subject.as_ref().unwrap_or(&cluster.name))?;
             store.commit("queueing a restore", change).await?;
         }
 
-        // The images come first, because a VM may need one to start.
+        // A VM may need an image to start, so the other items wait for the images, which are listed first.
+        // They stop waiting once an attempt to import the images has failed.
         if item.pending == Some(PendingImport::Images) && item.error.is_none() {
             break;
         }
@@ -70,7 +71,8 @@ async fn queue_jobs(store: &Store) -> PassResult {
 pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError> {
     let store = app.store();
 
-    // After an import, the next iteration reads the stored result and reports it.
+    // This loop normally runs twice: the first iteration imports the item and stores the result, and the
+    // second finds nothing pending and reports that result.
     loop {
         let item = store.get::<ItemRecord>(&item_key(id)).await?;
         let restore = store.get::<RestoreRecord>(RESTORE_KEY).await?;
@@ -83,13 +85,14 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
         let Some(pending) = item.pending.clone() else {
             return job_result(item);
         };
+        // Records up to this revision were brought back by the latest restore of Chainfire.
         let last_restore_revision = store.cluster_record().await?.restored_revision;
         let mut importer = Importer {
             app,
             job,
             target: restore.value.target.as_str(),
             backup_id: &restore.value.backup,
-            is_stale: restore.revision <= last_restore_revision,
+            may_have_been_imported: restore.revision <= last_restore_revision,
             item,
         };
         let result = match pending {
@@ -124,6 +127,7 @@ fn job_result(item: ItemRecord) -> Result<String, ApiError> {
     }
     let mut clauses = vec![format!("restored {}", item.name)];
     clauses.extend(item.not_restored);
+    // For example: "restored VM shop/web; except snapshot a of ...; except snapshot b of ...".
     Ok(clauses.join("; except "))
 }
 
@@ -135,7 +139,7 @@ struct Importer<'a> {
     backup_id: &'a str,
     /// Whether Chainfire was restored again after this cluster restore began. A disk that is recorded as
     /// pending may then already have been imported and used, so it must not be overwritten.
-    is_stale: bool,
+    may_have_been_imported: bool,
     item: ItemRecord,
 }
 
@@ -193,13 +197,14 @@ impl Importer<'_> {
 
     async fn open_backup(&self) -> Result<(Repository, Manifest), ApiError> {
         let repositories = &self.app.repositories;
-        let repository = repositories
-            .open(&target_lookup::find(self.app.store(), self.target).await?.value)
-            .await?;
+        let target = target_lookup::find(self.app.store(), self.target).await?;
+        let repository = repositories.open(&target.value).await?;
+        let namespace = repositories.cluster_namespace().await?;
         let backup = repository
-            .manifest(&repositories.cluster_namespace().await?, self.backup_id)
-            .await;
-        Ok((repository, backup.map_err(api_error)?))
+            .manifest(&namespace, self.backup_id)
+            .await
+            .map_err(api_error)?;
+        Ok((repository, backup))
     }
 
     async fn restore_images(&mut self) -> Result<(), ApiError> {
@@ -223,7 +228,9 @@ impl Importer<'_> {
             self.job
                 .step("restoring", Some(format!("image {}", image.name)))
                 .await?;
-            // Damage is permanent, so the image is given up. Any other failure makes the job retry.
+
+            // If the backup is damaged, the image is given up. Any other failure makes the job retry.
+            // `receive` hides the type of a read error, so each error is classified as it passes through.
             let mut is_damaged = false;
             let received = match repository.read_all(&backup, &file).await {
                 Ok(contents) => {
@@ -252,14 +259,15 @@ impl Importer<'_> {
             }
         }
 
-        // A lost image does not count as missing data, which covers only VMs, volumes and databases.
+        // Unlike `finish_disks`, this does not set `data_missing`, which covers only VMs, volumes and
+        // databases.
         let mut item = self.finished_item(not_restored.first().cloned());
         item.not_restored.extend(not_restored);
         self.commit(self.put_item(&item)?).await
     }
 
-    /// Streams `files` into `import` and commits it. Returns a `not_restored` message if the backup is
-    /// damaged.
+    /// Streams `files` into `import` and commits it. Returns `None` on success. If the backup is damaged, a
+    /// retry cannot help, so this returns the message for the item's `not_restored` instead of an error.
     async fn send_files(
         &mut self,
         mut import: Import,
@@ -281,10 +289,11 @@ impl Importer<'_> {
             import.commit().await
         };
         match transfer.await {
+            Ok(()) => Ok(None),
             Err(error) if error.kind == ErrorKind::DataLoss => {
                 Ok(Some(format!("the data of {}: {}", self.item.name, error.message)))
             }
-            transfer => transfer.map(|()| None),
+            Err(error) => Err(error),
         }
     }
 
@@ -297,7 +306,7 @@ impl Importer<'_> {
 
     /// Imports the VM's disks. Returns a message if they were not restored.
     async fn import_vm(&mut self, view: &VmView, files: &[String]) -> Result<Option<String>, ApiError> {
-        if self.is_stale {
+        if self.may_have_been_imported {
             return Ok(Some(self.skipped_message()));
         }
         let vm = &view.record.value;
@@ -305,19 +314,20 @@ impl Importer<'_> {
             return Err(precondition(format!("waiting for node {}", vm.placement.node)));
         }
         let (repository, backup) = self.open_backup().await?;
-        let items = files
-            .iter()
-            .map(|file| Some((item_for_file(vm, file)?, backup.file(file)?.size_bytes)));
-        let items: Vec<_> = items
-            .collect::<Option<_>>()
-            .ok_or_else(|| precondition("the VM's volumes have changed"))?;
-        let import = self.app.hub().import_vm(vm, &items).await?;
+        let mut items_with_sizes = Vec::new();
+        for file in files {
+            let (Some(item), Some(stored_file)) = (item_for_file(vm, file), backup.file(file)) else {
+                return Err(precondition("the VM's volumes have changed"));
+            };
+            items_with_sizes.push((item, stored_file.size_bytes));
+        }
+        let import = self.app.hub().import_vm(vm, &items_with_sizes).await?;
         self.send_files(import, &repository, &backup, files).await
     }
 
     /// Imports a detached volume. Returns a message if its data was not restored.
     async fn import_volume(&mut self, record: &VolumeRecord) -> Result<Option<String>, ApiError> {
-        if self.is_stale {
+        if self.may_have_been_imported {
             return Ok(Some(self.skipped_message()));
         }
         if let Some(node) = &record.volume.node {
@@ -339,7 +349,7 @@ impl Importer<'_> {
     }
 
     /// Imports a VM's disks. Then releases its hold and finishes the item in one transaction, so that a disk
-    /// is never imported again after the VM could have run.
+    /// is never imported again after the VM could have run. `start` says that the VM is to be started then.
     async fn restore_vm(
         &mut self,
         project: ProjectId,
@@ -353,6 +363,8 @@ impl Importer<'_> {
             return self.finish_as_deleted().await;
         };
         let not_restored = self.import_vm(&view, files).await?;
+
+        // Read the record again, because it may have changed during the import.
         let current = store
             .get::<VmRecord>(&keys::vm(project, id))
             .await?
@@ -364,8 +376,9 @@ impl Importer<'_> {
         let mut released = if should_start {
             let forced = false;
             DesiredState::power_change(&current.value, Desired::Running, forced).apply_to(&current.value)
-        } else if self.is_stale {
-            // Keep the generation, so that the record can still catch up with the newer state on its node.
+        } else if self.may_have_been_imported {
+            // The node may have a newer generation of the VM than this restored record. The other branches
+            // raise the generation; this one keeps it, so that the record can still catch up with the node.
             current.value.clone()
         } else {
             DesiredState::current(&current.value).apply_to(&current.value)
@@ -385,14 +398,13 @@ impl Importer<'_> {
         read_only: bool,
     ) -> Result<(), ApiError> {
         let store = self.app.store();
-        let Some(stored) = store
-            .volume(project, id)
-            .await?
-            .filter(|stored| !stored.value.volume.deleting)
-        else {
+        let stored = store.volume(project, id).await?;
+        let Some(stored) = stored.filter(|stored| !stored.value.volume.deleting) else {
             return self.finish_as_deleted().await;
         };
         let not_restored = self.import_volume(&stored.value).await?;
+
+        // Read the record again, because it may have changed during the import.
         let mut current = store.volume(project, id).await?.ok_or_else(contended)?;
         current.value.volume.frozen = read_only;
         current.value.volume.last_error = not_restored.clone();

@@ -6,6 +6,8 @@
 //!                 --as each node is up---------> data imported, VM released and started            (import.rs)
 //! ```
 //!
+//! The CLI describes the restore to this server in the *handover file*. A *hold* keeps a VM from starting.
+//!
 //! A VM never starts by itself on an empty disk. It is either held until its data is imported, or stopped and
 //! listed as not restored.
 
@@ -33,6 +35,7 @@ const ITEMS_PREFIX: &str = "/plasmavmc/v1/clusterrestore/items/";
 const RESTORE_HOLD_ID: Uuid = Uuid::nil();
 /// The id of the single item that covers all images.
 const IMAGES_ITEM_ID: Uuid = Uuid::nil();
+/// The actor name of the operator certificate that `hearth cluster restore` uses.
 const ROOT_OPERATOR: &str = "operator/root";
 
 /// The most recent cluster restore, and the backup that it reads from.
@@ -42,9 +45,10 @@ struct RestoreRecord {
     id: String,
     target: Name,
     backup: String,
+    /// One message for each thing that was not restored, apart from those that the items report.
     not_restored: Vec<String>,
-    /// Whether the contents of a database were lost. `None` if release 42771329 wrote this record or the
-    /// handover file.
+    /// Whether the contents of a database were lost. `None` if an older release, which lacks this field,
+    /// wrote this record or the handover file.
     data_missing: Option<bool>,
 }
 
@@ -57,9 +61,10 @@ struct ItemRecord {
     node: Option<String>,
     /// The import that remains to be done. `None` once the item is finished.
     pending: Option<PendingImport>,
+    /// Why the last attempt failed or, once the item is finished, why its data was not imported.
     error: Option<String>,
     not_restored: Vec<String>,
-    /// Whether the contents of a disk were not restored. `None` if release 42771329 wrote this record.
+    /// Whether the contents of a disk were not restored. `None` if an older release wrote this record.
     data_missing: Option<bool>,
 }
 
@@ -70,12 +75,15 @@ enum PendingImport {
     Vm {
         project: ProjectId,
         vm: VmId,
+        /// Whether to start the VM after the import.
         start: bool,
+        /// The names of its disks and state files in the backup.
         files: Vec<String>,
     },
     Volume {
         project: ProjectId,
         volume: VolumeId,
+        /// The volume's original setting, which is put back after the import.
         read_only: bool,
     },
 }
@@ -104,7 +112,8 @@ impl ItemRecord {
     }
 }
 
-/// Derives `data_missing` for a record of release 42771329, which stored only the messages.
+/// Derives `data_missing` for a record of an older release (up to commit 42771329), which stored only the
+/// messages.
 fn legacy_data_missing(not_restored: &[String]) -> bool {
     const PREFIXES: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
     not_restored
@@ -117,12 +126,8 @@ fn item_key(id: Uuid) -> String {
 }
 
 async fn load_items(store: &Store) -> Result<Vec<ItemRecord>, ApiError> {
-    Ok(store
-        .list_all(ITEMS_PREFIX)
-        .await?
-        .into_iter()
-        .map(|stored| stored.value)
-        .collect())
+    let items = store.list_all::<ItemRecord>(ITEMS_PREFIX).await?;
+    Ok(items.into_iter().map(|stored| stored.value).collect())
 }
 
 pub(super) async fn is_pending(store: &Store, id: Uuid) -> Result<bool, ApiError> {
@@ -152,7 +157,8 @@ pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
 pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiError> {
     // `hearth cluster restore` polls the progress with the operator certificate, before any user has signed
     // in.
-    if ctx.actor().workload().is_none() || ctx.actor().name() != ROOT_OPERATOR {
+    let is_root_operator = ctx.actor().workload().is_some() && ctx.actor().name() == ROOT_OPERATOR;
+    if !is_root_operator {
         app.authorize_in_cluster(ctx, super::permissions::LIST_PERMISSION)?;
     }
     let not_found = || {
@@ -194,12 +200,12 @@ mod tests {
 
     use super::*;
 
-    /// Returns a restore record as release 42771329 stored it.
+    /// Returns a restore record as older releases stored it, without `data_missing`.
     fn legacy_restore(not_restored: &[&str]) -> Value {
         json!({"version": 1, "id": "1", "target": "nas", "backup": "2", "not_restored": not_restored})
     }
 
-    /// Returns an item record as release 42771329 stored it.
+    /// Returns an item record as older releases stored it, without `data_missing`.
     fn legacy_item(not_restored: &[&str]) -> Value {
         json!({"version": 1, "id": Uuid::nil(), "name": "VM shop/web", "not_restored": not_restored})
     }
@@ -226,6 +232,7 @@ mod tests {
 
     #[test]
     fn new_records_are_read_by_their_field() {
+        // Each message suggests the opposite of the field.
         for (message, is_missing) in [("any wording", true), ("the data of no user", false)] {
             let mut restore = legacy_restore(&[message]);
             restore["data_missing"] = is_missing.into();

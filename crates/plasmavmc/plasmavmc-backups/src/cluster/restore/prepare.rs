@@ -3,8 +3,8 @@
 //! This runs before any agent can connect. After a crash it runs again, and skips each VM and volume that
 //! already has an item record, because that record is written in the same transaction as the changes.
 //!
-//! An item record tracks the import of one VM, one volume, or all images. A drill is a test restore beside
-//! the original cluster.
+//! An *item record* tracks the import of one VM, one volume, or all images. A *drill* is a test restore
+//! beside the original cluster. A *claim* is the capacity that a VM or volume reserves on its node.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -48,26 +48,26 @@ pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path
     let unusable =
         |error: &dyn std::fmt::Display| precondition(format!("cannot use `{}`: {error}", path.display()));
     let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        bytes => bytes.map_err(|error| unusable(&error))?,
+        Err(error) => return Err(unusable(&error)),
     };
     FORMAT
         .check_json(path.display(), "version", &bytes)
         .map_err(|error| unusable(&error))?;
     let handover: Handover = serde_json::from_slice(&bytes).map_err(|error| unusable(&error))?;
-    let restore = Preparation {
+    let preparation = Preparation {
         store,
-        move_to: handover.move_to.as_deref().map(parse_name).transpose()?,
+        takeover_node: handover.move_to.as_deref().map(parse_name).transpose()?,
         handover,
     };
-    loop {
-        match restore.apply(repositories).await {
-            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
-                tracing::warn!(%error, "cannot prepare the cluster restore; retrying");
-                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            }
-            result => break result?,
+    while let Err(error) = preparation.apply(repositories).await {
+        let is_transient = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DeadlineExceeded);
+        if !is_transient {
+            return Err(error);
         }
+        tracing::warn!(%error, "cannot prepare the cluster restore; retrying");
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }
     durable::rename(&path, &path.with_extension("done")).map_err(|error| unusable(&error))
 }
@@ -76,7 +76,7 @@ struct Preparation<'a> {
     store: &'a Store,
     handover: Handover,
     /// The node that takes over the VMs and volumes of all other nodes, if any.
-    move_to: Option<Name>,
+    takeover_node: Option<Name>,
 }
 
 /// What the backup holds of one VM.
@@ -120,6 +120,7 @@ impl Preparation<'_> {
         self.record_restore(repositories).await?;
 
         let prepared_ids: BTreeSet<Uuid> = load_items(store).await?.iter().map(|item| item.id).collect();
+        // The images' item is written after the jobs are ended, so it also marks that step as done.
         if !prepared_ids.contains(&IMAGES_ITEM_ID) {
             self.end_jobs().await?;
             let images = ItemRecord {
@@ -150,8 +151,8 @@ impl Preparation<'_> {
             return Ok(());
         }
 
-        // Record this restore of Chainfire first, so that the record below is not taken for part of the
-        // backup.
+        // The first read of the cluster record after a restore of Chainfire stores the current revision. All
+        // records up to that revision count as coming from the backup, so `record` must be written later.
         store.cluster_record().await?;
         let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
         let record = RestoreRecord {
@@ -173,13 +174,14 @@ impl Preparation<'_> {
     async fn prepare_nodes(&self) -> Result<(), ApiError> {
         let store = self.store;
         for node in store.nodes().await? {
-            self.mark_as_reported(&node.name).await?;
+            // The node is empty, so it has no VMs to report, and no addresses need to be reserved for any.
+            store.mark_node_reported(&node.name).await?;
             self.clear_addresses(&node.name, node.info.value.clone()).await?;
-            if self
-                .move_to
+            let is_taken_over = self
+                .takeover_node
                 .as_ref()
-                .is_some_and(|takeover_node| *takeover_node != node.name)
-            {
+                .is_some_and(|takeover_node| *takeover_node != node.name);
+            if is_taken_over {
                 self.write(vec![
                     Op::delete(keys::node_info(&node.name)),
                     Op::delete(keys::node_alloc(&node.name)),
@@ -190,17 +192,10 @@ impl Preparation<'_> {
         Ok(())
     }
 
-    /// Records that the node has reported its VMs since the restore. It is empty, so no addresses need to be
-    /// reserved for VMs that it might report.
-    async fn mark_as_reported(&self, node: &Name) -> Result<(), ApiError> {
-        self.store.mark_node_reported(node).await?;
-        Ok(())
-    }
-
-    /// Clears a node's network addresses, because the original node may still be running at them. Its
-    /// replacement reports its own.
+    /// Forgets a node's network addresses, the server that it last connected to, and its network status. The
+    /// original node may still be running at those addresses, and its replacement reports its own.
     async fn clear_addresses(&self, node: &Name, mut info: NodeRecord) -> Result<(), ApiError> {
-        // `None` would denote an agent that needs multicast.
+        // Store empty addresses, because `None` has another meaning: that the node's agent needs multicast.
         info.network = Some(NodeNetwork::default());
         self.write(vec![
             encode(&keys::node_info(node), &info)?,
@@ -213,21 +208,23 @@ impl Preparation<'_> {
     /// Ends the jobs that were running when the backup was taken, including the job of that backup itself.
     async fn end_jobs(&self) -> Result<(), ApiError> {
         for job in self.store.jobs(None).await?.all {
-            self.write(stop_job_writes(&job, Err(INTERRUPTED.to_owned()))?.writes)
-                .await?;
+            let stop = stop_job_writes(&job, Err(INTERRUPTED.to_owned()))?;
+            self.write(stop.writes).await?;
         }
-        state::update(self.store, None, &|state| {
+        state::update(self.store, state::NO_LEADER_GUARD, &|state| {
             if let Some(run) = state.active_run_mut() {
                 // The active run is the one that took the restored backup, so it did succeed.
                 run.outcome = Some(Outcome::Succeeded);
                 state::RESTORED.clone_into(&mut run.step);
             }
+            // The restored backup is the last successful one. `None` says that it also satisfies the
+            // schedule.
             state.schedule_met_at_ms = None;
             state.last_success_at_ms = Some(self.handover.created_at_ms);
             Ok(())
         })
-        .await
-        .map(drop)
+        .await?;
+        Ok(())
     }
 
     /// Whether volumes of this class still have their data, and must not be overwritten.
@@ -246,7 +243,7 @@ impl Preparation<'_> {
     /// Adapts the volume's node, pool and class to the new cluster.
     fn adapt_volume_location(&self, record: &mut VolumeRecord) {
         let volume = &mut record.volume;
-        if let Some(takeover_node) = &self.move_to {
+        if let Some(takeover_node) = &self.takeover_node {
             if let Some(node) = &mut volume.node {
                 *node = takeover_node.to_string();
             }
@@ -295,10 +292,12 @@ impl Preparation<'_> {
                 volume.last_error = Some("waiting for its data from the cluster backup".to_owned());
             }
         }
+
         let mut writes = vec![
             encode(&keys::volume(record.project_id, record.id), &record)?,
             encode(&item_key(item.id), &item)?,
         ];
+        // A volume that is stored on a node claims its space there.
         if let Some(node) = &record.volume.node {
             let id = record.id;
             let size_bytes = record.volume.size_bytes;
@@ -314,21 +313,25 @@ impl Preparation<'_> {
     }
 
     fn files_to_restore(&self, vm: &VmRecord) -> VmFiles {
-        let root = vm.boot_volume().is_none().then(|| item_file(vm, &Item::Root));
-        let volumes = vm
-            .volumes
-            .iter()
-            .filter(|volume| !self.has_surviving_data(volume.class));
-        let required_files = root
+        let mut required_files = Vec::new();
+        // A root disk that is a volume is among `vm.volumes`.
+        if vm.boot_volume().is_none() {
+            required_files.push(item_file(vm, &Item::Root));
+        }
+        for volume in &vm.volumes {
+            if !self.has_surviving_data(volume.class) {
+                required_files.push(volume_file(volume.id));
+            }
+        }
+        let (mut files, missing): (Vec<_>, Vec<_>) = required_files
             .into_iter()
-            .chain(volumes.map(|volume| volume_file(volume.id)));
-        let (mut files, missing): (Vec<_>, Vec<_>) =
-            required_files.partition(|file| self.handover.files.contains_key(file));
+            .partition(|file| self.handover.files.contains_key(file));
+
+        // State files are optional, so take those that the backup has.
         let state_file_prefix = state_prefix(vm.id);
+        let backup_files = self.handover.files.keys();
         files.extend(
-            self.handover
-                .files
-                .keys()
+            backup_files
                 .filter(|file| file.starts_with(&state_file_prefix))
                 .cloned(),
         );
@@ -344,7 +347,8 @@ impl Preparation<'_> {
         let VmFiles { files, lacks_disks } = self.files_to_restore(before);
         let exists = before.desired != Desired::Deleted;
         let is_drill = self.handover.drill_node.is_some();
-        let must_stop = exists && (is_drill || lacks_disks || !files.is_empty());
+        let needs_import = exists && !files.is_empty();
+        let must_stop = exists && (needs_import || is_drill || lacks_disks);
         let desired = if must_stop {
             let forced = true;
             DesiredState::power_change(before, Desired::Stopped, forced)
@@ -355,23 +359,22 @@ impl Preparation<'_> {
 
         // Adapt the VM to the new nodes, and report what it loses.
         let mut write_set = self.adapt_placement(before, &mut vm).await?;
+        let has_lost_replication = before.disks.replication.is_some() && vm.disks.replication.is_none();
         if is_drill {
             vm.ha = false;
-            vm.volumes
-                .iter_mut()
-                .for_each(|volume| volume.class = StorageClass::Local);
-        } else if exists && before.disks.replication.is_some() && vm.disks.replication.is_none() {
+            for volume in &mut vm.volumes {
+                volume.class = StorageClass::Local;
+            }
+        } else if exists && has_lost_replication {
             item.not_restored.push(format!(
                 "the replication of {}: there is no second node, so HA is off too; join one and run `hearth vm replication set`",
                 item.name
             ));
         }
-        for volume in vm
-            .volumes
-            .iter_mut()
-            .filter(|volume| !self.has_surviving_data(volume.class))
-        {
-            volume.size_bytes = self.required_size(&volume_file(volume.id), volume.size_bytes);
+        for volume in &mut vm.volumes {
+            if !self.has_surviving_data(volume.class) {
+                volume.size_bytes = self.required_size(&volume_file(volume.id), volume.size_bytes);
+            }
         }
         for entry in std::mem::take(&mut vm.snapshots).entries {
             item.not_restored.push(format!(
@@ -390,7 +393,7 @@ impl Preparation<'_> {
 
         // A hold keeps the VM from starting until its disks are imported.
         vm.hold = None;
-        if exists && !files.is_empty() {
+        if needs_import {
             let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
             vm.hold = Some(StartHold {
                 id: RESTORE_HOLD_ID,
@@ -405,6 +408,8 @@ impl Preparation<'_> {
                 files,
             });
         }
+
+        // Drop what describes the original guest: its snapshots, its last report and its name record.
         write_set.writes.extend([
             Op::delete_prefix(snapshot::keys_of(vm.project_id, vm.id)),
             Op::delete(keys::observed(vm.id)),
@@ -418,7 +423,7 @@ impl Preparation<'_> {
     /// Whether the restore runs on other hardware, which lacks the original nodes' storage pools and
     /// replicas.
     const fn is_on_other_hardware(&self) -> bool {
-        self.move_to.is_some() || self.handover.drill_node.is_some()
+        self.takeover_node.is_some() || self.handover.drill_node.is_some()
     }
 
     /// Adapts the VM's placement: abandons a migration, resets replication, and moves the VM if one node
@@ -434,8 +439,8 @@ impl Preparation<'_> {
             }
         }
 
-        // The replica's address and last run belong to the original cluster. The replacement of the replica's
-        // node reports its own.
+        // Keep the replication's settings, but reset the replica's address and last run, which belong to the
+        // original cluster.
         if let Some(replication) = &mut vm.disks.replication {
             **replication = Replication {
                 id: replication.id.clone(),
@@ -444,14 +449,13 @@ impl Preparation<'_> {
         }
         vm.disks.promotion = None;
         if let Some(migration) = vm.migration.take() {
-            // Epochs number a VM's placements. That of the abandoned migration must not be used again.
+            // Each placement of a VM has a new epoch number. The abandoned migration's must not be reused.
             vm.aborted_epoch = vm.aborted_epoch.max(migration.state.epoch);
             former_nodes.push(migration.to);
         }
-        if let Some(takeover_node) = self
-            .move_to
-            .as_ref()
-            .filter(|takeover_node| **takeover_node != before.placement.node)
+
+        if let Some(takeover_node) = &self.takeover_node
+            && *takeover_node != before.placement.node
         {
             vm.placement.node = takeover_node.clone();
             vm.placement.epoch = vm.next_epoch();
@@ -464,6 +468,8 @@ impl Preparation<'_> {
                 .await?;
             write_set = write_set.and(membership).and(node_claims);
         }
+
+        // Withdraw the VM's assignment from the nodes that it no longer belongs to.
         former_nodes.retain(|node| *node != vm.placement.node);
         write_set.writes.extend(
             former_nodes
@@ -481,10 +487,8 @@ impl Preparation<'_> {
         item: &mut ItemRecord,
         write_set: &mut WriteSet,
     ) -> Result<(), ApiError> {
-        for Stored {
-            value: mut schedule, ..
-        } in self.store.backup_schedules(Some(project)).await?
-        {
+        for stored in self.store.backup_schedules(Some(project)).await? {
+            let mut schedule = stored.value;
             if schedule.enabled {
                 schedule.enabled = false;
                 schedule.run = None;
