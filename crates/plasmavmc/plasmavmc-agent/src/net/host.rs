@@ -1,7 +1,9 @@
-//! The agent's changes to the host's own interfaces, recorded before they are made so that `restore` can undo them.
+//! The agent's changes to the host's own interfaces. Each change is recorded before it is made, so that the
+//! `restore` module can undo it.
 //!
-//! `net.ipv4.ip_forward` belongs to the host. While it is 0, forwarding is enabled interface by interface, and a rule limits it to
-//! guests' traffic. Once the administrator or a program such as Docker sets it to 1, that rule is removed.
+//! The agent never writes the global switch `net.ipv4.ip_forward`. While the switch is 0, the agent enables
+//! forwarding interface by interface, and an nftables chain limits forwarding to guests' traffic. Once the
+//! administrator or a program such as Docker sets the switch to 1, that chain is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -53,14 +55,15 @@ impl Changes {
     /// which undid the changes.
     pub(super) fn read(data_dir: &Path) -> Result<Option<Self>, NetError> {
         let path = Self::path(data_dir);
-        let read = || {
+        let read_record = || -> io::Result<Self> {
             let fields: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
             let version = fields["version"].as_u64().unwrap_or(1);
             FORMAT.check(path.display(), version).map_err(io::Error::other)?;
-            io::Result::Ok(Self::deserialize(fields)?)
+            Ok(Self::deserialize(fields)?)
         };
-        match read() {
-            Ok(changes) => Ok(Some(changes).filter(|changes| changes.boot_id == host_boot_id())),
+        match read_record() {
+            Ok(changes) if changes.boot_id == host_boot_id() => Ok(Some(changes)),
+            Ok(_from_earlier_boot) => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(NetError::Io {
                 action: "read `host-changes.json` in the agent's data directory",
@@ -70,13 +73,13 @@ impl Changes {
     }
 }
 
-/// The host's interfaces and settings.
+/// Changes the host's network settings, and keeps the record of those changes.
 #[derive(Debug)]
 pub(super) struct Host {
     path: PathBuf,
     changes: Changes,
     /// The nftables script that was applied last.
-    rules: Option<String>,
+    applied_rules: Option<String>,
 }
 
 /// Whether the host forwards packets for its own purposes.
@@ -97,14 +100,17 @@ pub(super) fn interfaces() -> BTreeSet<String> {
         .collect()
 }
 
-/// The script that replaces a node's table `ip hearth_NODE`. Without interfaces, it removes the table.
+/// Builds the nftables script that replaces the node's table. The table drops packets that arrive on
+/// `interfaces` to be forwarded, unless they are for a guest. `guests` is the address range of the guests on
+/// all hosts. If `interfaces` is empty, the script only removes the table.
 pub(super) fn rules(node: &str, interfaces: &BTreeSet<String>, guests: Option<Subnet>) -> String {
     let table = format!("ip {}", table::name_of(node));
+    // Adding the table first keeps the deletion from failing if the table does not exist.
     let removal = format!("add table {table}\ndelete table {table}\n");
     if interfaces.is_empty() {
         return removal;
     }
-    let guests = guests.map_or_else(String::new, |(network, prefix)| {
+    let accept_guest_range = guests.map_or_else(String::new, |(network, prefix)| {
         format!("ip daddr {network}/{prefix} accept\n")
     });
     // A packet that leaves through the interface on which it arrived is not dropped. It reaches no new
@@ -113,10 +119,20 @@ pub(super) fn rules(node: &str, interfaces: &BTreeSet<String>, guests: Option<Su
         .iter()
         .map(|name| format!("iifname \"{name}\" oifname != \"{name}\" counter drop\n"))
         .collect();
+    let drops = drops.concat();
+    // `hv*` are guests' taps and `hx*` are tunnels. The mark identifies a load balancer's packets.
     format!(
-        "{removal}table {table} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
-         oifname \"hv*\" accept\noifname \"hx*\" accept\nmeta mark {BALANCED_MARK} accept\n{guests}{}}}\n}}\n",
-        drops.concat()
+        "{removal}\
+         table {table} {{\n\
+             chain guests_only {{\n\
+                 type filter hook forward priority 0; policy accept;\n\
+                 oifname \"hv*\" accept\n\
+                 oifname \"hx*\" accept\n\
+                 meta mark {BALANCED_MARK} accept\n\
+                 {accept_guest_range}\
+                 {drops}\
+             }}\n\
+         }}\n"
     )
 }
 
@@ -130,7 +146,7 @@ impl Host {
                 node: node.to_owned(),
                 ..Changes::default()
             }),
-            rules: None,
+            applied_rules: None,
         })
     }
 
@@ -140,7 +156,8 @@ impl Host {
         Some((route.network, route.prefix))
     }
 
-    /// Applies `change` to the record, and stores the record if that is needed.
+    /// Applies `change` to the record, and writes the record to disk if it has changed or its file is
+    /// missing.
     fn record(&mut self, change: impl FnOnce(&mut Changes)) {
         let before = self.changes.clone();
         change(&mut self.changes);
@@ -154,7 +171,7 @@ impl Host {
         }
     }
 
-    /// Changes a setting of one of the host's interfaces.
+    /// Changes a setting of one of the host's interfaces. The first change records the original value.
     pub(super) fn set(&mut self, setting: &str, value: &str) -> Result<(), NetError> {
         if let Some(original) = read_sysctl(setting).filter(|original| original != value) {
             self.record(|changes| {
@@ -189,36 +206,38 @@ impl Host {
         } else {
             interfaces()
         };
-        // nft has no way to quote these characters.
-        let is_off = |name: &&String| {
+        // The agent's own devices are left out, and so are names that nft has no way to quote.
+        let needs_enabling = |name: &&String| {
             !is_managed(name)
                 && !is_hairpin(name)
                 && !name.contains(['"', '\\', '*'])
                 && read_sysctl(&forwarding_setting(name)).is_some_and(|value| value == "0")
         };
-        let to_enable: Vec<String> = candidates.iter().filter(is_off).cloned().collect();
+        let to_enable: Vec<String> = candidates.iter().filter(needs_enabling).cloned().collect();
         self.record(|changes| {
             changes.forwarding.retain(|name| candidates.contains(name));
             changes.forwarding.extend(to_enable.iter().cloned());
         });
-        let rules = rules(&self.changes.node, &self.changes.forwarding, self.guests());
-        if self.rules.as_ref() != Some(&rules) {
-            table::apply(&rules).await?;
-            self.rules = Some(rules);
+
+        let script = rules(&self.changes.node, &self.changes.forwarding, self.guests());
+        if self.applied_rules.as_ref() != Some(&script) {
+            table::apply(&script).await?;
+            self.applied_rules = Some(script);
         }
         if to_enable.is_empty() {
             return Ok(());
         }
-        // Setting `ip_forward` to 0 turns forwarding off on the taps too.
-        for name in to_enable
-            .iter()
-            .chain(candidates.iter().filter(|name| is_managed(name)))
-        {
+
+        // Forwarding may be off because someone has set `ip_forward` to 0. That also turns it off on the
+        // agent's taps and tunnels, so those are enabled again as well.
+        let agent_devices = candidates.iter().filter(|name| is_managed(name));
+        for name in to_enable.iter().chain(agent_devices) {
             let setting = forwarding_setting(name);
-            // Ignore the error if the interface has disappeared meanwhile.
-            match write_sysctl(&setting, "1") {
-                Err(error) if read_sysctl(&setting).is_some() => return Err(error),
-                _ => {}
+            if let Err(error) = write_sysctl(&setting, "1") {
+                let interface_still_exists = read_sysctl(&setting).is_some();
+                if interface_still_exists {
+                    return Err(error);
+                }
             }
         }
         Ok(())
@@ -226,6 +245,6 @@ impl Host {
 
     /// Forces the next [`Self::forward_for_guests`] to rewrite its table.
     pub(super) fn invalidate_rules(&mut self) {
-        self.rules = None;
+        self.applied_rules = None;
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! In nftables a packet must be accepted by every table, so the agent's own rules cannot override such a
 //! firewall.
+//!
+//! No packets are sent. Each kind of guest traffic is modelled as a [`Probe`], and the firewall's rules are
+//! interpreted for that model. Routed guests are attached through taps, and bridged guests through bridges.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -32,7 +35,7 @@ pub(crate) struct HostFinding {
 /// The kinds of guest traffic that cross this host.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    /// An address of the shared network.
+    /// The address of any guest on the shared network, for rules that select guests by subnet.
     pub(super) guest: Option<Ipv4Addr>,
     /// The host's bridges of bridged networks.
     pub(super) bridges: BTreeSet<String>,
@@ -45,6 +48,7 @@ pub(super) struct Traffic {
 /// firewall rules.
 #[derive(Debug, Clone)]
 struct Probe {
+    /// The netfilter hook that sees the packet: `forward` or `input`.
     hook: &'static str,
     /// The packet's interfaces, as `iifname` or `oifname` with a name or a pattern. Empty for a load
     /// balancer's packet to another node, which may use any interface and is identified by its mark.
@@ -52,7 +56,8 @@ struct Probe {
 }
 
 const TAP_PATTERN: &str = "hv*";
-/// The bridges that filter the frames of bridged ports. Frames in both directions enter and leave through them.
+/// The bridges that filter the frames of bridged ports. Frames in both directions enter and leave through
+/// them.
 const FILTER_BRIDGE_PATTERN: &str = "hbf*";
 
 impl Probe {
@@ -63,22 +68,27 @@ impl Probe {
         }
     }
 
+    fn load_balancer() -> Self {
+        Self::new("forward", &[], "")
+    }
+
     /// Whether this models a load balancer's packet to another node.
     fn is_balanced(&self) -> bool {
         self.interfaces.is_empty()
     }
 
-    /// Formats the interfaces as command-line arguments, with `input` and `output` as the option names and
-    /// `+` as the wildcard.
-    fn interface_args(&self, input: &str, output: &str) -> String {
-        let words = self.interfaces.iter().map(|(key, device)| {
-            format!(
-                "{} {}",
-                if *key == "iifname" { input } else { output },
-                device.replace('*', "+")
-            )
-        });
-        Vec::from_iter(words).join(" ")
+    /// Formats the interfaces as command-line arguments of iptables or ufw, whose wildcard is `+`.
+    fn interface_args(&self, input_option: &str, output_option: &str) -> String {
+        let mut args = Vec::new();
+        for (key, device) in &self.interfaces {
+            let option = if *key == "iifname" {
+                input_option
+            } else {
+                output_option
+            };
+            args.push(format!("{option} {}", device.replace('*', "+")));
+        }
+        args.join(" ")
     }
 
     /// Returns the iptables arguments that accept the packet.
@@ -94,12 +104,12 @@ impl Probe {
         if self.is_balanced() {
             return format!("meta mark {BALANCED_MARK:#x}");
         }
-        Vec::from_iter(
-            self.interfaces
-                .iter()
-                .map(|(key, device)| format!("{key} \"{device}\"")),
-        )
-        .join(" ")
+        let matches: Vec<String> = self
+            .interfaces
+            .iter()
+            .map(|(key, device)| format!("{key} \"{device}\""))
+            .collect();
+        matches.join(" ")
     }
 
     /// Returns the command that makes ufw accept the packet.
@@ -127,7 +137,8 @@ impl Traffic {
         }
         if !self.bridges.is_empty() && (is_ipv4 || self.has_bridged_ipv6) {
             probes.push(Probe::new("forward", &["iifname"], FILTER_BRIDGE_PATTERN));
-            // Docker and Kubernetes pass the frames of every bridge to the firewall.
+            // Docker and Kubernetes turn this setting on. It passes the frames of every bridge to the
+            // firewall.
             if read_sysctl(&format!("net/bridge/bridge-nf-call-{program}")).as_deref() == Some("1") {
                 probes.extend(
                     self.bridges
@@ -137,8 +148,7 @@ impl Traffic {
             }
         }
         if is_ipv4 && self.has_balancers {
-            // A probe without interfaces stands for a load balancer's packet.
-            probes.push(Probe::new("forward", &[], ""));
+            probes.push(Probe::load_balancer());
         }
         probes
     }
@@ -150,6 +160,7 @@ fn program_of(family: &str) -> &'static str {
 
 /// Returns a finding for each firewall chain that drops some of `traffic`.
 pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetError> {
+    // First the nftables tables, other than the agent's own, that filter forwarded or incoming packets.
     let chains = nft_list(&["chains"]).await?;
     let tables: BTreeSet<(&str, &str)> = objects(&chains, "chain")
         .filter(|chain| matches!(string_field(chain, "hook"), "forward" | "input"))
@@ -160,13 +171,12 @@ pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetE
     for (family, table) in tables {
         let probes = traffic.probes(program_of(family));
         if !probes.is_empty() {
-            findings.extend(check_table(
-                &nft_list(&["table", family, table]).await?,
-                &probes,
-                traffic.guest,
-            ));
+            let listing = nft_list(&["table", family, table]).await?;
+            findings.extend(check_table(&listing, &probes, traffic.guest));
         }
     }
+
+    // Then the tables of iptables-legacy, which nft does not show.
     for family in ["ip", "ip6"] {
         // Listing a legacy table that is not loaded would load it.
         let loaded = std::fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"))
@@ -186,6 +196,7 @@ pub(super) async fn findings(traffic: &Traffic) -> Result<Vec<HostFinding>, NetE
     Ok(findings)
 }
 
+/// Runs `nft list` with JSON output (`-j`) and without the contents of sets (`-t`).
 async fn nft_list(args: &[&str]) -> Result<Value, NetError> {
     let output = table::run(&[&["-j", "-t", "list"], args].concat(), "").await?;
     serde_json::from_slice(&output.stdout)
@@ -212,48 +223,77 @@ fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<Host
 
 /// Evaluates each base chain of one nftables table, and returns a finding for each chain that drops a probe.
 fn check_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Vec<HostFinding> {
-    let has_chain =
-        |prefix: &str| objects(listing, "chain").any(|chain| string_field(chain, "name").starts_with(prefix));
-    let findings = objects(listing, "chain").filter_map(|chain| {
-        let [family, table, name, hook] =
-            ["family", "table", "name", "hook"].map(|key| string_field(chain, key));
-        let dropped = probes.iter().filter(|probe| {
-            if probe.hook != hook {
-                return false;
-            }
-            match verdict(listing, name, probe, guest, MAX_DEPTH) {
-                Some(Verdict::Accept) => false,
-                Some(Verdict::Drop) => true,
-                None => string_field(chain, "policy") == "drop",
-            }
-        });
+    let mut findings = Vec::new();
+    for chain in objects(listing, "chain") {
+        let hook = string_field(chain, "hook");
+        let dropped: Vec<&Probe> = probes
+            .iter()
+            .filter(|probe| probe.hook == hook && chain_drops(listing, chain, probe, guest))
+            .collect();
+        let (firewall, commands) = identify_firewall(listing, chain, &dropped);
+        findings.extend(finding(&firewall, hook, commands));
+    }
+    findings
+}
 
-        // Identify the firewall by its table and chain names, to suggest commands in its own syntax.
-        let commands = |command: &dyn Fn(&Probe) -> String| dropped.clone().map(command).collect();
-        let program = program_of(family);
-        let iptables = |chain: &str| commands(&|probe| format!("{program} -I {chain} {}", probe.iptables()));
-        let (firewall, commands) = if table == "firewalld" {
-            ("firewalld".to_owned(), commands(&firewalld_commands))
-        } else if has_chain("ufw-") || has_chain("ufw6-") {
-            ("ufw".to_owned(), commands(&Probe::ufw))
-        } else if hook == "forward" && has_chain("DOCKER-USER") {
-            ("Docker's FORWARD chain".to_owned(), iptables("DOCKER-USER"))
-        } else if table == "filter" && name == hook.to_uppercase() {
-            (format!("the {name} chain of {program}"), iptables(name))
-        } else {
-            let chain = format!("{family} {table} {name}");
-            let insert = |probe: &Probe| format!("nft 'insert rule {chain} {} accept'", probe.nft());
-            (format!("the nftables chain `{chain}`"), commands(&insert))
-        };
-        finding(&firewall, hook, commands)
-    });
-    findings.collect()
+/// Whether a base chain drops the probe, by a rule or by its policy.
+fn chain_drops(listing: &Value, chain: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> bool {
+    match verdict(listing, string_field(chain, "name"), probe, guest, MAX_DEPTH) {
+        Some(Verdict::Accept) => false,
+        Some(Verdict::Drop) => true,
+        None => string_field(chain, "policy") == "drop",
+    }
+}
+
+/// Recognizes the firewall that owns `chain` by its table and chain names. Returns the firewall's name, and
+/// the commands in its own syntax that accept the `dropped` probes.
+fn identify_firewall(listing: &Value, chain: &Value, dropped: &[&Probe]) -> (String, Vec<String>) {
+    let family = string_field(chain, "family");
+    let table = string_field(chain, "table");
+    let name = string_field(chain, "name");
+    let hook = string_field(chain, "hook");
+    let program = program_of(family);
+    let has_chain =
+        |prefix: &str| objects(listing, "chain").any(|other| string_field(other, "name").starts_with(prefix));
+    let insert_with_iptables = |target_chain: &str| -> Vec<String> {
+        dropped
+            .iter()
+            .map(|probe| format!("{program} -I {target_chain} {}", probe.iptables()))
+            .collect()
+    };
+
+    if table == "firewalld" {
+        let commands = dropped.iter().copied().map(firewalld_commands).collect();
+        ("firewalld".to_owned(), commands)
+    } else if has_chain("ufw-") || has_chain("ufw6-") {
+        let commands = dropped.iter().copied().map(Probe::ufw).collect();
+        ("ufw".to_owned(), commands)
+    } else if hook == "forward" && has_chain("DOCKER-USER") {
+        (
+            "Docker's FORWARD chain".to_owned(),
+            insert_with_iptables("DOCKER-USER"),
+        )
+    } else if table == "filter" && name == hook.to_uppercase() {
+        (
+            format!("the {name} chain of {program}"),
+            insert_with_iptables(name),
+        )
+    } else {
+        let full_name = format!("{family} {table} {name}");
+        let commands = dropped
+            .iter()
+            .map(|probe| format!("nft 'insert rule {full_name} {} accept'", probe.nft()))
+            .collect();
+        (format!("the nftables chain `{full_name}`"), commands)
+    }
 }
 
 /// Returns the commands that make firewalld accept the probe.
 fn firewalld_commands(probe: &Probe) -> String {
     let [(key, device)] = probe.interfaces.as_slice() else {
-        // Trusting one of the host's own interfaces would open the host itself to the LAN.
+        // The probe is for a host bridge or a load balancer, so it uses the host's own interfaces. Adding
+        // those to the trusted zone would open the host itself to the LAN, so a plain nft rule is suggested
+        // instead.
         return format!(
             "nft 'insert rule inet firewalld filter_FORWARD {} accept'",
             probe.nft()
@@ -264,6 +304,7 @@ fn firewalld_commands(probe: &Probe) -> String {
         device.replace('*', "+")
     );
     let policy = "firewall-cmd --permanent --policy=hearth";
+    // A zone covers only traffic from its interfaces. Traffic to them needs a policy.
     match *key {
         "iifname" => format!("{trust}; firewall-cmd --reload"),
         _ => format!(
@@ -285,23 +326,37 @@ fn verdict(
     chain: &str,
     probe: &Probe,
     guest: Option<Ipv4Addr>,
-    depth: usize,
+    remaining_depth: usize,
 ) -> Option<Verdict> {
-    let depth = depth.checked_sub(1)?;
+    if remaining_depth == 0 {
+        return None;
+    }
     for rule in objects(listing, "rule").filter(|rule| string_field(rule, "chain") == chain) {
-        let statements = rule["expr"].as_array().into_iter().flatten();
-        let statements =
-            statements.map(|statement| lookup_verdict_map(statement, probe, guest).unwrap_or(statement));
-        for (kind, value) in statements.filter_map(|statement| statement.as_object()?.iter().next()) {
-            let target = || verdict(listing, string_field(value, "target"), probe, guest, depth);
+        let statements = rule["expr"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let ends_with_return = statements.last().is_some_and(|last| last.get("return").is_some());
+        for statement in statements {
+            let statement = lookup_verdict_map(statement, probe, guest).unwrap_or(statement);
+            // A statement is an object whose only key is its kind.
+            let Some((kind, value)) = statement.as_object().and_then(|object| object.iter().next()) else {
+                continue;
+            };
+            let evaluate_target = || {
+                verdict(
+                    listing,
+                    string_field(value, "target"),
+                    probe,
+                    guest,
+                    remaining_depth - 1,
+                )
+            };
             match kind.as_str() {
                 "accept" => return Some(Verdict::Accept),
                 "drop" | "reject" => return Some(Verdict::Drop),
                 "xt" if string_field(value, "name") == "REJECT" => return Some(Verdict::Drop),
                 "return" => return None,
-                "goto" => return target(),
+                "goto" => return evaluate_target(),
                 "jump" => {
-                    if let Some(target_verdict) = target() {
+                    if let Some(target_verdict) = evaluate_target() {
                         return Some(target_verdict);
                     }
                 }
@@ -309,7 +364,7 @@ fn verdict(
                 "match" if always_matches(value, probe, guest) => {}
                 // A conditional `return` may apply to guest packets, so the rest of the chain is not
                 // conclusive.
-                _ if rule["expr"].as_array()?.last()?.get("return").is_some() => return None,
+                _ if ends_with_return => return None,
                 // The rule matches only some guest packets, or none, so it does not decide the verdict.
                 _ => break,
             }
@@ -321,14 +376,14 @@ fn verdict(
 /// If `statement` is a verdict map, returns the verdict of its entry for the probe.
 fn lookup_verdict_map<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> Option<&'a Value> {
     let map = statement.get("vmap")?;
-    let is_for_probe = |entry: &&Value| {
-        always_matches(
-            &json!({ "op": "==", "left": map["key"], "right": entry[0] }),
-            probe,
-            guest,
-        )
-    };
-    map["data"]["set"].as_array()?.iter().find(is_for_probe)?.get(1)
+    // Each entry is a pair `[value, verdict]`. It applies if the map's key equals that value.
+    for entry in map["data"]["set"].as_array()? {
+        let condition = json!({ "op": "==", "left": map["key"], "right": entry[0] });
+        if always_matches(&condition, probe, guest) {
+            return entry.get(1);
+        }
+    }
+    None
 }
 
 /// Whether a `match` expression is true for every packet that the probe represents. An unsupported expression
@@ -357,6 +412,7 @@ fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> 
         return probe.is_balanced() && right == "dnat";
     }
     if left["ct"]["key"] == "state" {
+        // Several states are listed either as a plain array or as a set.
         let mut states = right.as_array().into_iter().flatten().chain(values);
         return states.any(|state| state == "new");
     }
@@ -391,23 +447,31 @@ fn prefix_contains(prefix: &Value, address: Ipv4Addr) -> bool {
 
 /// Checks the output of `iptables-legacy -S` for a DROP policy without a rule that accepts the probe.
 fn check_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostFinding> {
-    let findings = ["forward", "input"].into_iter().filter_map(|hook| {
+    let mut findings = Vec::new();
+    for hook in ["forward", "input"] {
         let chain = hook.to_uppercase();
-        let drops = rules.lines().any(|rule| rule == format!("-P {chain} DROP"));
-        let missing = probes.iter().filter(|probe| drops && probe.hook == hook);
-        let commands = missing
-            .map(Probe::iptables)
-            .filter(|allow| {
-                // The accepting rule may be in a sub-chain, so guess its hook from the word `input`.
-                let in_hook = |rule: &&str| rule.to_lowercase().contains("input") == (hook == "input");
-                !rules.lines().filter(in_hook).any(|rule| rule.ends_with(allow))
-            })
-            .map(|allow| format!("{program} -I {chain} {allow}"));
-        finding(
+        let drops_by_default = rules.lines().any(|rule| rule == format!("-P {chain} DROP"));
+        if !drops_by_default {
+            continue;
+        }
+        // An accepting rule may be in a sub-chain, so its hook is guessed: a rule that contains the word
+        // `input` belongs to the input hook, and any other rule to the forward hook.
+        let is_in_hook = |rule: &str| rule.to_lowercase().contains("input") == (hook == "input");
+        let mut commands = Vec::new();
+        for probe in probes.iter().filter(|probe| probe.hook == hook) {
+            let accept_args = probe.iptables();
+            let is_accepted = rules
+                .lines()
+                .any(|rule| is_in_hook(rule) && rule.ends_with(&accept_args));
+            if !is_accepted {
+                commands.push(format!("{program} -I {chain} {accept_args}"));
+            }
+        }
+        findings.extend(finding(
             &format!("the {chain} chain of {program}"),
             hook,
-            commands.collect(),
-        )
-    });
-    findings.collect()
+            commands,
+        ));
+    }
+    findings
 }

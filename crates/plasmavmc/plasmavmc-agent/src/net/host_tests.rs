@@ -11,6 +11,8 @@ use super::{host_firewall, restore_host};
 const LAN_ADDRESS: &str = "192.0.2.2";
 const SECOND_LAN_ADDRESS: &str = "198.51.100.2";
 const GUEST_ADDRESS: &str = "10.77.0.2";
+/// The host's address on the guest's link.
+const GUEST_GATEWAY: &str = "10.77.0.1";
 
 fn sh(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().unwrap();
@@ -22,11 +24,14 @@ fn sh(script: &str) -> String {
 struct Neighbor(Child);
 
 impl Neighbor {
+    /// Connects a new neighbour to this host's `interface`. `address` must end in `.2`; this host gets `.1`.
     fn plug(interface: &str, address: &str) -> Self {
         let child = Command::new("unshare").args(["--net", "sleep", "900"]).spawn();
         let neighbor = Self(child.unwrap());
         let pid = neighbor.0.id();
         let gateway = address.strip_suffix('2').unwrap().to_owned() + "1";
+        // The script waits until the child has entered its own namespace, and then links the two with a veth
+        // pair.
         sh(&format!(
             "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
              ip link add {interface} up type veth peer name eth0 netns {pid}
@@ -37,7 +42,8 @@ impl Neighbor {
         neighbor
     }
 
-    /// Pings for up to `seconds`. After any loss, tries again with half the time, down to one second.
+    /// Whether `address` answers a ping without loss within `seconds`. After any loss, tries again with half
+    /// the time, down to one second.
     fn pings(&self, address: &str, seconds: u32) -> bool {
         let pid = self.0.id();
         let output = sh(&format!(
@@ -77,8 +83,11 @@ fn only_guest_traffic_is_forwarded_and_blocking_firewalls_are_reported() {
 #[ignore = "run by the test above in a network namespace of its own"]
 async fn forwarding_and_firewalls_inside() {
     let dir = tempfile::tempdir().unwrap();
-    let ip_forward = |value| sh(&format!("echo {value} >/proc/sys/net/ipv4/ip_forward"));
-    ip_forward(0);
+    let set_ip_forward = |value| sh(&format!("echo {value} >/proc/sys/net/ipv4/ip_forward"));
+
+    // The host is not a router. The guest reaches both LANs, including the one that is plugged in later, but
+    // the LANs do not reach each other. The name `hv0` makes an interface count as a guest's tap.
+    set_ip_forward(0);
     let _lan = Neighbor::plug("eth0", LAN_ADDRESS);
     let guest = Neighbor::plug("hv0", GUEST_ADDRESS);
     let mut host = Host::open("node01", dir.path()).unwrap();
@@ -89,6 +98,7 @@ async fn forwarding_and_firewalls_inside() {
     assert!(guest.reaches(SECOND_LAN_ADDRESS));
     assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
 
+    // Something flushes the agent's rules, and a restarted agent puts them back.
     sh("nft flush ruleset");
     assert!(
         second_lan.reaches(LAN_ADDRESS),
@@ -99,10 +109,10 @@ async fn forwarding_and_firewalls_inside() {
     assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
 
     // Docker or the administrator enables `ip_forward`, and later disables it again.
-    ip_forward(1);
+    set_ip_forward(1);
     host.forward_for_guests().await.unwrap();
     assert!(second_lan.reaches(LAN_ADDRESS));
-    ip_forward(0);
+    set_ip_forward(0);
     host.forward_for_guests().await.unwrap();
     assert!(guest.reaches(LAN_ADDRESS));
     assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
@@ -110,6 +120,7 @@ async fn forwarding_and_firewalls_inside() {
     check_firewall_detection(&guest, dir.path()).await;
     check_firewalls_that_allow_guests().await;
 
+    // Restoring the host turns forwarding off on both LAN interfaces, and leaves no rules.
     host.forward_for_guests().await.unwrap();
     restore_host(dir.path()).await.unwrap();
     assert_eq!(
@@ -141,6 +152,7 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
         "nft 'add table inet mine; add chain inet mine pass { type filter hook forward priority 10; }
                add rule inet mine pass ct state invalid drop; add rule inet mine pass tcp dport 22 accept
                add rule inet mine pass counter reject'";
+    // Each case has the firewall's name in the finding, its setup, and an address that it blocks.
     let mut cases = vec![
         (
             "the FORWARD chain of iptables",
@@ -150,7 +162,7 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
         (
             "the INPUT chain of iptables",
             "iptables -P INPUT DROP",
-            "10.77.0.1",
+            GUEST_GATEWAY,
         ),
         ("Docker's FORWARD chain", docker, LAN_ADDRESS),
         ("the nftables chain `inet mine pass`", custom_nft, LAN_ADDRESS),
@@ -160,9 +172,10 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
             LAN_ADDRESS,
         ),
     ];
-    if !test_env::requires_full("ufw") {
-        // ufw runs on a copy of its configuration, edited so that it neither loads modules nor changes kernel
-        // settings.
+    let is_ufw_skipped = test_env::requires_full("ufw");
+    if !is_ufw_skipped {
+        // ufw runs on a copy of its configuration. Without the `IPT_` lines it neither loads modules nor
+        // changes kernel settings, and without the ICMP rules it blocks the test's pings.
         let copy = dir.display();
         sh(&format!(
             "cp -a /etc/ufw {copy}/
@@ -198,6 +211,9 @@ async fn check_firewalls_that_allow_guests() {
         "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
     );
     assert_eq!(findings().await, [], "the guests are allowed by address");
+
+    // Those rules do not cover bridged guests. With `bridge-nf-call-iptables` off, the firewall sees their
+    // frames only on the agent's filter bridges (`hbf*`), and not on `br0`.
     sh("[ ! -d /proc/sys/net/bridge ] || echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
     let bridged = host_firewall::findings(&traffic(&["br0"])).await.unwrap();
     let remedies: Vec<&str> = bridged.iter().map(|finding| finding.remedy.as_str()).collect();
@@ -206,6 +222,7 @@ async fn check_firewalls_that_allow_guests() {
     let expected = ["iptables", "iptables-legacy"];
     let expected = expected.map(|program| format!("run: {program} -I FORWARD -i hbf+ -j ACCEPT"));
     assert_eq!(remedies, expected);
+
     sh(
         "nft 'add table inet os; add chain inet os allow; add rule inet os allow iifname \"hv*\" accept
         add chain inet os input { type filter hook input priority 0; policy drop; }

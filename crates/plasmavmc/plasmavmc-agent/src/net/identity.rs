@@ -31,7 +31,8 @@ const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 struct IdentityState {
     /// The request for this guest's tokens, without the audience.
     request_template: VmTokenRequest,
-    /// The lock is held during a token request, which serializes the guest's requests for rate limiting.
+    /// The connection to the control plane (the hub), which issues the tokens. The lock is held during a
+    /// token request, so that the guest's requests run one at a time and can be rate limited.
     hub: Mutex<Option<CurrentHub>>,
     /// The secret and expiry time of each session, newest first.
     sessions: Mutex<VecDeque<(String, Instant)>>,
@@ -65,16 +66,16 @@ async fn create_session(State(state): State<Arc<IdentityState>>, headers: Header
     if headers.contains_key("x-forwarded-for") || headers.contains_key("forwarded") {
         return Err((StatusCode::FORBIDDEN, "not through a proxy\n".to_owned()));
     }
-    let ttl_s = headers
+    let requested_ttl_s: Option<u64> = headers
         .get(SESSION_TTL_HEADER)
-        .and_then(|value| value.to_str().ok()?.parse().ok());
-    let ttl_s = ttl_s.filter(|ttl_s| (1..=MAX_SESSION_TTL_S).contains(ttl_s));
-    let ttl_s = ttl_s.ok_or_else(|| {
-        (
+        .and_then(|value| value.to_str().ok())
+        .and_then(|text| text.parse().ok());
+    let Some(ttl_s @ 1..=MAX_SESSION_TTL_S) = requested_ttl_s else {
+        return Err((
             StatusCode::BAD_REQUEST,
             format!("{SESSION_TTL_HEADER} must be 1 to {MAX_SESSION_TTL_S}\n"),
-        )
-    })?;
+        ));
+    };
     let secret = hex::encode(rand::random::<[u8; 16]>());
     let mut sessions = state.sessions.lock().await;
     sessions.push_front((secret.clone(), Instant::now() + Duration::from_secs(ttl_s)));
@@ -99,6 +100,8 @@ async fn issue_token(
             format!("PUT /latest/api/token first, and send its answer as {SESSION_HEADER}\n"),
         ));
     }
+
+    // Sleeping with the lock held spaces the guest's requests.
     let hub = state.hub.lock().await;
     tokio::time::sleep(MIN_REQUEST_INTERVAL).await;
     let hub = hub.as_ref().ok_or((StatusCode::NOT_FOUND, String::new()))?;
@@ -137,7 +140,7 @@ mod tests {
         let start_session = async |fields: &[(&'static str, &str)]| {
             create_session(State(state.clone()), headers(fields)).await
         };
-        let status = async |secret: &str| {
+        let token_status = async |secret: &str| {
             let query = Query(TokenQuery {
                 audience: String::new(),
             });
@@ -145,6 +148,8 @@ mod tests {
                 issue_token(State(state.clone()), query, headers(&[(SESSION_HEADER, secret)])).await;
             response.unwrap_err().0
         };
+
+        // A session is refused through a proxy, and without a valid lifetime.
         for proxy in ["x-forwarded-for", "forwarded"] {
             let result = start_session(&[(SESSION_TTL_HEADER, "60"), (proxy, "192.0.2.1")]).await;
             assert_eq!(result.unwrap_err().0, StatusCode::FORBIDDEN);
@@ -156,19 +161,19 @@ mod tests {
                 .0,
             StatusCode::BAD_REQUEST
         );
-
         assert_eq!(start_session(&[]).await.unwrap_err().0, StatusCode::BAD_REQUEST);
         assert_eq!(
             start_session(&[(SESSION_TTL_HEADER, "0")]).await.unwrap_err().0,
             StatusCode::BAD_REQUEST
         );
 
+        // A token is refused for an evicted session, an empty secret, and a missing header.
         let evicted = start_session(&[(SESSION_TTL_HEADER, "21600")]).await.unwrap();
         for _ in 0..MAX_SESSIONS {
             start_session(&[(SESSION_TTL_HEADER, "60")]).await.unwrap();
         }
-        assert_eq!(status(&evicted).await, StatusCode::UNAUTHORIZED);
-        assert_eq!(status("").await, StatusCode::UNAUTHORIZED);
+        assert_eq!(token_status(&evicted).await, StatusCode::UNAUTHORIZED);
+        assert_eq!(token_status("").await, StatusCode::UNAUTHORIZED);
         let query = Query(TokenQuery {
             audience: String::new(),
         });
@@ -177,9 +182,11 @@ mod tests {
 
         let secret = start_session(&[(SESSION_TTL_HEADER, "60")]).await.unwrap();
         // Without a hub, an accepted session gets 404.
-        assert_eq!(status(&secret).await, StatusCode::NOT_FOUND);
-        assert_eq!(status("another").await, StatusCode::UNAUTHORIZED);
+        assert_eq!(token_status(&secret).await, StatusCode::NOT_FOUND);
+        assert_eq!(token_status("another").await, StatusCode::UNAUTHORIZED);
+
+        // The newest session expires.
         state.sessions.lock().await[0].1 -= Duration::from_secs(60);
-        assert_eq!(status(&secret).await, StatusCode::UNAUTHORIZED);
+        assert_eq!(token_status(&secret).await, StatusCode::UNAUTHORIZED);
     }
 }

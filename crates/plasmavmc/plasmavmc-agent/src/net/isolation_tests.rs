@@ -3,9 +3,17 @@
 //!
 //! A test first shows that a packet arrives without the firewall rule, and then that the rule drops it.
 //!
-//! `assert_dropped` takes the sender, the frame, the guest and the reason of the drop counter that must rise,
-//! and the receiver with the bytes that it must not see. `allow("", 0, GROUP)` allows any protocol and port
-//! from a group's members.
+//! The tests hold the guest's side of each tap, and use these helpers of the `tests` module:
+//!
+//! - `sender.assert_udp_arrives(source_port, receiver, port, text)`
+//! - `sender.udp_frame((source_address, source_port), receiver, port, text)`
+//! - `node.assert_dropped(sender, frame, counted_on, reason, victim, bytes)`: the drop counter `reason` of
+//!   the guest `counted_on` must rise, and `victim` must not receive `bytes`
+//! - `group(id, ingress_rules, members)` builds a security group, and `node.plug(guest, id)` attaches a guest
+//!   with that group
+//!
+//! Guests are on the network that all projects share, or on a private network. A name such as `red5` gives
+//! the network and the last octet of the address.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -25,8 +33,14 @@ use crate::config::LanConfig;
 /// Two private networks that use the same addresses.
 const RED_NETWORK: u16 = 1;
 const BLUE_NETWORK: u16 = 2;
+const THIRD_NETWORK: u16 = 3;
 
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
+
+/// Returns a rule that allows every protocol and port from the members of a security group.
+fn allow_members_of(group_id: &str) -> FirewallRule {
+    allow("", 0, group_id)
+}
 
 /// Runs the ignored test `net::{inner}` in its own network namespace.
 pub(super) fn in_namespace(inner: &str) {
@@ -75,8 +89,8 @@ pub(super) async fn three_guests(node: &Node, adapt: impl Fn(Guest) -> Guest) ->
     let [ann, bob, eve] = [("ann", 11), ("bob", 12), ("eve", 13)]
         .map(|(id, last_octet)| adapt(variant.shared_guest(id, last_octet)));
     node.set_groups(vec![
-        group("p1/default", vec![allow("", 0, "p1/default")], &[&ann, &bob]),
-        group("p2/default", vec![allow("", 0, "p2/default")], &[&eve]),
+        group("p1/default", vec![allow_members_of("p1/default")], &[&ann, &bob]),
+        group("p2/default", vec![allow_members_of("p2/default")], &[&eve]),
     ])
     .await;
     [
@@ -106,15 +120,18 @@ async fn guests_are_kept_apart_inside() {
     }
     check_live_rule_updates(&node, &ann, &bob).await;
     check_overlapping_networks(&node, &ann).await;
-    let drop_count = node.drop_count(&bob, "ingress").await;
+
+    let bob_drops = node.drop_count(&bob, "ingress").await;
     node.stop().await;
-    check_rules_survive_agent_restart(drop_count, [&ann, &bob, &eve], dir.path()).await;
+    check_rules_survive_agent_restart(bob_drops, [&ann, &bob, &eve], dir.path()).await;
 }
 
+/// Bob's security group keeps out Eve, who is in another project.
 pub(super) async fn check_project_isolation(node: &Node, bob: &TapEndpoint, eve: &TapEndpoint) {
-    // An older control plane assigns no security groups, which allows all traffic.
+    // A guest without security groups, as an older control plane attaches it, accepts all traffic.
     node.routed.set_security_groups(&bob.guest.id, &[]).await.unwrap();
     eve.assert_udp_arrives(5000, bob, 9, "eve was here").await;
+
     node.routed
         .set_security_groups(&bob.guest.id, &["p1/default".to_owned()])
         .await
@@ -124,6 +141,7 @@ pub(super) async fn check_project_isolation(node: &Node, bob: &TapEndpoint, eve:
         .await;
 }
 
+/// A guest can neither use another guest's IP or MAC address, nor act as a DHCP server.
 pub(super) async fn check_source_spoofing_is_dropped(
     node: &Node,
     ann: &TapEndpoint,
@@ -131,27 +149,30 @@ pub(super) async fn check_source_spoofing_is_dropped(
     eve: &TapEndpoint,
 ) {
     // The ports of DHCPv6 or DHCP.
-    let (server, client) = if ann.address.is_ipv6() {
+    let (server_port, client_port) = if ann.address.is_ipv6() {
         (547, 546)
     } else {
         (67, 68)
     };
     let forged = eve.udp_frame((ann.address, 6000), bob, 9, "ann, honestly");
-    let offer = eve.udp_frame((ann.address, server), bob, client, "an offer");
+    let offer = eve.udp_frame((ann.address, server_port), bob, client_port, "an offer");
     let mut spoofed_mac = eve.udp_frame((ann.address, 6001), bob, 9, "a thief");
+    // Bytes 6 to 11 of a frame are its source MAC address.
     spoofed_mac[6..12].copy_from_slice(&ann.guest.mac);
+
     // Without the anti-spoofing rules of her port, Eve can impersonate Ann.
     node.nft(node.flush_anti_spoofing, eve);
     eve.assert_arrives(&forged, bob, b"ann, honestly").await;
     eve.assert_arrives(&offer, bob, b"an offer").await;
     eve.assert_arrives(&spoofed_mac, bob, b"a thief").await;
-    node.routed.rewrite_rules().await;
+
     // With the rules restored, the forged packets are dropped.
+    node.routed.rewrite_rules().await;
     node.assert_dropped(eve, &forged, eve, "source", bob, b"ann, honestly")
         .await;
     node.assert_dropped(eve, &spoofed_mac, eve, "mac", bob, b"a thief")
         .await;
-    let rogue_offer = ann.udp_frame((ann.address, server), bob, client, "my offer");
+    let rogue_offer = ann.udp_frame((ann.address, server_port), bob, client_port, "my offer");
     node.assert_dropped(ann, &rogue_offer, ann, "dhcp_server", bob, b"my offer")
         .await;
 }
@@ -161,23 +182,21 @@ pub(super) async fn check_source_spoofing_is_dropped(
 async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint) {
     let mac = eve.guest.mac;
     let gateway = Variant::current().gateway(&eve.guest);
+    // `reply` is a part of the node's answer, which shows that the node accepted the request.
     let (request, reply, reason) = if ann.address.is_ipv6() {
+        let request = eve.frame(&ndp(NEIGHBOR_SOLICITATION, mac, ann.address, gateway, gateway));
+        // The destination address ends the IPv6 header, and the ICMPv6 type follows it.
         let reply = [packets::octets(ann.address), vec![NEIGHBOR_ADVERTISEMENT]].concat();
-        (
-            eve.frame(&ndp(NEIGHBOR_SOLICITATION, mac, ann.address, gateway, gateway)),
-            reply,
-            "ndp",
-        )
+        (request, reply, "ndp")
     } else {
         let address = ann.guest.address;
         let gateway = eve.guest.gateway;
-        let request = frame([0xff; 6], mac, &arp(ARP_REQUEST, mac, address, [0; 6], gateway));
-        (
-            request,
-            arp(ARP_REPLY, eve.host_mac, gateway, mac, address),
-            "arp",
-        )
+        let broadcast = [0xff; 6];
+        let request = frame(broadcast, mac, &arp(ARP_REQUEST, mac, address, [0; 6], gateway));
+        let reply = arp(ARP_REPLY, eve.host_mac, gateway, mac, address);
+        (request, reply, "arp")
     };
+
     node.nft(node.flush_anti_spoofing, eve);
     eve.assert_arrives(&request, eve, &reply).await;
     node.routed.rewrite_rules().await;
@@ -189,27 +208,24 @@ async fn check_neighbor_spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve:
 async fn check_metadata_isolation(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint) {
     // The source and destination ports of the service's reply, which shows that it accepted the connection.
     let reply_ports = |port: u16| [[0, 80], port.to_be_bytes()].concat();
+    // Eve sends every frame, with the address of `source` as its source.
     let syn_from = |source: &TapEndpoint, port| {
         eve.frame(&syn((source.guest.address.into(), port), (METADATA, 80), &[]))
     };
     eve.assert_arrives(&syn_from(eve, 7000), eve, &reply_ports(7000))
         .await;
-    node.assert_dropped(
-        eve,
-        &syn_from(ann, 7001),
-        eve,
-        "metadata",
-        eve,
-        &reply_ports(7001),
-    )
-    .await;
+    let as_ann = syn_from(ann, 7001);
+    node.assert_dropped(eve, &as_ann, eve, "metadata", eve, &reply_ports(7001))
+        .await;
+
     // Nothing else is forwarded to that address.
     let other = eve.frame(&udp((eve.guest.address.into(), 7002), (METADATA, 53), "other"));
     node.assert_dropped(eve, &other, eve, "metadata", ann, b"other")
         .await;
 }
 
-/// Rules that allow everything do not open IPv6 for IPv4-only guests, and the host's IPv6 settings are untouched.
+/// Rules that allow everything do not open IPv6 for IPv4-only guests, and the host's IPv6 settings are
+/// untouched.
 async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let packet = udp(
         ("fe80::11".parse().unwrap(), 1),
@@ -230,9 +246,11 @@ async fn check_ipv6_stays_disabled(node: &Node, ann: &TapEndpoint, bob: &TapEndp
     }
 }
 
-/// Ann's first NIC is in a private network. Neither NIC may use the other's address.
+/// Runs only if the guests use their second NIC. Adds Ann's first NIC in a private network, and checks that
+/// neither of her NICs may use the other's address.
 async fn check_per_nic_source_addresses(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
-    let mut first = Variant::current().private_guest("ann", 3, 11);
+    let mut first = Variant::current().private_guest("ann", THIRD_NETWORK, 11);
+    // The port of NIC 0 has the VM's own id.
     first.id = first.instance.clone();
     first.options.index = 0;
     let first = node.plug(&first, "p1/default").await;
@@ -244,6 +262,8 @@ async fn check_per_nic_source_addresses(node: &Node, ann: &TapEndpoint, bob: &Ta
     node.routed.detach(&first.guest.id).await.unwrap();
 }
 
+/// Removing a rule cuts the established flows that it allowed, and no others. Afterwards, the group of Ann
+/// and Bob allows only UDP port 10.
 pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let before = node.drop_count(bob, "ingress").await;
     let allow_only = |ports: &[u32]| {
@@ -253,8 +273,10 @@ pub(super) async fn check_live_rule_updates(node: &Node, ann: &TapEndpoint, bob:
     node.set_groups(allow_only(&[9, 10])).await;
     ann.assert_udp_arrives(8000, bob, 9, "one").await;
     ann.assert_udp_arrives(8001, bob, 10, "two").await;
-    // Replies pass, although no rule lets Bob open a connection.
+    // Replies pass, although no rule allows port 8000.
     bob.assert_udp_arrives(9, ann, 8000, "yes").await;
+
+    // The rule for port 9 is removed.
     node.set_groups(allow_only(&[10])).await;
     let sent = ann.udp_frame((ann.address, 8000), bob, 9, "one more");
     node.assert_dropped(ann, &sent, bob, "ingress", bob, b"one more")
@@ -303,6 +325,8 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     let outside = TapEndpoint::outside();
     node.routed.count_now().await;
     for (guest, request, response) in [(&red5, "red asks", "for red"), (&blue5, "blue asks", "for blue")] {
+        // The guest repeats its request until the external host sees it. The source is then the node's
+        // address.
         let started = Instant::now();
         let nat_source = loop {
             assert!(
@@ -311,9 +335,8 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
             );
             guest.send_frame(&guest.udp_frame((guest.address, 5001), &outside, 53, request));
             let received = outside.received.recv_timeout(Duration::from_millis(200));
-            if let Some(received) = received
-                .ok()
-                .filter(|received| received.ends_with(request.as_bytes()))
+            if let Ok(received) = received
+                && received.ends_with(request.as_bytes())
             {
                 break packets::source(&received);
             }
@@ -330,7 +353,7 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
         outside.assert_arrives(&reply, guest, response.as_bytes()).await;
     }
 
-    // Only the node may query the DNS servers of other hosts (port 9 in this test); its guests may not.
+    // The node's resolver uses port 9 in these tests. Guests may not query that port on other hosts directly.
     let direct_query = red5.udp_frame((red5.address, 5003), &outside, 9, "past its node");
     node.assert_dropped(&red5, &direct_query, &red5, "egress", &outside, b"past its node")
         .await;
@@ -339,8 +362,10 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     let stray = red5.udp_frame((red5.address, 5002), shared, 10, "astray");
     node.assert_dropped(&red5, &stray, &red5, "egress", shared, b"astray")
         .await;
-    for wire in [red5, red6, blue5, blue6] {
-        node.routed.detach(&wire.guest.id).await.unwrap();
+
+    // Detaching the guests removes the networks' routing rules, whose marks start with 0x4848.
+    for endpoint in [red5, red6, blue5, blue6] {
+        node.routed.detach(&endpoint.guest.id).await.unwrap();
     }
     let rules = shell("ip rule") + &ipv6_state("ip -6 rule");
     assert!(!rules.contains("fwmark 0x4848"), "{rules}");
@@ -348,35 +373,40 @@ async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
 
 /// The rules stay in force while no agent runs. A restarted agent keeps the rules of guests that it has not
 /// adopted yet, and removes all rules when the last guest is detached.
-async fn check_rules_survive_agent_restart(drop_count: u64, [ann, bob, eve]: [&TapEndpoint; 3], dir: &Path) {
+///
+/// Expects the security group that `check_live_rule_updates` leaves. `bob_drops` is Bob's count of ingress
+/// drops before the restart.
+async fn check_rules_survive_agent_restart(bob_drops: u64, [ann, bob, eve]: [&TapEndpoint; 3], dir: &Path) {
     let node = Node::start("node01", dir).await;
 
-    // This agent has received no security groups, so it must have loaded them from its file.
+    // The new agent adopts only Ann. It has received no security groups, so it must load them from its file.
     node.routed
         .attach(&ann.guest, &["p1/default".to_owned()])
         .await
         .unwrap();
-    assert_eq!(node.drop_count(bob, "ingress").await, drop_count);
+    assert_eq!(node.drop_count(bob, "ingress").await, bob_drops);
     let sent = eve.udp_frame((eve.address, 9000), bob, 10, "still eve");
     node.assert_dropped(eve, &sent, bob, "ingress", bob, b"still eve")
         .await;
     ann.assert_udp_arrives(9001, bob, 10, "still ann").await;
 
-    // If another program flushes the host's ruleset, the agent writes its rules again.
+    // If another program flushes the host's ruleset, the agent writes its rules again. Ann's drop counters
+    // reappear with them.
     shell("nft flush ruleset");
     wait::until_async("the rules are restored", WAIT_TIMEOUT, async || {
         !node.routed.drops(&ann.guest.id).is_empty()
     })
     .await;
-    for wire in [ann, bob, eve] {
-        node.routed.detach(&wire.guest.id).await.unwrap();
+    for endpoint in [ann, bob, eve] {
+        node.routed.detach(&endpoint.guest.id).await.unwrap();
     }
 
-    // The agent has left the taps of the guests that it never adopted, because they are in use.
-    for wire in [bob, eve] {
+    // The agent never adopted Bob and Eve, so it has left their taps, which are in use. Once the taps are
+    // gone, the repair pass that `count_now` runs removes the last rules.
+    for endpoint in [bob, eve] {
         shell(&format!(
             "ip link del {}",
-            super::routed::tap_name(&wire.guest.id)
+            super::routed::tap_name(&endpoint.guest.id)
         ));
     }
     node.routed.count_now().await;
@@ -406,18 +436,20 @@ async fn start_cluster_node(number: u8, guests: &[Guest], dir: &Path) -> (Node, 
     };
     node.set_groups(vec![open_group(), group("outside", vec![outside], &[])])
         .await;
-    let mut wires = Vec::new();
+    let mut endpoints = Vec::new();
     for guest in guests {
         let group = if Some(guest) == guests.last() {
             "outside"
         } else {
             "open"
         };
-        wires.push(node.plug(guest, group).await);
+        endpoints.push(node.plug(guest, group).await);
     }
-    (node, wires)
+    (node, endpoints)
 }
 
+/// Detaches the guests, and checks that no tunnel (`hx*`) is left, and no IPv6 route or proxy entry of the
+/// shared network (`fd77:`) or a private one (`fd10:`).
 async fn stop_and_check_cleanup(node: Node, guests: &[Guest]) {
     for guest in guests {
         node.routed.detach(&guest.id).await.unwrap();
@@ -434,6 +466,8 @@ async fn stop_and_check_cleanup(node: Node, guests: &[Guest]) {
 #[ignore = "run by `networks_span_two_hosts` in a network namespace of its own"]
 async fn two_machines_inside() {
     let variant = Variant::current();
+    // Each host has four guests. `closed` is in the red network, and accepts only traffic from outside the
+    // cluster.
     let guests = |last_octet: u8| {
         let [red, blue, shared, closed] =
             ["red", "blue", "shared", "closed"].map(|name| format!("{name}-{last_octet}"));
@@ -449,7 +483,7 @@ async fn two_machines_inside() {
 
     // The second host waits for its link, starts its node, and runs until it is told to stop.
     let (thread_id_tx, thread_id_rx) = mpsc::channel();
-    let (wires_tx, wires) = tokio::sync::oneshot::channel();
+    let (endpoints_tx, endpoints_rx) = tokio::sync::oneshot::channel();
     let (stop_tx, stop_rx) = tokio::sync::oneshot::channel::<()>();
     let (link_ready_tx, link_ready_rx) = mpsc::channel::<()>();
     let second_host = std::thread::spawn(move || {
@@ -463,8 +497,8 @@ async fn two_machines_inside() {
             .unwrap();
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let (node, wires) = start_cluster_node(2, &second_guests, dir.path()).await;
-            assert!(wires_tx.send(wires).is_ok());
+            let (node, endpoints) = start_cluster_node(2, &second_guests, dir.path()).await;
+            assert!(endpoints_tx.send(endpoints).is_ok());
             stop_rx.await.unwrap();
             stop_and_check_cleanup(node, &second_guests).await;
         });
@@ -482,12 +516,16 @@ async fn two_machines_inside() {
     };
     link_ready_tx.send(()).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let (node, first_wires) = start_cluster_node(1, &first_guests, dir.path()).await;
-    let second_wires = wires.await.unwrap();
-    let ([red5, blue5, shared5, closed], [red6, blue6, shared6, _]) = (&first_wires[..], &second_wires[..])
-    else {
+    let (node, first_endpoints) = start_cluster_node(1, &first_guests, dir.path()).await;
+    let second_endpoints = endpoints_rx.await.unwrap();
+    let [red5, blue5, shared5, closed] = &first_endpoints[..] else {
         panic!("guests are missing");
     };
+    let [red6, blue6, shared6, _] = &second_endpoints[..] else {
+        panic!("guests are missing");
+    };
+
+    // Every network connects its guests across the hosts.
     check_identical_flows_stay_separate([red5, red6, blue5, blue6]).await;
     shared5.assert_udp_arrives(5000, shared6, 9, "shared").await;
     shared6
@@ -499,16 +537,18 @@ async fn two_machines_inside() {
     let sent = red6.udp_frame((red6.address, 6000), closed, 10, "a neighbor");
     node.assert_dropped(red6, &sent, closed, "ingress", closed, b"a neighbor")
         .await;
-    let tunnel = run_on_second_host("ip -o link show hx2");
-    check_private_network_isolation(&node, red5, [blue6, shared6], &tunnel).await;
+
+    let blue_tunnel = run_on_second_host("ip -o link show hx2");
+    check_private_network_isolation(&node, red5, [blue6, shared6], &blue_tunnel).await;
     check_neighbor_entry_is_refreshed(&node, shared5, run_on_second_host).await;
+
     stop_tx.send(()).unwrap();
     stop_and_check_cleanup(node, &first_guests).await;
     second_host.join().unwrap();
 }
 
-/// A host that has cached another MAC address for a guest learns the new one when the guest is routed
-/// here.
+/// The second host has cached a wrong MAC address for a guest. When the first node starts routing to that
+/// guest, as after a migration, the second host learns the MAC address of the first.
 async fn check_neighbor_entry_is_refreshed(
     node: &Node,
     shared5: &TapEndpoint,
@@ -534,6 +574,8 @@ async fn check_neighbor_entry_is_refreshed(
     .await;
 }
 
+/// Configures `lan0` in the calling thread's network namespace, with `machine` as the last part of its
+/// addresses.
 fn bring_up(machine: u8) {
     shell(&format!(
         "ip link set lo up; ip addr add 192.0.2.{machine}/24 dev lan0; ip link set lan0 up"
@@ -553,7 +595,7 @@ async fn check_private_network_isolation(
 ) {
     let mac = super::guest::parse_mac(word_after(tunnel, "link/ether").unwrap()).unwrap();
     let inner = udp((red.address, 6000), (blue.address, 9), "a red one");
-    // A VXLAN header for network 2, followed by the inner frame.
+    // A VXLAN header for the blue network (2), followed by the inner frame.
     let vxlan = [
         vec![8, 0, 0, 0, 0, 0, 2, 0],
         frame(mac, [2, 0, 0, 0, 9, 9], &inner),
@@ -562,15 +604,19 @@ async fn check_private_network_isolation(
     let tunnel_endpoint = (Ipv4Addr::new(192, 0, 2, 2).into(), super::layout::TUNNEL_PORT);
     let forged = red.frame(&udp((red.guest.address.into(), 6000), tunnel_endpoint, vxlan));
     let stray = red.udp_frame((red.address, 6001), shared, 10, "astray");
+
+    // Without the chain that checks what the guest sends, both packets arrive.
     node.nft("flush chain inet TABLE TAP_sends", red);
     red.assert_arrives(&forged, blue, b"a red one").await;
     red.assert_arrives(&stray, shared, b"astray").await;
+
     node.routed.rewrite_rules().await;
     node.assert_dropped(red, &forged, red, "egress", blue, b"a red one")
         .await;
     node.assert_dropped(red, &stray, red, "egress", shared, b"astray")
         .await;
-    // Connection tracking ignores a truncated TCP segment.
+
+    // A truncated TCP segment (protocol 6) is dropped too, although connection tracking ignores it.
     let invalid = red.frame(&packets::ip(6, red.address, shared.address, b"invalid"));
     node.assert_dropped(red, &invalid, red, "egress", shared, b"invalid")
         .await;

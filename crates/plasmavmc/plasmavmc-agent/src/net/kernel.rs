@@ -14,9 +14,11 @@ use super::layout::{self, TAP_PREFIX};
 use super::netlink::{Client, attribute, number, text, u32_at};
 use super::sysctl::read_sysctl;
 
+// Address families.
 pub(super) const IPV4: u8 = 2;
 pub(super) const IPV6: u8 = 10;
 const BRIDGE: u8 = 7;
+
 pub(super) const LOCAL_TABLE: u32 = 255;
 /// The bridge attributes that pass frames to iptables and to ip6tables.
 const IFLA_BR_NF_CALL: [u16; 2] = [36, 37];
@@ -37,7 +39,6 @@ const IFF_LOWER_UP: u32 = 1 << 16;
 pub(super) struct Link {
     pub(super) index: u32,
     pub(super) group: u32,
-
     flags: u32,
     mtu: u32,
     master: Option<u32>,
@@ -53,13 +54,12 @@ pub(super) struct Links(pub(super) BTreeMap<String, Link>);
 
 fn parse_link(body: &[u8]) -> Option<(String, Link)> {
     let attributes = body.get(IFINFOMSG_BYTES..)?;
-    let kind = attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| text(info, libc::IFLA_INFO_KIND));
-    let data =
-        attribute(attributes, libc::IFLA_LINKINFO).and_then(|info| attribute(info, libc::IFLA_INFO_DATA));
+    let link_info = attribute(attributes, libc::IFLA_LINKINFO);
+    let kind = link_info.and_then(|info| text(info, libc::IFLA_INFO_KIND));
+    let kind_data = link_info.and_then(|info| attribute(info, libc::IFLA_INFO_DATA));
+    let is_enabled = |option: u16| kind_data.and_then(|data| attribute(data, option)) == Some(&[1]);
     let link = Link {
-        calls_firewall: IFLA_BR_NF_CALL
-            .iter()
-            .all(|kind| data.and_then(|data| attribute(data, *kind)) == Some(&[1])),
+        calls_firewall: IFLA_BR_NF_CALL.into_iter().all(is_enabled),
         index: u32_at(body, IFINDEX_OFFSET)?,
         flags: u32_at(body, LINK_FLAGS_OFFSET)?,
         group: number(attributes, libc::IFLA_GROUP)?,
@@ -90,11 +90,13 @@ impl Links {
     /// connected.
     pub(super) fn lacks_carrier(&self, name: &str) -> bool {
         let Some(link) = self.get(name) else { return false };
-        if link.kind != "bridge" || link.flags & IFF_UP == 0 {
+        let is_active_bridge = link.kind == "bridge" && link.flags & IFF_UP != 0;
+        if !is_active_bridge {
             return link.flags & IFF_LOWER_UP == 0;
         }
-        let ports = self.0.iter().filter(|(name, port)| {
-            port.master == Some(link.index) && port.kind != "tun" && !layout::is_managed(name)
+        // Taps (of the kind `tun`) and the agent's own devices lead to guests, so they are not uplinks.
+        let ports = self.0.iter().filter(|(port_name, port)| {
+            port.master == Some(link.index) && port.kind != "tun" && !layout::is_managed(port_name)
         });
         // Veths usually lead to containers, so they count as uplinks only if the bridge has no other port.
         let (veths, others): (Vec<_>, Vec<_>) = ports.partition(|(_, port)| port.kind == "veth");
@@ -153,25 +155,32 @@ pub(super) fn filters(index: u32, hook: Hook) -> io::Result<Vec<String>> {
     Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETTFILTER, &header, |body| {
         let attributes = body.get(TCMSG_BYTES..)?;
         match text(attributes, libc::TCA_KIND)? {
-            "bpf" => text(attribute(attributes, libc::TCA_OPTIONS)?, TCA_BPF_NAME).map(str::to_owned),
+            "bpf" => {
+                let options = attribute(attributes, libc::TCA_OPTIONS)?;
+                text(options, TCA_BPF_NAME).map(str::to_owned)
+            }
             kind => Some(kind.to_owned()),
         }
     })
 }
 
 fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
-    let ipv4 = <[u8; 4]>::try_from(bytes).map(Ipv4Addr::from).map(IpAddr::V4);
-    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(Ipv6Addr::from).map(IpAddr::V6))
-        .ok()
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
+        return Some(IpAddr::V4(Ipv4Addr::from(octets)));
+    }
+    let octets = <[u8; 16]>::try_from(bytes).ok()?;
+    Some(IpAddr::V6(Ipv6Addr::from(octets)))
 }
 
 /// A condition that the agent expects the kernel's network state to meet. Its `Display` text describes the
-/// violation.
+/// violation. Devices are given by name, and routing tables by number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fact {
     Up(String),
     Mtu(String, u16),
+    /// The device is in this device group.
     Group(String, u32),
+    /// The bridge passes its frames to the IPv4 and IPv6 firewall.
     CallsFirewall(String),
     /// The device is a port of the given bridge, or of no bridge if that is `None`.
     Master(String, Option<String>),
@@ -190,8 +199,11 @@ pub(super) enum Fact {
     },
     /// The tunnel device floods broadcasts to the node at this address.
     Floods(String, IpAddr),
+    /// The device has a qdisc of this kind.
     Qdisc(String, &'static str),
+    /// The device has a filter with this name at the hook.
     Filter(String, Hook, String),
+    /// The setting at this path below `/proc/sys` has this value.
     Sysctl(String, &'static str),
 }
 
@@ -226,6 +238,7 @@ pub(super) struct Snapshot {
     /// Table, destination and device.
     routes: BTreeSet<(u32, IpNet, u32)>,
     rules: Vec<Rule>,
+    /// Tunnel devices, each with a node to which it sends broadcasts.
     floods: BTreeSet<(u32, IpAddr)>,
     qdiscs: BTreeSet<(u32, String)>,
 }
@@ -278,48 +291,49 @@ impl Snapshot {
         let links = Links::read()?;
         let mut client = Client::open(libc::NETLINK_ROUTE)?;
         let taps = links.0.iter().filter(|(name, _)| name.starts_with(TAP_PREFIX));
-        let forwarding_entries = [&[BRIDGE][..], &[0; NDMSG_BYTES - 1]].concat();
+        let addresses = client.dump(libc::RTM_GETADDR, &[0; IFADDRMSG_BYTES], parse_address)?;
+        let routes = client.dump(libc::RTM_GETROUTE, &[0; RTMSG_BYTES], parse_route)?;
+        let rules = rules(&mut client)?;
+        // A neighbor dump for the bridge family lists the forwarding entries.
+        let bridge_family_header = [&[BRIDGE][..], &[0; NDMSG_BYTES - 1]].concat();
+        let floods = client.dump(libc::RTM_GETNEIGH, &bridge_family_header, parse_flood_entry)?;
+        let qdiscs = client.dump(libc::RTM_GETQDISC, &[0; TCMSG_BYTES], parse_qdisc)?;
         Ok(Self {
             taps: taps.map(|(_, link)| link.index).collect(),
-            addresses: BTreeSet::from_iter(client.dump(
-                libc::RTM_GETADDR,
-                &[0; IFADDRMSG_BYTES],
-                parse_address,
-            )?),
-            routes: BTreeSet::from_iter(client.dump(libc::RTM_GETROUTE, &[0; RTMSG_BYTES], parse_route)?),
-            rules: rules(&mut client)?,
-            floods: BTreeSet::from_iter(client.dump(
-                libc::RTM_GETNEIGH,
-                &forwarding_entries,
-                parse_flood_entry,
-            )?),
-            qdiscs: BTreeSet::from_iter(client.dump(libc::RTM_GETQDISC, &[0; TCMSG_BYTES], parse_qdisc)?),
+            addresses: addresses.into_iter().collect(),
+            routes: routes.into_iter().collect(),
+            rules,
+            floods: floods.into_iter().collect(),
+            qdiscs: qdiscs.into_iter().collect(),
             links,
         })
     }
 
+    /// Whether `fact` holds. Filters and sysctls are not in the snapshot, so they are read from the kernel
+    /// now.
     pub(super) fn satisfies(&self, fact: &Fact) -> bool {
-        let link =
-            |name: &str, predicate: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(predicate);
+        let link = |name: &str| self.links.get(name);
         // No device has index 0, so a missing device matches nothing.
         let index = |name: &str| self.links.get(name).map_or(0, |link| link.index);
         match fact {
-            Fact::Up(device) => link(device, &|link| link.flags & IFF_UP != 0),
-            Fact::CallsFirewall(bridge) => link(bridge, &|link| link.calls_firewall),
-            Fact::Mtu(device, mtu) => link(device, &|link| link.mtu == u32::from(*mtu)),
-            Fact::Group(device, group) => link(device, &|link| link.group == *group),
-            Fact::Master(device, bridge) => link(device, &|link| link.master == bridge.as_deref().map(index)),
+            Fact::Up(device) => link(device).is_some_and(|link| link.flags & IFF_UP != 0),
+            Fact::CallsFirewall(bridge) => link(bridge).is_some_and(|link| link.calls_firewall),
+            Fact::Mtu(device, mtu) => link(device).is_some_and(|link| link.mtu == u32::from(*mtu)),
+            Fact::Group(device, group) => link(device).is_some_and(|link| link.group == *group),
+            Fact::Master(device, bridge) => {
+                let expected_master = bridge.as_deref().map(index);
+                link(device).is_some_and(|link| link.master == expected_master)
+            }
             Fact::Address(device, address) => self.addresses.contains(&(index(device), *address)),
             Fact::Route(table, to, device) => self.routes.contains(&(*table, *to, index(device))),
             Fact::GuestRoute(table, to) => {
                 let to = IpNet::from(*to);
-                let mut routes = self.routes.range((*table, to, 0)..=(*table, to, u32::MAX));
-                routes.any(|(_, _, device)| self.taps.contains(device))
+                let mut through_any_device = self.routes.range((*table, to, 0)..=(*table, to, u32::MAX));
+                through_any_device.any(|(_, _, device)| self.taps.contains(device))
             }
             Fact::NotLocal(device, address) => {
-                !self
-                    .routes
-                    .contains(&(LOCAL_TABLE, (*address).into(), index(device)))
+                let local_route = (LOCAL_TABLE, IpNet::from(*address), index(device));
+                !self.routes.contains(&local_route)
             }
             Fact::Rule { priority, table } => self
                 .rules

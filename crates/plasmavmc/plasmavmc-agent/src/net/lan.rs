@@ -1,8 +1,8 @@
 //! Connects guests and hosts across the cluster's LAN.
 //!
 //! Each host routes the guests' address range to the LAN interface and answers ARP there for its own guests
-//! (proxy ARP), so no host needs to know where a guest runs. If the hosts share no link, a tunnel replaces
-//! it.
+//! (proxy ARP), so no host needs to know where a guest runs. If the hosts share no link, a tunnel takes the
+//! LAN's place. All this concerns the network that all projects share; private networks are always tunneled.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -31,6 +31,7 @@ pub(super) struct ClusterLink {
     pub(super) mtu: u32,
     /// Whether the shared network is also tunneled, instead of being routed over the link.
     pub(super) tunnels_shared: bool,
+    /// Whether the tunnels run inside WireGuard.
     pub(super) encrypted: bool,
 }
 
@@ -48,7 +49,7 @@ impl ClusterLink {
 pub(super) const ETHERNET_MTU: u16 = 1500;
 
 /// Returns the largest MTU, up to `requested`, at which a guest in `network` reaches other hosts without
-/// fragmentation.
+/// fragmentation. `link` is `None` on a host that is not connected to others.
 pub(super) fn guest_mtu(link: Option<&ClusterLink>, network: u16, requested: Option<u16>) -> u16 {
     let requested = requested.unwrap_or(ETHERNET_MTU);
     let Some(link) = link else { return requested };
@@ -155,7 +156,8 @@ pub(super) fn facts(link: &ClusterLink, lan: &LanConfig) -> Vec<Fact> {
     facts
 }
 
-/// Configures the LAN interface to carry guest traffic. Idempotent.
+/// Configures the LAN interface to carry guest traffic. Idempotent. `overlay` is the control plane's
+/// configuration of the tunnels, if it has sent one.
 pub(super) async fn join(
     netlink: &Handle,
     host: &mut Host,
@@ -175,6 +177,7 @@ pub(super) async fn join(
     for (path, value) in settings(name) {
         host.set(&path, value)?;
     }
+    // A tunneled shared network is routed through its tunnel device instead of the LAN interface.
     if link.tunnels_shared {
         return Ok(link);
     }
@@ -199,38 +202,28 @@ mod tests {
 
     #[test]
     fn private_networks_leave_room_for_the_tunnel() {
-        let mtu = |address: &str, mtu, network| {
-            let name = String::new();
-            let address = address.parse().unwrap();
-            guest_mtu(
-                Some(&ClusterLink {
-                    index: 2,
-                    name,
-                    address,
-                    prefix: 24,
-                    mtu,
-                    tunnels_shared: false,
-                    encrypted: false,
-                }),
-                network,
-                None,
-            )
+        const PRIVATE_NETWORK: u16 = 7;
+        let default_mtu = |address: &str, link_mtu, network| {
+            let link = ClusterLink {
+                index: 2,
+                name: String::new(),
+                address: address.parse().unwrap(),
+                prefix: 24,
+                mtu: link_mtu,
+                tunnels_shared: false,
+                encrypted: false,
+            };
+            guest_mtu(Some(&link), network, None)
         };
-        // The shared network (0) is not tunneled, so it gets the link's MTU.
-        assert_eq!(
-            [mtu("192.0.2.1", 1500, 0), mtu("192.0.2.1", 1400, 0)],
-            [1500, 1400]
-        );
-        // A private network (7) loses 50 bytes to VXLAN over IPv4, and 70 over IPv6.
-        assert_eq!(
-            [mtu("192.0.2.1", 1500, 7), mtu("2001:db8::1", 1500, 7)],
-            [1450, 1430]
-        );
+        // The shared network is not tunneled, so it gets the link's MTU.
+        assert_eq!(default_mtu("192.0.2.1", 1500, SHARED_NETWORK), 1500);
+        assert_eq!(default_mtu("192.0.2.1", 1400, SHARED_NETWORK), 1400);
+        // A private network loses 50 bytes to VXLAN over IPv4, and 70 over IPv6.
+        assert_eq!(default_mtu("192.0.2.1", 1500, PRIVATE_NETWORK), 1450);
+        assert_eq!(default_mtu("2001:db8::1", 1500, PRIVATE_NETWORK), 1430);
         // A guest gets more than 1500 only on request.
-        assert_eq!(
-            [mtu("192.0.2.1", 9000, 7), guest_mtu(None, 7, None)],
-            [1500, 1500]
-        );
-        assert_eq!(guest_mtu(None, 7, Some(9000)), 9000);
+        assert_eq!(default_mtu("192.0.2.1", 9000, PRIVATE_NETWORK), 1500);
+        assert_eq!(guest_mtu(None, PRIVATE_NETWORK, None), 1500);
+        assert_eq!(guest_mtu(None, PRIVATE_NETWORK, Some(9000)), 9000);
     }
 }

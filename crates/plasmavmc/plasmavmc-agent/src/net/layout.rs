@@ -18,8 +18,8 @@ pub(super) const TUNNEL_PREFIX: &str = "hx";
 const PRIVATE_NETWORK_MARK: u32 = 0x4848_0000;
 /// The mark of a load balancer's packets, which the host forwards although neither interface is a guest's.
 pub(super) const BALANCED_MARK: u32 = 0x484c_0000;
-/// High bits of the packet marks and stamps that the `gate` module uses. The low bits are the firewall's
-/// generation.
+/// High bits of the tags by which the `gate` module drops packets that have not passed the current firewall
+/// rules. The low bits are the generation of those rules, which increases with every change.
 pub(super) const GATE_MARK: u32 = 0x4847_0000;
 /// The mark of frames that the agent writes to a tap. They bypass the firewall.
 pub(super) const AGENT_MARK: u32 = 0x4846_0000;
@@ -64,6 +64,7 @@ pub(super) const fn mark(network: u16) -> u32 {
 /// Returns the network that a mark selects, or [`SHARED_NETWORK`] if the mark does not come from
 /// [`mark`].
 pub(super) fn network_of(mark: u32) -> u16 {
+    // The XOR clears the high bits only if they match, and only then does the rest fit into 16 bits.
     u16::try_from(mark ^ PRIVATE_NETWORK_MARK).unwrap_or(SHARED_NETWORK)
 }
 
@@ -76,6 +77,8 @@ pub(super) const fn table(network: u16) -> u32 {
     }
 }
 
+/// Whether an interface is an end of a hairpin veth pair, whose names are the prefix and 9 hexadecimal
+/// digits.
 pub(super) fn is_hairpin(interface: &str) -> bool {
     let id = interface.strip_prefix(HAIRPIN_PREFIX);
     id.is_some_and(|id| id.len() == 9 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))

@@ -56,14 +56,21 @@ fn lookup(guest: &Guest, path: &str) -> Option<Vec<u8>> {
         ["nocloud", rest @ ..] => read(nocloud(guest), rest),
         ["openstack"] => Some(OPENSTACK_VERSIONS.into()),
         ["openstack", version, rest @ ..] if is_version(version) => read(openstack(guest), rest),
-        // EC2's two irregular listings.
-        [version] if is_version(version) => Some(if guest.user_data.is_empty() {
-            "meta-data\n".into()
-        } else {
-            "meta-data\nuser-data\n".into()
-        }),
+        // Two of EC2's listings are not derived from the table: a version's root has no slash after
+        // `meta-data`, and public keys are listed as `INDEX=NAME`.
+        [version] if is_version(version) => {
+            if guest.user_data.is_empty() {
+                Some("meta-data\n".into())
+            } else {
+                Some("meta-data\nuser-data\n".into())
+            }
+        }
         [version, "meta-data", "public-keys"] if is_version(version) => {
-            (!guest.ssh_keys.is_empty()).then(|| "0=hearth".into())
+            if guest.ssh_keys.is_empty() {
+                None
+            } else {
+                Some("0=hearth".into())
+            }
         }
         [version, rest @ ..] if is_version(version) => read(ec2(guest), rest),
         _ => None,
@@ -72,8 +79,9 @@ fn lookup(guest: &Guest, path: &str) -> Option<Vec<u8>> {
 
 /// Whether `text` names an API version: `latest`, `1.0` or a date such as `2009-04-04`.
 fn is_version(text: &str) -> bool {
-    let shape = text.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
-    matches!(text, "latest" | "1.0") || shape.eq(*b"0000-00-00")
+    let digits_as_zeros = text.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
+    let is_date = digits_as_zeros.eq(*b"0000-00-00");
+    matches!(text, "latest" | "1.0") || is_date
 }
 
 /// Returns a file's contents or a directory's listing. In a listing, the names of directories end with a
@@ -83,11 +91,16 @@ fn read(mut files: Files, segments: &[&str]) -> Option<Vec<u8>> {
         return Some(content);
     }
     let directory: String = segments.iter().flat_map(|segment| [*segment, "/"]).collect();
+    // An entry is the first segment of a path below the directory, including its slash if it has one.
     let entries: BTreeSet<&str> = files
         .keys()
-        .filter_map(|path| path.strip_prefix(&directory)?.split_inclusive('/').next())
+        .filter_map(|path| path.strip_prefix(&directory))
+        .filter_map(|relative_path| relative_path.split_inclusive('/').next())
         .collect();
-    (!entries.is_empty()).then(|| Vec::from_iter(entries).join("\n").into())
+    if entries.is_empty() {
+        return None;
+    }
+    Some(Vec::from_iter(entries).join("\n").into())
 }
 
 /// Builds the NoCloud layout. All four files always exist, because cloud-init requests a missing file ten
@@ -102,6 +115,7 @@ fn nocloud(guest: &Guest) -> Files {
     ])
 }
 
+/// Builds the EC2 layout. `guest` describes the NIC on which the request arrived.
 fn ec2(guest: &Guest) -> Files {
     let mac = guest.mac_text();
     let address = guest.address.to_string();
@@ -132,6 +146,7 @@ fn ec2(guest: &Guest) -> Files {
             ),
         ]);
     }
+    // The VM's other NICs.
     for other in guest.nics.iter().filter(|other| other.mac != guest.mac_text()) {
         let nic = format!("network/interfaces/macs/{}", other.mac);
         values.extend([
@@ -149,24 +164,33 @@ fn ec2(guest: &Guest) -> Files {
         let keys = guest.ssh_keys.iter().flat_map(|key| [key.trim(), "\n"]);
         values.push(("public-keys/0/openssh-key".to_owned(), keys.collect()));
     }
-    values
+
+    let mut files: Files = values
         .into_iter()
         .map(|(path, value)| (format!("meta-data/{path}"), value.into()))
-        .chain(seed::user_data(guest).map(|data| ("user-data".to_owned(), data)))
-        .collect()
+        .collect();
+    if let Some(data) = seed::user_data(guest) {
+        files.insert("user-data".to_owned(), data);
+    }
+    files
 }
 
 fn openstack(guest: &Guest) -> Files {
-    let keys = (0..)
-        .zip(&guest.ssh_keys)
-        .map(|(index, key)| (format!("key-{index}"), key.trim()));
+    let public_keys: BTreeMap<String, &str> = guest
+        .ssh_keys
+        .iter()
+        .enumerate()
+        .map(|(index, key)| (format!("key-{index}"), key.trim()))
+        .collect();
     let meta_data = json!({
         "uuid": guest.instance_id(),
         "name": guest.hostname,
         "hostname": guest.hostname,
         "launch_index": 0,
-        "public_keys": keys.collect::<BTreeMap<_, _>>(),
+        "public_keys": public_keys,
     });
+
+    // Each NIC is a link with an IPv4 network, and with an IPv6 network if it is dual-stack.
     let mut macs: BTreeMap<u32, String> = guest
         .nics
         .iter()
@@ -186,6 +210,7 @@ fn openstack(guest: &Guest) -> Files {
         networks.push(json!({ "id": id, "link": link, "type": "ipv6_dhcpv6-stateful" }));
     }
     let network_data = json!({ "links": links, "networks": networks, "services": [] });
+
     let mut files = Files::from([
         ("meta_data.json".into(), meta_data.to_string().into()),
         ("network_data.json".into(), network_data.to_string().into()),
@@ -229,19 +254,22 @@ mod tests {
         Some(String::from_utf8(body.into()).unwrap())
     }
 
-    /// Walks the listings as cloud-init's EC2 client does.
+    /// Walks the listings as cloud-init's EC2 client does. Returns a line `PATH = CONTENT` for each file,
+    /// with `|` for the content's line breaks.
     async fn crawl(guest: &Guest, root: &str) -> String {
         let mut pending = vec![String::new()];
         let mut entries = BTreeSet::new();
         while let Some(path) = pending.pop() {
             let url = format!("{root}{path}");
             let body = fetch(guest, &url).await.expect(&url);
+            // Trailing slashes make no difference.
             assert_eq!(fetch(guest, url.trim_end_matches('/')).await.unwrap(), body);
             assert_eq!(fetch(guest, &format!("{url}/")).await.unwrap(), body);
             if !url.ends_with('/') {
                 entries.insert(format!("{path} = {}\n", body.replace('\n', "|")));
                 continue;
             }
+            // The entry `INDEX=NAME` stands for a public key.
             pending.extend(body.lines().map(|entry| match entry.split_once('=') {
                 Some((index, _)) => format!("{path}{index}/openssh-key"),
                 None => format!("{path}{entry}"),
@@ -268,7 +296,13 @@ mod tests {
             public-keys/0/openssh-key = ssh-ed25519 AAAA a|ssh-rsa BBBB b|
         "]]
         .assert_eq(&latest);
-        for version in fetch(&guest, "/").await.unwrap().lines().chain(["2019-10-01"]) {
+        let unlisted_version = "2019-10-01";
+        for version in fetch(&guest, "/")
+            .await
+            .unwrap()
+            .lines()
+            .chain([unlisted_version])
+        {
             assert_eq!(crawl(&guest, &format!("/{version}/meta-data/")).await, latest);
             let user_data = fetch(&guest, &format!("/{version}/user-data")).await;
             assert_eq!(user_data.unwrap(), "#!/bin/sh\n");
@@ -311,6 +345,8 @@ mod tests {
         ] {
             assert_eq!(fetch(&guest, path).await, None, "{path}");
         }
+
+        // NoCloud is the exception: its four files always exist.
         let seed = crawl(&guest, "/nocloud/").await;
         assert_eq!(seed.lines().count(), 4, "{seed}");
         assert!(seed.contains("user-data = #cloud-config|\n"), "{seed}");

@@ -100,13 +100,14 @@ impl Network {
         identity: Option<&Identity>,
         tasks: &Tasks,
     ) -> Result<Self, NetError> {
-        let user = || {
+        let open_user_mode = || {
             let mut network = UserNetwork::new(data_dir, &agent.forward_ports, agent.user_outbound);
+            // A drill is a trial restore of the cluster, which must change nothing outside its own hosts.
             network.is_drill = identity.is_some_and(Identity::is_drill);
             Self::User(network)
         };
         let resolvers = Resolvers::new(&agent.all_resolvers(), &agent.hubs, identity)?;
-        let routed = async || {
+        let open_routed = async || {
             let routed = Routed::open(agent.node.as_str(), data_dir, resolvers.clone(), tasks).await?;
             if let Some(lan) = &agent.lan {
                 routed.join(lan).await?;
@@ -116,13 +117,13 @@ impl Network {
             Ok::<_, NetError>(routed)
         };
         match agent.network {
-            NetworkPreference::User => Ok(user()),
-            NetworkPreference::Routed => Ok(Self::Routed(routed().await?)),
-            NetworkPreference::Auto => match routed().await {
+            NetworkPreference::User => Ok(open_user_mode()),
+            NetworkPreference::Routed => Ok(Self::Routed(open_routed().await?)),
+            NetworkPreference::Auto => match open_routed().await {
                 Ok(routed) => Ok(Self::Routed(routed)),
                 Err(error) => {
                     tracing::warn!(reason = %chain(&error), "routing is unavailable; using user-mode networking");
-                    Ok(user())
+                    Ok(open_user_mode())
                 }
             },
         }
@@ -144,13 +145,15 @@ impl Network {
         match self {
             Self::Routed(routed) => {
                 // The addresses of a running guest are not checked, so that it keeps its network.
-                if guest.network != SHARED_NETWORK && !guest.bridged && !running {
+                let is_private_network = guest.network != SHARED_NETWORK && !guest.bridged;
+                if !running && is_private_network {
                     private_network::check_addresses(guest.subnet())?;
                 }
                 if !running && let Some(address) = guest.ipv6 {
                     ipv6::check_addresses(address)?;
                 }
                 let mut attachment = routed.attach_port(guest, groups).await?;
+                // The seed drive belongs to the whole VM, so it is created only with the first NIC.
                 if !running && guest.options.index == 0 {
                     // cloud-init can use the metadata service instead, so a missing seed drive does not
                     // prevent the start.
@@ -181,7 +184,7 @@ impl Network {
         }
     }
 
-    /// Starts routing traffic to a guest that was on standby.
+    /// Starts routing traffic to a guest that has finished migrating here.
     pub(crate) async fn route(&self, guest: &Guest) -> Result<(), NetError> {
         match self {
             Self::Routed(routed) => routed.route(guest).await,
@@ -205,11 +208,15 @@ impl Network {
         }
     }
 
-    /// The state of the node's bridged networks and tunnels. In user mode there is none, and the channel is closed.
+    /// The state of the node's bridged networks and tunnels. In user mode there is none, and the channel is
+    /// closed.
     pub(crate) fn host_status(&self) -> watch::Receiver<HostNetworkStatus> {
         match self {
             Self::Routed(routed) => routed.host_status.clone(),
-            Self::User(_) => watch::channel(HostNetworkStatus::default()).1,
+            Self::User(_) => {
+                let (_closed_sender, receiver) = watch::channel(HostNetworkStatus::default());
+                receiver
+            }
         }
     }
 
@@ -218,13 +225,16 @@ impl Network {
         matches!(self, Self::Routed(_))
     }
 
-    /// Whether the node accepts VMs on dual-stack networks. In user mode, VMs on the shared network get only
-    /// IPv4.
+    /// Whether the node accepts VMs on dual-stack networks. User mode accepts them, but gives them only IPv4.
     pub(crate) fn has_ipv6(&self) -> bool {
-        !self.has_firewall() || ipv6::is_available()
+        match self {
+            Self::Routed(_) => ipv6::is_available(),
+            Self::User(_) => true,
+        }
     }
 
-    /// The node's external addresses; user-mode networking has none.
+    /// The node's external addresses (the edge): floating IPs, port forwards and load balancers. User-mode
+    /// networking has none.
     pub(crate) const fn edge(&self) -> Option<&Edge> {
         match self {
             Self::Routed(routed) => Some(&routed.edge),

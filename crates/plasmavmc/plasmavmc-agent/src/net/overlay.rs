@@ -1,5 +1,8 @@
-//! The transport of the VXLAN tunnels between nodes: unicast to each node, additionally multicast while some
-//! agents support nothing else, or WireGuard.
+//! The transport of the VXLAN tunnels between nodes. Packets are sent by unicast to each node, either
+//! directly or inside WireGuard. Unencrypted tunnels also use multicast while some agents support nothing
+//! else.
+//!
+//! Each private network has a tunnel. The network that all projects share has one only if that is configured.
 //!
 //! Encryption fails closed: if it is enabled but cannot be set up, the tunnels have no remote endpoints.
 
@@ -21,6 +24,9 @@ use super::{ip, table, wireguard};
 const SHARED_VNI: u32 = 1 << 16;
 /// The priority of the routing rule for replies to other nodes, ahead of those of private networks.
 const REPLY_PRIORITY: u32 = 999;
+/// The routing table for traffic from the shared network's guests to other nodes' own addresses. The shared
+/// network itself uses the main table, so the table number that its mark stands for is free.
+const REPLY_TABLE: u32 = mark(SHARED_NETWORK);
 /// The all-zero MAC address, whose forwarding entries list the destinations of broadcasts.
 const FLOOD_MAC: &str = "00:00:00:00:00:00";
 
@@ -28,9 +34,9 @@ const FLOOD_MAC: &str = "00:00:00:00:00:00";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Transport {
     /// The node's cluster address.
-    node: IpAddr,
+    own_address: IpAddr,
     /// The other nodes' cluster addresses.
-    nodes: BTreeSet<IpAddr>,
+    peer_addresses: BTreeSet<IpAddr>,
     /// The device through which tunnels' packets arrive.
     pub(super) device: String,
     /// This node's tunnel endpoint: its cluster address, or its WireGuard address if encryption is on.
@@ -60,8 +66,8 @@ impl Transport {
     /// and servers support.
     fn multicast(link: &ClusterLink) -> Self {
         Self {
-            node: link.address,
-            nodes: BTreeSet::new(),
+            own_address: link.address,
+            peer_addresses: BTreeSet::new(),
             device: link.name.clone(),
             local: link.address,
             remotes: BTreeSet::new(),
@@ -74,8 +80,11 @@ impl Transport {
     /// Returns a network's multicast group, which has link-local scope (RFC 2365, section 6.1; RFC 4291,
     /// section 2.7).
     fn group(&self, network: u16) -> Option<IpAddr> {
+        if !self.multicast || network == SHARED_NETWORK {
+            return None;
+        }
         let [high, low] = network.to_be_bytes();
-        (self.multicast && network != SHARED_NETWORK).then(|| match self.local {
+        Some(match self.local {
             IpAddr::V4(_) => Ipv4Addr::new(239, 255, high, low).into(),
             IpAddr::V6(_) => Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x4848, network).into(),
         })
@@ -96,43 +105,46 @@ impl Transport {
         let group = self.group(network);
         // Multicast needs a fixed device, and encrypted packets must not leave through any other.
         let is_bound = (group.is_some() || device == WIREGUARD_DEVICE) && ip::exists(device);
+        let bound_device = is_bound.then_some(device.as_str());
         let existing = ip::link(&name).await?;
         let is_up_to_date = existing.as_ref().is_some_and(|link| {
             let vxlan = &link["linkinfo"]["info_data"];
-            let address = |keys: [&str; 2]| {
-                keys.iter()
-                    .find_map(|key| vxlan[key].as_str()?.parse::<IpAddr>().ok())
-            };
-            address(["local", "local6"]) == Some(*local)
-                && address(["group", "group6"]) == group
-                && vxlan["link"].as_str() == is_bound.then_some(device.as_str())
-                // With a TTL of 1, the tunnel could not cross a router.
-                && vxlan["ttl"] != 1
+            // `ip` uses one key for an IPv4 address and another for an IPv6 address.
+            let address_at = |key: &str| vxlan[key].as_str().and_then(|text| text.parse::<IpAddr>().ok());
+            let current_local = address_at("local").or(address_at("local6"));
+            let current_group = address_at("group").or(address_at("group6"));
+            let can_cross_routers = vxlan["ttl"] != 1;
+            current_local == Some(*local)
+                && current_group == group
+                && vxlan["link"].as_str() == bound_device
+                && can_cross_routers
         });
-        if !is_up_to_date {
-            // Keep the device's MAC address, because the other nodes have it in their ARP caches.
-            let mac = existing.as_ref().and_then(|link| link["address"].as_str());
-            let mac = mac.map_or_else(|| tunnel_mac(self.node, network), str::to_owned);
-            let vni = if network == SHARED_NETWORK {
-                SHARED_VNI
-            } else {
-                network.into()
-            };
-            let mut add_command = format!(
-                "link add name {name} address {mac} mtu {mtu} type vxlan id {vni} dstport {TUNNEL_PORT} local {local}"
-            );
-            if let Some(group) = group {
-                add_command += &format!(" group {group}");
-            }
-            if is_bound {
-                add_command += &format!(" dev {device}");
-            }
-            ip::delete(&[&name]).await?;
-            ip::batch(&(add_command + "\n")).await?;
-            // IPv6 is enabled again later if the network is dual-stack.
-            if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
-                tracing::debug!(%error, name, "IPv6 stays on");
-            }
+        if is_up_to_date {
+            return Ok(());
+        }
+
+        // Keep the device's MAC address, because the other nodes have it in their ARP caches.
+        let existing_mac = existing.as_ref().and_then(|link| link["address"].as_str());
+        let mac = existing_mac.map_or_else(|| tunnel_mac(self.own_address, network), str::to_owned);
+        let vni = if network == SHARED_NETWORK {
+            SHARED_VNI
+        } else {
+            network.into()
+        };
+        let mut add_command = format!(
+            "link add name {name} address {mac} mtu {mtu} type vxlan id {vni} dstport {TUNNEL_PORT} local {local}"
+        );
+        if let Some(group) = group {
+            add_command += &format!(" group {group}");
+        }
+        if is_bound {
+            add_command += &format!(" dev {device}");
+        }
+        ip::delete(&[&name]).await?;
+        ip::batch(&(add_command + "\n")).await?;
+        // IPv6 is enabled again later if the network is dual-stack.
+        if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
+            tracing::debug!(%error, name, "IPv6 stays on");
         }
         Ok(())
     }
@@ -140,17 +152,21 @@ impl Transport {
     /// Makes the device `name` send broadcasts to exactly the remote endpoints, besides any multicast group.
     async fn update_flood_entries(&self, name: &str) -> Result<(), NetError> {
         let entries = ip::list(&format!("bridge -j fdb show dev {name}")).await?;
-        let entries = entries.iter().filter(|entry| entry["mac"] == FLOOD_MAC);
-        let flooded = entries.filter_map(|entry| entry["dst"].as_str()?.parse::<IpAddr>().ok());
-        let flooded: BTreeSet<IpAddr> = flooded.filter(|address| !address.is_multicast()).collect();
-        let added = self.remotes.difference(&flooded).map(|remote| ("append", remote));
-        let removed = flooded.difference(&self.remotes).map(|remote| ("delete", remote));
-        let changes = added
-            .chain(removed)
-            .map(|(verb, remote)| format!("fdb {verb} {FLOOD_MAC} dev {name} dst {remote}\n"));
-        ip::run("bridge -batch -", &changes.collect::<String>())
-            .await
-            .map(drop)
+        let current: BTreeSet<IpAddr> = entries
+            .iter()
+            .filter(|entry| entry["mac"] == FLOOD_MAC)
+            .filter_map(|entry| entry["dst"].as_str())
+            .filter_map(|destination| destination.parse::<IpAddr>().ok())
+            .filter(|address| !address.is_multicast())
+            .collect();
+        let mut script = String::new();
+        for missing in self.remotes.difference(&current) {
+            script += &format!("fdb append {FLOOD_MAC} dev {name} dst {missing}\n");
+        }
+        for stale in current.difference(&self.remotes) {
+            script += &format!("fdb delete {FLOOD_MAC} dev {name} dst {stale}\n");
+        }
+        ip::run("bridge -batch -", &script).await.map(drop)
     }
 
     /// Routes traffic from shared-network guests to other nodes' own addresses through the tunnel too. The
@@ -158,29 +174,29 @@ impl Transport {
     pub(super) async fn route_replies(&self, subnet: Subnet) -> Result<(), NetError> {
         let (subnet_address, prefix) = subnet;
         let device = tunnel_device(SHARED_NETWORK);
-        let table = mark(SHARED_NETWORK);
         let mut script = String::new();
+        // Delete the routes to nodes that have left.
         for route in ip::list("ip -j -4 route show table all").await? {
             let node = route["dst"].as_str().and_then(|node| node.parse::<IpAddr>().ok());
-            let is_in_reply_table = route["table"].as_str() == Some(&table.to_string());
+            let is_in_reply_table = route["table"].as_str() == Some(&REPLY_TABLE.to_string());
             if is_in_reply_table
                 && let Some(node) = node
-                && !self.nodes.contains(&node)
+                && !self.peer_addresses.contains(&node)
             {
-                script += &format!("route delete {node} table {table}\n");
+                script += &format!("route delete {node} table {REPLY_TABLE}\n");
             }
         }
-        for node in self.nodes.iter().filter(|node| node.is_ipv4()) {
+        for node in self.peer_addresses.iter().filter(|node| node.is_ipv4()) {
             // The neighbor entry is static because every node would answer an ARP request for this address as
             // a proxy.
             let mac = tunnel_mac(*node, SHARED_NETWORK);
-            script += &format!(
-                "neighbour replace {node} lladdr {mac} dev {device}\nroute replace {node} dev {device} table {table}\n"
-            );
+            script += &format!("neighbour replace {node} lladdr {mac} dev {device}\n");
+            script += &format!("route replace {node} dev {device} table {REPLY_TABLE}\n");
         }
         if !has_reply_rule().await? {
-            script +=
-                &format!("rule add from {subnet_address}/{prefix} priority {REPLY_PRIORITY} table {table}\n");
+            script += &format!(
+                "rule add from {subnet_address}/{prefix} priority {REPLY_PRIORITY} table {REPLY_TABLE}\n"
+            );
         }
         ip::batch(&script).await
     }
@@ -196,15 +212,17 @@ impl Transport {
         if network == SHARED_NETWORK {
             facts.push(Fact::Rule {
                 priority: REPLY_PRIORITY,
-                table: mark(SHARED_NETWORK),
+                table: REPLY_TABLE,
             });
-            let nodes = self.nodes.iter().filter(|node| node.is_ipv4());
-            facts.extend(nodes.map(|node| Fact::Route(mark(SHARED_NETWORK), (*node).into(), device.clone())));
+            for node in self.peer_addresses.iter().filter(|node| node.is_ipv4()) {
+                facts.push(Fact::Route(REPLY_TABLE, (*node).into(), device.clone()));
+            }
         }
         facts
     }
 
-    /// The script that admits tunnels' packets only from the other nodes, and only through the transport's device.
+    /// The nftables script that admits tunnels' packets only from the other nodes, and only through the
+    /// transport's device. While multicast is in use, nothing is restricted.
     fn rules(&self, table: &str) -> String {
         if self.multicast {
             return removal_script(table);
@@ -224,19 +242,31 @@ impl Transport {
         if device == WIREGUARD_DEVICE {
             output = format!("udp dport {TUNNEL_PORT} oifname != \"{device}\" counter drop\n");
             // Keep guest traffic from leaving unencrypted if the shared network loses its route through the
-            // tunnel.
+            // tunnel. `hv*` are guests' taps, and `hx0` is that tunnel.
             if let Some((subnet_address, prefix)) = self.shared {
                 forward = format!(
                     "iifname \"hv*\" oifname != \"hv*\" oifname != \"hx0\" ip daddr {subnet_address}/{prefix} counter drop\n"
                 );
             }
         }
+        let removal = removal_script(table);
         format!(
-            "{}table inet {table} {{\n\
-             chain input {{\ntype filter hook input priority 0;\n{input}udp dport {TUNNEL_PORT} counter drop\n}}\n\
-             chain forward {{\ntype filter hook forward priority 0;\n{forward}}}\n\
-             chain output {{\ntype filter hook output priority 0;\n{output}}}\n}}\n",
-            removal_script(table)
+            "{removal}\
+             table inet {table} {{\n\
+                 chain input {{\n\
+                     type filter hook input priority 0;\n\
+                     {input}\
+                     udp dport {TUNNEL_PORT} counter drop\n\
+                 }}\n\
+                 chain forward {{\n\
+                     type filter hook forward priority 0;\n\
+                     {forward}\
+                 }}\n\
+                 chain output {{\n\
+                     type filter hook output priority 0;\n\
+                     {output}\
+                 }}\n\
+             }}\n"
         )
     }
 }
@@ -253,14 +283,13 @@ async fn has_reply_rule() -> Result<bool, NetError> {
     let rules = ip::list(&format!("ip -j -4 rule show priority {REPLY_PRIORITY}")).await?;
     Ok(rules
         .iter()
-        .any(|rule| rule["table"].as_str() == Some(&mark(SHARED_NETWORK).to_string())))
+        .any(|rule| rule["table"].as_str() == Some(&REPLY_TABLE.to_string())))
 }
 
 async fn delete_reply_rule() -> Result<(), NetError> {
     if has_reply_rule().await? {
         ip::batch(&format!(
-            "rule delete priority {REPLY_PRIORITY} table {}\n",
-            mark(SHARED_NETWORK)
+            "rule delete priority {REPLY_PRIORITY} table {REPLY_TABLE}\n"
         ))
         .await?;
     }
@@ -274,7 +303,8 @@ pub(super) struct Endpoint {
     data_dir: PathBuf,
     /// Whether the kernel supports WireGuard; `None` until that has been checked.
     kernel_support: Option<Result<(), String>>,
-    /// The node's WireGuard key, or why it has none.
+    /// The node's WireGuard key, or why it has none. The initial reason holds until [`Self::find_key`] runs,
+    /// which only happens on a node with a cluster address.
     public_key: Result<String, String>,
     /// The rules of the current transport.
     rules: Option<String>,
@@ -317,8 +347,8 @@ impl Endpoint {
         status.encrypted = self.encrypted;
     }
 
-    /// Applies the control plane's overlay configuration. The returned transport is safe to use even if the
-    /// result is an error.
+    /// Applies the control plane's overlay configuration. If the control plane has sent none, the transport
+    /// uses only multicast. The returned transport is safe to use even if the result is an error.
     pub(super) async fn apply(
         &mut self,
         link: &ClusterLink,
@@ -331,13 +361,12 @@ impl Endpoint {
         };
         let mut peers: Vec<OverlayPeer> = overlay.peers.clone();
         peers.retain(|peer| peer.node != self.node);
-        let nodes = peers
+        transport.peer_addresses = peers
             .iter()
-            .filter_map(|peer| peer.address.parse::<IpAddr>().ok());
-        transport.nodes = nodes
-            .filter(|node| node.is_ipv4() == link.address.is_ipv4())
+            .filter_map(|peer| peer.address.parse::<IpAddr>().ok())
+            .filter(|address| address.is_ipv4() == link.address.is_ipv4())
             .collect();
-        transport.remotes = transport.nodes.clone();
+        transport.remotes = transport.peer_addresses.clone();
         transport.multicast = overlay.multicast && !link.encrypted;
         transport.shared = link.tunnels_shared.then_some(guests);
 
@@ -359,10 +388,12 @@ impl Endpoint {
             ip::delete(&[WIREGUARD_DEVICE]).await
         };
         self.encrypted = overlay.encrypted && outcome.is_ok();
+        // Fail closed.
         if overlay.encrypted && !self.encrypted {
             transport.remotes.clear();
         }
 
+        // The remaining steps run even after a failure. `outcome` keeps the first error.
         let rules = transport.rules(&table_name(&self.node));
         outcome = outcome.and(table::apply(&rules).await);
         self.rules = Some(rules);

@@ -57,11 +57,13 @@ impl NicSummary {
         if let Ok(address) = nic.static_ipv6.parse() {
             static_addresses.push(address);
         }
+        let address = nic.address.parse().ok()?;
+        let prefix_length = nic.prefix_length.try_into().ok()?;
         Some(Self {
             index: nic.index,
             mac: nic.mac.parse::<MacAddress>().ok()?.to_string(),
             network: nic.network.try_into().ok()?,
-            address: Ipv4Net::new(nic.address.parse().ok()?, nic.prefix_length.try_into().ok()?).ok()?,
+            address: Ipv4Net::new(address, prefix_length).ok()?,
             has_ipv6: !nic.ipv6_address.is_empty(),
             static_addresses,
         })
@@ -83,31 +85,49 @@ impl PortOptions {
 
     pub(super) fn from_nic(nic: &Nic) -> Result<Self, NetError> {
         let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
-        let range = |text: &String| {
+        let parse_range = |text: &String| {
             let parsed = text.parse().map(AddressRange::net);
             parsed.map_err(|_| invalid("address range", text))
         };
-        let macs = nic.allowed_addresses.iter().map(|allowed| &allowed.mac);
-        let macs = macs
-            .filter(|mac| !mac.is_empty())
-            .map(|mac| parse_mac(mac).ok_or_else(|| invalid("MAC address", mac)));
-        let mut allowed_macs: Vec<[u8; 6]> = macs.collect::<Result<_, _>>()?;
+
+        let mut allowed_macs = Vec::new();
+        for entry in nic.allowed_addresses.iter().filter(|entry| !entry.mac.is_empty()) {
+            let mac = parse_mac(&entry.mac).ok_or_else(|| invalid("MAC address", &entry.mac))?;
+            allowed_macs.push(mac);
+        }
         allowed_macs.sort_unstable();
         allowed_macs.dedup();
-        let mtu = [nic.mtu, nic.network_mtu].into_iter().find(|mtu| *mtu > 0);
-        let mtu = mtu.map(|mtu| {
-            let valid = u16::try_from(mtu).ok().filter(|mtu| MTU_RANGE.contains(mtu));
-            valid.ok_or_else(|| invalid("MTU", &mtu.to_string()))
-        });
-        let index = u8::try_from(nic.index).ok().filter(|index| *index < MAX_NICS);
-        let allowed = nic.allowed_addresses.iter().map(|allowed| range(&allowed.range));
+
+        let index = match u8::try_from(nic.index) {
+            Ok(index) if index < MAX_NICS => index,
+            _ => return Err(invalid("NIC index", &nic.index.to_string())),
+        };
+        let allowed = nic
+            .allowed_addresses
+            .iter()
+            .map(|entry| parse_range(&entry.range))
+            .collect::<Result<_, _>>()?;
+        let secondary_ranges = nic
+            .secondary_ranges
+            .iter()
+            .map(parse_range)
+            .collect::<Result<_, _>>()?;
+
+        // An MTU of 0 means that none is set.
+        let requested_mtu = if nic.mtu > 0 { nic.mtu } else { nic.network_mtu };
+        let mtu = match u16::try_from(requested_mtu) {
+            Ok(0) => None,
+            Ok(mtu) if MTU_RANGE.contains(&mtu) => Some(mtu),
+            _ => return Err(invalid("MTU", &requested_mtu.to_string())),
+        };
+
         Ok(Self {
-            index: index.ok_or_else(|| invalid("NIC index", &nic.index.to_string()))?,
+            index,
             serial: nic.serial,
-            allowed: allowed.collect::<Result<_, _>>()?,
+            allowed,
             allowed_macs,
-            secondary_ranges: nic.secondary_ranges.iter().map(range).collect::<Result<_, _>>()?,
-            mtu: mtu.transpose()?,
+            secondary_ranges,
+            mtu,
             ingress_bits_per_second: nic.ingress_bits_per_second,
             egress_bits_per_second: nic.egress_bits_per_second,
             bridged: BridgedOptions {
@@ -133,6 +153,7 @@ pub(crate) fn port_id(primary: &MachineId, index: u8) -> MachineId {
     if index == 0 {
         return primary.clone();
     }
+    // The base and the index are cut so that the result stays within the 64 characters of an id.
     MachineId::try_from(format!("{:.60}-n{}", primary.as_str(), index % 10)).expect("a valid id")
 }
 

@@ -1,5 +1,5 @@
-//! Tests of allowed addresses and rate limits. Each guest is a network namespace whose real network stack is
-//! connected to the guest's tap.
+//! Tests of rate limits and of allowed addresses, which are the addresses that a guest may use besides its
+//! own. Each guest is a network namespace whose real network stack is connected to the guest's tap.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -21,7 +21,10 @@ use super::port_id;
 use super::resolvers::tests::loopback;
 use super::routed::{Routed, tap_name};
 
+/// The MAC address that VRRP derives from the virtual router id 7.
 const VIRTUAL_MAC: [u8; 6] = [0, 0, 0x5e, 0, 1, 7];
+/// The number of pings in a burst.
+const BURST_PINGS: usize = 60;
 
 /// A child process that is killed on drop.
 struct ChildGuard(Child);
@@ -69,7 +72,8 @@ fn pump(mut from: File, mut to: File, large_frames: Arc<AtomicUsize>) {
 }
 
 impl NamespaceGuest {
-    /// Creates a guest that is NIC 1 of a VM, in a private network with a secondary range for pods.
+    /// Creates a guest with the address `10.0.0.{last_octet}`. It is NIC 1 of a VM, in a private network
+    /// whose secondary range 10.244.0.0/16 stands for Kubernetes pods.
     async fn start(routed: &Routed, last_octet: u8, allowed: &[&str]) -> Self {
         let mut guest = guest(&format!("vm{last_octet}"));
         guest.id = port_id(&guest.id, 1);
@@ -97,29 +101,32 @@ impl NamespaceGuest {
             namespace(&pid.to_string()) != namespace("self")
         })
         .await;
-        let inner = tap::open(&device).unwrap();
-        let outer = tap::open(&tap_name(&guest.id)).unwrap();
+
+        // A second tap becomes the namespace's `eth0`, and two threads copy frames between it and the agent's
+        // tap.
+        let guest_tap = tap::open(&device).unwrap();
+        let host_tap = tap::open(&tap_name(&guest.id)).unwrap();
         run_on_host(&format!(
             "ip link set {device} netns {pid} name eth0 address {}",
             guest.mac_text()
         ));
         let large_frames = Arc::new(AtomicUsize::new(0));
         pump(
-            outer.try_clone().unwrap(),
-            inner.try_clone().unwrap(),
+            host_tap.try_clone().unwrap(),
+            guest_tap.try_clone().unwrap(),
             large_frames.clone(),
         );
-        pump(inner, outer, Arc::default());
-        let stack = Self {
+        pump(guest_tap, host_tap, Arc::default());
+        let namespace_guest = Self {
             guest,
             namespace_process,
             large_frames,
         };
         let up = "ip link set lo up; ip link set eth0 up";
-        assert!(stack.run(&format!(
+        assert!(namespace_guest.run(&format!(
             "{up}; ip addr add 10.0.0.{last_octet}/24 dev eth0; ip route add default via 10.0.0.1"
         )));
-        stack
+        namespace_guest
     }
 
     fn command(&self) -> Command {
@@ -138,12 +145,13 @@ impl NamespaceGuest {
         self.run(&format!("ping -nq -c 1 -W 0.3 {args}"))
     }
 
-    /// Sends large pings to `to` for one second or until 60 are answered, and returns how many arrived.
+    /// Sends large pings to `to` for one second or until a full burst is answered, and returns how many
+    /// arrived.
     fn burst_to(&self, to: &Self) -> usize {
         let before = to.large_frames.load(Ordering::Relaxed);
         // The exit code only says whether the replies arrived, so it is ignored.
         self.run(&format!(
-            "ping -nq -c 60 -i 0.002 -s 1400 -w 1 {}",
+            "ping -nq -c {BURST_PINGS} -i 0.002 -s 1400 -w 1 {}",
             to.guest.address
         ));
         to.large_frames.load(Ordering::Relaxed) - before
@@ -155,9 +163,20 @@ impl NamespaceGuest {
         let peer = peer.guest.address;
         let file = |kind: &str| directory.join(format!("{own_address}.{kind}"));
         let config = format!(
-            "global_defs {{\n vrrp_version 3\n}}\nvrrp_instance web {{\n interface eth0\n virtual_router_id 7\n priority {priority}\n \
-             advert_int 0.2\n use_vmac\n vmac_xmit_base\n unicast_src_ip {own_address}\n unicast_peer {{\n  {peer}\n }}\n \
-             virtual_ipaddress {{\n  10.0.0.100/32\n }}\n}}\n"
+            "global_defs {{\n \
+                 vrrp_version 3\n\
+             }}\n\
+             vrrp_instance web {{\n \
+                 interface eth0\n \
+                 virtual_router_id 7\n \
+                 priority {priority}\n \
+                 advert_int 0.2\n \
+                 use_vmac\n \
+                 vmac_xmit_base\n \
+                 unicast_src_ip {own_address}\n \
+                 unicast_peer {{\n  {peer}\n }}\n \
+                 virtual_ipaddress {{\n  10.0.0.100/32\n }}\n\
+             }}\n"
         );
         std::fs::write(file("conf"), config).unwrap();
         let mut command = self.command();
@@ -183,7 +202,7 @@ impl NamespaceGuest {
     }
 }
 
-async fn open(directory: &Path, tasks: &Tasks) -> Routed {
+async fn start_agent(directory: &Path, tasks: &Tasks) -> Routed {
     let resolver = loopback("127.0.0.1:9".parse().unwrap());
     Routed::open("node01", directory, resolver, tasks).await.unwrap()
 }
@@ -210,20 +229,22 @@ fn keepalived_moves_a_virtual_ip() {
 async fn ranges_and_rate_limits_inside() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
-    let routed = open(directory.path(), &tasks).await;
+    let routed = start_agent(directory.path(), &tasks).await;
     let mut pod_host = NamespaceGuest::start(&routed, 5, &["10.244.1.0/24"]).await;
     let peer = NamespaceGuest::start(&routed, 6, &[]).await;
+
+    // The pod host has two pod addresses, but only the one in its allowed range works. The other one is not
+    // routed to it, and the single ping from that address is dropped for its source.
     assert!(pod_host.run("ip addr add 10.244.1.7/32 dev lo; ip addr add 10.244.2.7/32 dev lo"));
     wait_until("the pod is reached", || peer.pings("10.244.1.7")).await;
     assert!(!peer.pings("10.244.2.7"));
     assert!(!pod_host.pings("-I 10.244.2.7 10.0.0.6"));
-    assert_eq!(
-        routed.count_now().await[&tap_name(&pod_host.guest.id)]["source"],
-        1
-    );
+    let drops = routed.count_now().await;
+    assert_eq!(drops[&tap_name(&pod_host.guest.id)]["source"], 1);
+
     check_rate_limits(&routed, &mut pod_host, &peer).await;
 
-    // A restarted agent removes the routes and limits that its predecessor set up.
+    // A restarted agent removes the routes and limits (`tbf` qdiscs) that its predecessor set up.
     pod_host.guest.options.egress_bits_per_second = 1_000_000;
     routed.attach_port(&pod_host.guest, &[]).await.unwrap();
     wait_until("the range is routed", || routes().contains("10.244.1.0/24")).await;
@@ -232,19 +253,21 @@ async fn ranges_and_rate_limits_inside() {
     assert!(tasks.finished(Duration::from_secs(20)).await);
     drop(routed);
     let tasks = Tasks::new();
-    let routed = open(directory.path(), &tasks).await;
+    let routed = start_agent(directory.path(), &tasks).await;
     pod_host.guest.options.allowed.clear();
     pod_host.guest.options.egress_bits_per_second = 0;
     routed.attach_port(&pod_host.guest, &[]).await.unwrap();
     assert!(!routes().contains("10.244.1.0/24"));
     assert!(!run_on_host("tc qdisc").contains("tbf"));
 
+    // Detaching the guests, one of them with a limit, leaves no taps (`hv*`), routing rules or firewall
+    // table.
     pod_host.guest.options.egress_bits_per_second = 1_000_000;
-    for stack in [&pod_host, &peer] {
-        routed.attach_port(&stack.guest, &[]).await.unwrap();
+    for namespace_guest in [&pod_host, &peer] {
+        routed.attach_port(&namespace_guest.guest, &[]).await.unwrap();
     }
-    for stack in [&pod_host, &peer] {
-        routed.detach_all(&stack.guest.instance).await.unwrap();
+    for namespace_guest in [&pod_host, &peer] {
+        routed.detach_all(&namespace_guest.guest.instance).await.unwrap();
     }
     let leftovers = run_on_host("ip -o link; ip rule; nft list tables");
     assert!(!leftovers.contains(": hv"), "{leftovers}");
@@ -252,7 +275,8 @@ async fn ranges_and_rate_limits_inside() {
     assert!(!leftovers.contains("inet hearth"), "{leftovers}");
 }
 
-/// At the lowest rate, the bucket passes a burst of 13 large pings, and 6 more per second.
+/// A limit applies to its own direction only, and can be lifted. At the lowest rate, the token bucket passes
+/// 13 large pings at once and 6 more per second, which is well below a full burst.
 async fn check_rate_limits(routed: &Routed, pod_host: &mut NamespaceGuest, peer: &NamespaceGuest) {
     let lowest_rate = 64_000;
     let unlimited = 0;
@@ -274,10 +298,10 @@ async fn check_rate_limits(routed: &Routed, pod_host: &mut NamespaceGuest, peer:
             let passed = sender.burst_to(receiver);
             assert!((1..40).contains(&passed), "{passed}");
         } else {
-            wait_until("the limit is gone", || sender.burst_to(receiver) >= 60).await;
+            wait_until("the limit is gone", || sender.burst_to(receiver) >= BURST_PINGS).await;
         }
         wait_until("the other direction is not limited", || {
-            receiver.burst_to(sender) >= 60
+            receiver.burst_to(sender) >= BURST_PINGS
         })
         .await;
     }
@@ -288,7 +312,8 @@ async fn check_rate_limits(routed: &Routed, pod_host: &mut NamespaceGuest, peer:
 async fn keepalived_inside() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
-    let routed = open(directory.path(), &tasks).await;
+    let routed = start_agent(directory.path(), &tasks).await;
+    // Two guests are allowed the virtual IP 10.0.0.100, and elect a master. The client is not allowed it.
     let first = NamespaceGuest::start(&routed, 5, &["10.0.0.100/32"]).await;
     let second = NamespaceGuest::start(&routed, 6, &["10.0.0.100/32"]).await;
     let client = NamespaceGuest::start(&routed, 7, &[]).await;
@@ -304,7 +329,7 @@ async fn keepalived_inside() {
     };
     wait_until("the first is the master", || is_master(&first, &second)).await;
 
-    // The master has announced the address from the virtual MAC address.
+    // The master has announced the address from the virtual MAC address, and the firewall has let that pass.
     let drops = routed
         .count_now()
         .await
@@ -312,6 +337,7 @@ async fn keepalived_inside() {
         .unwrap();
     assert_eq!(drops["mac"], 0);
     assert_eq!(drops["arp"], 0);
+
     assert!(first.run("ip link set eth0 down"));
     wait_until("the second takes over", || is_master(&second, &first)).await;
 

@@ -1,5 +1,9 @@
-//! Manages all ports of a VM, one per NIC. Each port is attached separately, and then gets its rate limits
-//! and the routes to its allowed addresses.
+//! Manages all ports of a VM. A port is the host's side of one NIC. Each port is attached separately, and
+//! then gets its rate limits and the routes to its allowed addresses, which the guest may use besides its
+//! own.
+//!
+//! A [`Guest`] holds the settings of one port. `primary` is the id of the port of NIC 0, which stands for the
+//! VM.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -61,32 +65,36 @@ impl Routed {
     /// Attaches a port and applies its options. A repeated call applies only the differences.
     pub(super) async fn attach_port(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
         let tap = tap_name(&guest.id);
-        let existed = has_tap(&guest.id);
+        let tap_existed = has_tap(&guest.id);
         let attachment = self.attach(guest, groups).await?;
+        let options = &guest.options;
         let mut previous = lock(&self.ports.applied).remove(&guest.id);
-        if !existed {
+        if !tap_existed {
             // The previous options were lost with their tap.
             previous = None;
         }
-        let options = &guest.options;
-        // If the options are unchanged, keep the port's limits and its routing task.
         let previous_options = match previous {
+            // The options are unchanged, so the port keeps its limits and its routing task.
             Some(mut applied) if applied.guest.options == *options => {
                 applied.guest = guest.clone();
                 lock(&self.ports.applied).insert(guest.id.clone(), applied);
                 return Ok(attachment);
             }
+            // Dropping the record stops the old routing task.
             other => other.map(|applied| applied.guest.options),
         };
-        // The reconciler must not repair the limits while they are being replaced.
+
+        // Replace the limits and remove the old routes. The reconciler must not repair them meanwhile.
         let reconciler_guard = self.exclude_reconciler().await;
         // A tap that this process did not set up may have limits and routes from an earlier agent.
-        let mut has_stale_limits = existed;
-        let mut has_stale_routes = existed;
-        if let Some(previous) = &previous_options {
-            has_stale_limits = previous.rates() != options.rates();
-            has_stale_routes = previous.has_routes();
-        }
+        let has_stale_limits = match &previous_options {
+            Some(previous) => previous.rates() != options.rates(),
+            None => tap_existed,
+        };
+        let has_stale_routes = match &previous_options {
+            Some(previous) => previous.has_routes(),
+            None => tap_existed,
+        };
         if has_stale_limits {
             shaping::clear(&tap).await;
         }
@@ -95,6 +103,8 @@ impl Routed {
         }
         shaping::apply(&tap, options.rates()).await?;
         drop(reconciler_guard);
+
+        // Start the task that routes the allowed addresses. It runs as long as the port's record exists.
         let stop = CancellationToken::new();
         if options.has_routes() && !guest.bridged {
             let tracker = allowed::AllowedAddressTracker::open(
@@ -121,9 +131,11 @@ impl Routed {
             // The tap still exists, so it belongs to another agent on this host.
             return Ok(());
         }
+        // Delete the IFB device, which the port has for rate limiting.
         self.delete_tap(&shaping::ifb_name(&tap_name(port))).await
     }
 
+    /// Removes a secondary port, and keeps its traffic in the VM's total.
     async fn detach_secondary(&self, primary: &MachineId, port: &MachineId) -> Result<(), NetError> {
         let traffic = routed::traffic(port);
         self.detach_port(port).await?;
@@ -155,11 +167,10 @@ impl Routed {
     /// Dropped packets of all NICs of a guest, by reason.
     pub(super) fn total_drops(&self, primary: &MachineId) -> BTreeMap<&'static str, u64> {
         let mut totals = self.drops(primary);
-        for (reason, count) in secondary_ports(self, primary)
-            .iter()
-            .flat_map(|port| self.drops(port))
-        {
-            *totals.entry(reason).or_default() += count;
+        for port in secondary_ports(self, primary) {
+            for (reason, count) in self.drops(&port) {
+                *totals.entry(reason).or_default() += count;
+            }
         }
         totals
     }
@@ -191,7 +202,8 @@ impl Network {
             .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
         let attachment = self.attach(&primary.guest, &primary.groups, running).await?;
         let mut secondary = Vec::new();
-        // A restore drill runs in user mode, which supports one NIC. Leave the others out instead of failing.
+        // A drill (a trial restore of the cluster) runs in user mode, which supports one NIC. Leave the
+        // others out instead of failing.
         if matches!(self, Self::User(user) if user.is_drill) {
             return Ok((attachment, secondary));
         }
@@ -212,18 +224,24 @@ impl Network {
         let Self::Routed(routed) = self else {
             return Ok(Vec::new());
         };
+
+        // Remove the ports of NICs that are gone.
         for port in secondary_ports(routed, primary) {
-            let serial = lock(&routed.ports.applied)
+            let applied_serial = lock(&routed.ports.applied)
                 .get(&port)
                 .map(|applied| applied.guest.options.serial);
-            // A different serial means that the NIC was replaced by another with the same index.
+            // A different serial means that the NIC was replaced by another with the same index. The serial
+            // is unknown if an earlier agent process attached the port.
             let is_desired = |desired: &Port| {
-                desired.guest.id == port && serial.is_none_or(|serial| serial == desired.guest.options.serial)
+                desired.guest.id == port
+                    && applied_serial.is_none_or(|serial| serial == desired.guest.options.serial)
             };
             if !ports.iter().any(is_desired) {
                 routed.detach_secondary(primary, &port).await?;
             }
         }
+
+        // Attach new ports and update the others.
         let mut secondary = Vec::new();
         for port in ports {
             let guest = &port.guest;
@@ -232,7 +250,8 @@ impl Network {
             } else {
                 // A new NIC is attached as if its guest were not running, so that its addresses are checked.
                 let is_new = guest.options.index > 0 && !has_tap(&guest.id);
-                self.attach(guest, &port.groups, !is_new).await?;
+                let running = !is_new;
+                self.attach(guest, &port.groups, running).await?;
             }
             if guest.options.index > 0 {
                 secondary.push(SecondaryNic {

@@ -103,8 +103,8 @@ impl RoutingRules {
         }
     }
 
-    /// Ensures that each of `networks` has a rule. Deletes this node's other rules, unless `keep_others` is set
-    /// because guests that the agent has not adopted yet may still need them.
+    /// Ensures that each of `networks` has a rule. Deletes this node's other rules, unless `keep_others` is
+    /// set because guests that the agent has not adopted yet may still need them.
     pub(super) async fn set(&self, networks: &BTreeSet<u16>, keep_others: bool) -> Result<(), NetError> {
         let rules = self.netlink.rule().get(self.family.clone()).execute();
         let rules: Vec<RuleMessage> = rules.try_collect().await.map_err(|e| rule_error(&e))?;
@@ -144,31 +144,31 @@ impl RoutingRules {
 /// connections into the network's conntrack zone, so that equal addresses in other networks are tracked
 /// separately.
 ///
-/// For destinations outside `internal_ranges`, only the original direction gets the zone, because replies from external
-/// hosts carry no zone. They match the connection by its NAT address, and get their routing table from the
-/// connection's mark.
-pub(super) fn mark_and_zone_rules(network: u16, ip: &str, internal_ranges: &[String]) -> String {
+/// For destinations outside `internal_ranges`, only the original direction gets the zone, because replies
+/// from external hosts carry no zone. They match the connection by its NAT address, and get their routing
+/// table from the connection's mark. `family` is `ip` or `ip6`.
+pub(super) fn mark_and_zone_rules(network: u16, family: &str, internal_ranges: &[String]) -> String {
     let mut text = format!("meta mark set {}\n", mark(network));
     let mut external_match = String::new();
     for range in internal_ranges {
-        text.push_str(&format!("{ip} daddr {range} ct zone set {network}\n"));
-        external_match.push_str(&format!("{ip} daddr != {range} "));
+        text.push_str(&format!("{family} daddr {range} ct zone set {network}\n"));
+        external_match.push_str(&format!("{family} daddr != {range} "));
     }
     format!("{text}{external_match}ct original zone set {network}\n")
 }
 
 /// Returns the rules that drop a guest's packets to guests of other networks, and keep packets for its own
-/// subnet from leaving through any device but a tap or the network's tunnel.
-pub(super) fn isolation_rules(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
+/// subnet from leaving through any device but a tap (`hv*`) or the network's tunnel.
+pub(super) fn isolation_rules(tap: &str, network: u16, family: &str, subnet: &str) -> String {
     let tunnel = layout::tunnel_device(network);
     format!(
-        "oifname \"hv*\" {ip} daddr != {subnet} counter name {tap}_egress drop\n\
-         oifname != \"hv*\" oifname != \"{tunnel}\" {ip} daddr {subnet} counter name {tap}_egress drop\n"
+        "oifname \"hv*\" {family} daddr != {subnet} counter name {tap}_egress drop\n\
+         oifname != \"hv*\" oifname != \"{tunnel}\" {family} daddr {subnet} counter name {tap}_egress drop\n"
     )
 }
 
 /// The rule that copies the connection's mark to replies from external hosts, so that they use the private
-/// network's routing table.
+/// network's routing table. `0x48480000` is the high half of every private network's mark.
 pub(super) const RESTORE_MARK_RULE: &str =
     "iifname != \"hv*\" ct direction reply ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark";
 
@@ -191,6 +191,7 @@ mod tests {
             let subnet = (Ipv4Addr::from(subnet_address), prefix);
             assert_eq!(overlaps(subnet, host_subnet), expected, "{subnet:?}");
         }
+        // Every host has an address in the loopback range.
         let error = check_addresses((Ipv4Addr::new(127, 0, 0, 0), 24)).unwrap_err();
         assert!(error.to_string().contains("use other addresses"), "{error}");
     }

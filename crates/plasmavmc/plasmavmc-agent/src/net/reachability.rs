@@ -19,10 +19,13 @@ use super::allowed;
 use super::sysctl::read_sysctl;
 
 /// How long each round waits for replies. Probing ends early once all nodes have replied.
-const ROUNDS_MS: [u64; 4] = [10, 40, 100, 250];
+const ROUND_WAITS_MS: [u64; 4] = [10, 40, 100, 250];
 const MAX_NETWORKS: usize = 256;
 /// Maximum number of frames that are read per round.
 const MAX_FRAMES: usize = 4096;
+/// Receive buffer size, with 1 KiB per frame.
+const RECEIVE_BUFFER_BYTES: usize = MAX_FRAMES * 1024;
+const MAC_BYTES: usize = 6;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ARP_FRAME_BYTES: usize = 42;
 const ARP_REPLY: [u8; 2] = [0, 2];
@@ -49,18 +52,26 @@ pub(crate) struct NetworkProbe {
     pub(super) previous_responders: Option<BTreeSet<String>>,
 }
 
+/// A network that is being probed.
+struct ActiveProbe {
+    /// The index and MAC address of the device that leads to the other nodes.
+    link: LinkAddr,
+    gateway: Ipv4Addr,
+    result: NetworkProbe,
+}
+
 /// Whether the host's ARP settings let `device` reply for an address of another interface.
 fn replies_on(device: &str) -> bool {
-    let paths = ["all", device]
-        .map(|device| ["arp_ignore", "arp_filter"].map(|name| format!("net/ipv4/conf/{device}/{name}")));
-    paths
-        .iter()
-        .flatten()
-        .all(|path| read_sysctl(path).as_deref() == Some("0"))
+    let is_off = |scope: &str, setting: &str| {
+        read_sysctl(&format!("net/ipv4/conf/{scope}/{setting}")).as_deref() == Some("0")
+    };
+    ["all", device]
+        .into_iter()
+        .all(|scope| is_off(scope, "arp_ignore") && is_off(scope, "arp_filter"))
 }
 
 /// Adds the queued replies to the probes of their devices.
-fn collect_replies(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkProbe)]) {
+fn collect_replies(socket: &Socket, probes: &mut [ActiveProbe]) {
     let mut frame = [0; ARP_FRAME_BYTES];
     for _ in 0..MAX_FRAMES {
         let Ok((_, Some(from))) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) else {
@@ -69,76 +80,94 @@ fn collect_replies(socket: &Socket, probes: &mut [(LinkAddr, Ipv4Addr, NetworkPr
         let opcode = &frame[20..22];
         let sender_mac = &frame[22..28];
         let sender_address = &frame[28..32];
-        for (link, gateway, probe) in probes.iter_mut() {
-            if link.ifindex() == from.ifindex() && opcode == ARP_REPLY && sender_address == gateway.octets() {
-                probe.responders.insert(hex::encode(sender_mac));
+        for probe in probes.iter_mut() {
+            let is_same_device = probe.link.ifindex() == from.ifindex();
+            if is_same_device && opcode == ARP_REPLY && sender_address == probe.gateway.octets() {
+                probe.result.responders.insert(hex::encode(sender_mac));
             }
         }
     }
 }
 
-/// Probes each network in `targets`. `own_address` is the node's cluster address, and `peers` is the number of other
-/// nodes.
-pub(super) async fn probe(
-    own_address: IpAddr,
-    targets: BTreeMap<u16, Target>,
-    peers: usize,
-) -> io::Result<Vec<NetworkProbe>> {
-    if peers == 0 || targets.is_empty() {
-        return Ok(Vec::new());
+/// Prepares a probe for each target. A target is skipped if its device is missing, is not Ethernet, or would
+/// not answer the other nodes' probes.
+fn prepare_probes(targets: BTreeMap<u16, Target>) -> io::Result<Vec<ActiveProbe>> {
+    let mut links = BTreeMap::new();
+    for entry in getifaddrs()? {
+        if let Some(link) = entry.address.as_ref().and_then(|address| address.as_link_addr()) {
+            links.insert(entry.interface_name, *link);
+        }
     }
-    let IpAddr::V4(own_address) = own_address else {
-        return Ok(Vec::new());
-    };
-    let links: BTreeMap<String, LinkAddr> = getifaddrs()?
-        .filter_map(|entry| Some((entry.interface_name, *entry.address?.as_link_addr()?)))
-        .collect();
-    let probes = targets
-        .into_iter()
-        .take(MAX_NETWORKS)
-        .filter_map(|(network, target)| {
-            let link = *links
-                .get(&target.device)
-                .filter(|link| link.halen() == 6 && replies_on(&target.device))?;
-            let probe = NetworkProbe {
+
+    let mut probes = Vec::new();
+    for (network, target) in targets.into_iter().take(MAX_NETWORKS) {
+        if let Some(&link) = links.get(&target.device)
+            && link.halen() == MAC_BYTES
+            && replies_on(&target.device)
+            && let Some(mac) = link.addr()
+        {
+            let result = NetworkProbe {
                 network,
                 name: target.name,
-                mac: hex::encode(link.addr()?),
+                mac: hex::encode(mac),
                 responders: BTreeSet::new(),
                 previous_responders: None,
             };
-            Some((link, target.gateway, probe))
-        });
-    let mut probes = Vec::from_iter(probes);
-    let socket = Socket::new(
-        Domain::PACKET,
-        Type::RAW,
-        Some(Protocol::from(i32::from(ETHERTYPE_ARP.to_be()))),
-    )?;
+            probes.push(ActiveProbe {
+                link,
+                gateway: target.gateway,
+                result,
+            });
+        }
+    }
+    Ok(probes)
+}
+
+fn open_arp_socket() -> io::Result<Socket> {
+    let protocol = Protocol::from(i32::from(ETHERTYPE_ARP.to_be()));
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
     socket.set_nonblocking(true)?;
     // Enlarging the buffer needs a privilege. Without it, only very large clusters lose replies.
     let _ = nix::sys::socket::setsockopt(
         &socket,
         nix::sys::socket::sockopt::RcvBufForce,
-        &(MAX_FRAMES << 10),
+        &RECEIVE_BUFFER_BYTES,
     );
-    for wait_ms in ROUNDS_MS {
-        let incomplete = Vec::from_iter(
-            probes
-                .iter()
-                .filter(|(_, _, probe)| probe.responders.len() < peers),
-        );
+    Ok(socket)
+}
+
+/// Probes each network in `targets`. `own_address` is the node's cluster address, and `peer_count` is the
+/// number of other nodes.
+pub(super) async fn probe(
+    own_address: IpAddr,
+    targets: BTreeMap<u16, Target>,
+    peer_count: usize,
+) -> io::Result<Vec<NetworkProbe>> {
+    if peer_count == 0 || targets.is_empty() {
+        return Ok(Vec::new());
+    }
+    // An ARP request needs an IPv4 sender.
+    let IpAddr::V4(own_address) = own_address else {
+        return Ok(Vec::new());
+    };
+    let mut probes = prepare_probes(targets)?;
+    let socket = open_arp_socket()?;
+    for wait_ms in ROUND_WAITS_MS {
+        let incomplete: Vec<&ActiveProbe> = probes
+            .iter()
+            .filter(|probe| probe.result.responders.len() < peer_count)
+            .collect();
         if incomplete.is_empty() {
             break;
         }
-        for (link, gateway, _) in incomplete {
-            let request = allowed::probe(link.addr().unwrap_or_default(), own_address, *gateway);
+        for ActiveProbe { link, gateway, .. } in incomplete {
+            let arp_request = allowed::probe(link.addr().unwrap_or_default(), own_address, *gateway);
             // A send error needs no handling: a device that is down gets no replies, which is the correct
             // result.
-            let _ = sendto(socket.as_raw_fd(), &request, link, MsgFlags::empty());
+            let _ = sendto(socket.as_raw_fd(), &arp_request, link, MsgFlags::empty());
         }
         tokio::time::sleep(Duration::from_millis(wait_ms)).await;
         collect_replies(&socket, &mut probes);
     }
-    Ok(probes.into_iter().map(|(_, _, probe)| probe).collect())
+    Ok(probes.into_iter().map(|probe| probe.result).collect())
 }

@@ -1,7 +1,8 @@
 //! The FlashDNS servers that answer guests' queries, with failover.
 //!
-//! FlashDNS trusts the header that identifies a guest only from loopback. A server on another host is therefore reached
-//! through the PlasmaVMC server on that host, which authenticates this node by its certificate.
+//! Each query is preceded by a header that identifies the guest, and FlashDNS trusts that header only from
+//! loopback. A server on another host is therefore reached through the *hub* on that host: the PlasmaVMC
+//! server to which agents connect, and which authenticates this node by its certificate.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +30,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct Server {
     address: SocketAddr,
-    /// The PlasmaVMC server that relays to it; `None` on loopback.
+    /// The hub that relays to this server. `None` if the server is on loopback and is queried directly.
     hub: Option<Channel>,
 }
 
@@ -55,13 +56,15 @@ pub(crate) struct Resolvers {
     preferred: Arc<AtomicUsize>,
 }
 
-/// The PlasmaVMC endpoint on a resolver's host: its entry in `hubs`, or else the host with the port of the first entry.
+/// Returns the address of the hub on a resolver's host. If `hubs` does not list that host's address, the hub
+/// is assumed to use the same port as the first entry.
 fn hub_of(resolver: SocketAddr, hubs: &[String]) -> Option<SocketAddr> {
     let mut addresses = hubs.iter().filter_map(|hub| hub.parse::<SocketAddr>().ok());
-    addresses.find(|hub| hub.ip() == resolver.ip()).or_else(|| {
-        let port = hubs.first()?.rsplit_once(':')?.1.parse().ok()?;
-        Some(SocketAddr::new(resolver.ip(), port))
-    })
+    if let Some(listed) = addresses.find(|hub| hub.ip() == resolver.ip()) {
+        return Some(listed);
+    }
+    let (_host, port) = hubs.first()?.rsplit_once(':')?;
+    Some(SocketAddr::new(resolver.ip(), port.parse().ok()?))
 }
 
 impl Resolvers {
@@ -71,25 +74,29 @@ impl Resolvers {
         hubs: &[String],
         identity: Option<&Identity>,
     ) -> Result<Self, NetError> {
-        let server = |&address: &SocketAddr| {
-            if address.ip().is_loopback() {
-                return Ok(Server { address, hub: None });
-            }
-            let hub = hub_of(address, hubs).and_then(|hub| dial(&hub.to_string(), identity).ok());
-            let hub = Some(hub.ok_or(NetError::Resolver(address))?);
-            Ok(Server { address, hub })
-        };
-        let mut servers = addresses
-            .iter()
-            .map(server)
-            .collect::<Result<Vec<_>, NetError>>()?;
-        // On a compute-only node, a loopback hub forwards to any live control-plane node, including one that
-        // is not listed here.
+        let mut servers = Vec::new();
+        for &address in addresses {
+            let hub = if address.ip().is_loopback() {
+                None
+            } else {
+                let hub_address = hub_of(address, hubs).ok_or(NetError::Resolver(address))?;
+                let channel =
+                    dial(&hub_address.to_string(), identity).map_err(|_| NetError::Resolver(address))?;
+                Some(channel)
+            };
+            servers.push(Server { address, hub });
+        }
+
+        // A compute-only node has no local resolver. Its loopback hub is a forwarder to any live
+        // control-plane node, including one that is not listed here, so it is added as the last resort. The
+        // hub picks the resolver, so the entry's address is only a placeholder.
+        let has_local_resolver = servers.iter().any(|server| server.hub.is_none());
         let forwarder = hubs
             .iter()
             .find(|hub| hub.parse::<SocketAddr>().is_ok_and(|hub| hub.ip().is_loopback()));
-        if let (Some(&address), Some(forwarder)) = (addresses.first(), forwarder)
-            && servers.iter().all(|server| server.hub.is_some())
+        if !has_local_resolver
+            && let Some(&address) = addresses.first()
+            && let Some(forwarder) = forwarder
             && let Ok(hub) = dial(forwarder, identity)
         {
             servers.push(Server {
@@ -116,10 +123,12 @@ impl Resolvers {
             .map(|server| server.address)
     }
 
-    /// Returns the first response to `message`, a guest header followed by a query. The next server is queried as soon as one
-    /// fails or is slow. A slow one is still awaited: it may only be waiting for an upstream resolver.
+    /// Returns the first response to `message`, which is a guest header followed by a query. The next server
+    /// is queried as soon as one fails or is slow. A slow server is still awaited, because it may only be
+    /// waiting for an upstream resolver.
     pub(super) async fn query(&self, message: &[u8], tcp: bool) -> io::Result<Vec<u8>> {
         let first = self.preferred.load(Ordering::Relaxed);
+        // Every server once, starting with the preferred one.
         let mut untried = self
             .servers
             .iter()
@@ -144,8 +153,10 @@ impl Resolvers {
                         return Ok(response);
                     }
                     Some(Err(error)) => last_error = error,
+                    // Every server has been tried, and has failed.
                     None => return Err(last_error),
                 },
+                // The pending servers are slow, so the next iteration starts another one.
                 () = sleep(FAILOVER_DELAY) => {}
             }
         }
@@ -201,15 +212,16 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn a_loopback_hub_is_the_last_resort_of_a_node_without_a_local_resolver() {
-        let count = |resolver: &str, hub: &str| {
+        let server_count = |resolver: &str, hub: &str| {
             Resolvers::new(&[resolver.parse().unwrap()], &[hub.to_owned()], None)
                 .unwrap()
                 .servers
                 .len()
         };
-        assert_eq!(count("192.0.2.1:5300", "127.0.0.1:8444"), 2);
-        assert_eq!(count("192.0.2.1:5300", "192.0.2.1:8444"), 1);
-        assert_eq!(count("127.0.0.1:5300", "127.0.0.1:8444"), 1);
+        // Only the first node, with a remote resolver and a loopback hub, gets the additional entry.
+        assert_eq!(server_count("192.0.2.1:5300", "127.0.0.1:8444"), 2);
+        assert_eq!(server_count("192.0.2.1:5300", "192.0.2.1:8444"), 1);
+        assert_eq!(server_count("127.0.0.1:5300", "127.0.0.1:8444"), 1);
     }
 
     #[tokio::test]
@@ -231,8 +243,12 @@ pub(super) mod tests {
             assert_eq!(response.unwrap(), query);
             assert_eq!(resolvers.preferred.load(Ordering::Relaxed), 2);
         }
+
+        // The silent server was asked before `live` became the preferred one.
         let length = silent.recv(&mut buffer).await.unwrap();
         assert_eq!(&buffer[..length], b"one");
+
+        // If every server fails, the caller gets the error.
         let error = loopback(addresses[0]).query(b"three", false).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }

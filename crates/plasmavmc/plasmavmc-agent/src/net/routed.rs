@@ -4,7 +4,10 @@
 //! Taps share no resources, so several agents can run in one network namespace: devices are named after VM
 //! ids, sockets are bound to their device, and each node has its own nftables table.
 //!
-//! A *port* is the host's side of one NIC. A guest is on *standby* while it is still migrating to this node.
+//! A *port* is the host's side of one NIC. It is on the network that all projects share, on a private
+//! network, or bridged to a LAN. A guest is on *standby* while it is still migrating to this node. Taps and
+//! rules are *inherited* if an earlier agent process set them up and this one has not attached their guest
+//! yet.
 
 mod counters;
 mod findings;
@@ -76,6 +79,7 @@ impl Drop for AttachedPort {
 /// The attached ports, and the kernel and nftables state that is derived from them.
 #[derive(Debug)]
 struct State {
+    /// The routed ports. Bridged ports are in `bridged`.
     attached: BTreeMap<MachineId, AttachedPort>,
     /// The routing rules of private networks.
     routing: private_network::RoutingRules,
@@ -109,12 +113,16 @@ struct State {
 impl State {
     /// Returns the rule text of the attached ports and of their security groups.
     fn port_rules(&self) -> BTreeMap<Part, String> {
-        let used = self.attached.values().flat_map(|attached| &attached.groups);
-        let mut desired = self.groups.parts(used);
+        let used_groups = self.attached.values().flat_map(|attached| &attached.groups);
+        let mut desired = self.groups.parts(used_groups);
         for attached in self.attached.values() {
             let names: Vec<String> = attached.groups.iter().map(|id| groups::name_of(id)).collect();
             // A port without groups gets `None`, which allows all traffic.
-            let names = Some(names.as_slice()).filter(|names| !names.is_empty());
+            let names = if names.is_empty() {
+                None
+            } else {
+                Some(names.as_slice())
+            };
             let text = table::guest_text(
                 self.table.name(),
                 &attached.rules,
@@ -123,7 +131,6 @@ impl State {
             );
             desired.insert(Part::Guest(attached.rules.tap.clone()), text);
         }
-
         desired
     }
 
@@ -146,6 +153,7 @@ impl State {
         if let Some(tunnels) = &self.tunnels
             && (!private_networks.is_empty() || (tunnels.link().tunnels_shared && has_guests))
         {
+            // The link's part is identified by its device, and has no text of its own.
             desired.insert(Part::Link(tunnels.underlay().to_owned()), String::new());
             for network in private_networks.keys() {
                 let device = layout::tunnel_device(*network);
@@ -153,12 +161,15 @@ impl State {
                 desired.insert(Part::Tunnel(device), text);
             }
         }
+
         // Set the flag first, so that the next check resumes the update if this future is cancelled.
         self.is_out_of_sync = true;
-        let bridged = self.bridged.apply(&self.groups).await;
+        // Every step runs even if an earlier one has failed.
+        let bridged_result = self.bridged.apply(&self.groups).await;
         self.report_leases();
-        let result = self.apply_desired(desired, &private_networks).await.and(bridged);
+        let routed_result = self.apply_desired(desired, &private_networks).await;
         self.advance_gate().await;
+        let result = routed_result.and(bridged_result);
         self.is_out_of_sync = result.is_err();
         result
     }
@@ -168,17 +179,19 @@ impl State {
         desired: BTreeMap<Part, String>,
         private_networks: &BTreeMap<u16, layout::Subnet>,
     ) -> Result<(), NetError> {
-        let written = self.table.set(desired).await;
-        // Guests that an earlier agent attached and this one has not adopted yet may still need their routing
-        // rules and tunnels.
-        let has_unadopted_taps = !self.table.inherited_taps().is_empty();
+        let table_result = self.table.set(desired).await;
+        // Inherited guests may still need their routing rules and tunnels, so unlisted ones are kept for
+        // them.
+        let has_inherited_taps = !self.table.inherited_taps().is_empty();
         let networks = private_networks.keys().copied().collect();
-        written.and(self.routing.set(&networks, has_unadopted_taps).await)?;
+        let routing_result = self.routing.set(&networks, has_inherited_taps).await;
+        table_result?;
+        routing_result?;
         if let Some(tunnels) = &mut self.tunnels {
-            tunnels.set(private_networks, has_unadopted_taps).await?;
+            tunnels.set(private_networks, has_inherited_taps).await?;
         }
         self.ipv6
-            .apply(&mut self.host, self.tunnels.as_ref(), has_unadopted_taps)
+            .apply(&mut self.host, self.tunnels.as_ref(), has_inherited_taps)
             .await
     }
 
@@ -187,10 +200,13 @@ impl State {
             self.bridged.set_groups(&tap_name(id), groups);
             return self.sync().await;
         }
-        match self.attached.get_mut(id) {
-            Some(attached) if attached.groups != groups => attached.groups = groups.to_vec(),
-            _ => return Ok(()),
+        let Some(attached) = self.attached.get_mut(id) else {
+            return Ok(());
+        };
+        if attached.groups == groups {
+            return Ok(());
         }
+        attached.groups = groups.to_vec();
         self.sync().await
     }
 }
@@ -198,6 +214,7 @@ impl State {
 /// The routed-mode network of this node.
 #[derive(Debug)]
 pub(crate) struct Routed {
+    /// The connection to the control plane, from which guests get their identity tokens.
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
     pub(super) ports: PortState,
     pub(super) netlink: Handle,
@@ -206,11 +223,12 @@ pub(crate) struct Routed {
     /// The link to the other nodes. It changes with the overlay, and when an uplink moves into a bridge.
     pub(super) cluster_link: watch::Receiver<Option<lan::ClusterLink>>,
     resolvers: Resolvers,
-    /// Directory of the guests' seed drives.
+    /// Directory of the guests' cloud-init seed drives.
     pub(super) seeds: std::path::PathBuf,
     tasks: Tasks,
     /// Held for the whole of any operation on a tap, because the tables are generated from all taps.
     state: Arc<Mutex<State>>,
+    /// The counts of dropped packets as of the last poll.
     drops: Arc<StdMutex<Drops>>,
 }
 
@@ -250,7 +268,10 @@ fn link(name: &str) -> nix::Result<Option<InterfaceAddress>> {
 
 /// The MAC address of a guest's tap.
 pub(super) fn gateway_mac(id: &MachineId) -> Option<[u8; 6]> {
-    link(&tap_name(id)).ok()??.address?.as_link_addr()?.addr()
+    let Ok(Some(entry)) = link(&tap_name(id)) else {
+        return None;
+    };
+    entry.address?.as_link_addr()?.addr()
 }
 
 /// Returns the bytes that a guest has received and sent, which are those that its tap has sent and received
@@ -305,13 +326,15 @@ impl Routed {
         let events = Arc::new(Events::subscribe(node).map_err(NetError::io("watch the host's network"))?);
         let mut table = Table::open(table::name_of(node)).await?;
         let (gate, is_firewall_current) = Gate::resume(node).await?;
+        let is_firewall_lost = !is_firewall_current;
         let edge = Edge::new(node, data_dir, netlink.clone(), tasks);
         for tap in table.inherited_taps() {
             if nix::net::if_::if_nametoindex(tap.as_str()).is_err() {
                 table.mark_removed(&tap);
             }
         }
-        let setup = Setup::new(node, Uplinks::open(node, data_dir).await?);
+        let uplinks = Uplinks::open(node, data_dir).await?;
+        let bridge_setup = Setup::new(node, uplinks);
         let host_networks = HostState::open(node, data_dir, netlink.clone())?;
         let host_status = host_networks.status.subscribe();
         let cluster_link = host_networks.link.subscribe();
@@ -332,7 +355,7 @@ impl Routed {
             edge: edge.clone(),
             gate,
             events,
-            repairs: reconcile::Repairs::new(!is_firewall_current),
+            repairs: reconcile::Repairs::new(is_firewall_lost),
             is_out_of_sync: false,
             last_responders: BTreeMap::new(),
             #[cfg(test)]
@@ -359,7 +382,7 @@ impl Routed {
         routed.state.lock().await.remove_unused_tables().await?;
         routed.start_counter_poller();
         routed.start_reconciler();
-        routed.follow_host_networks(setup, leases);
+        routed.follow_host_networks(bridge_setup, leases);
         Ok(routed)
     }
 
@@ -391,6 +414,7 @@ impl Routed {
             dhcp::socket(&test_tap).map_err(NetError::io("serve DHCP on a tap"))?;
             write_sysctl(&forwarding_setting(&test_tap), "1")?;
             self.state.lock().await.gate.probe_filter_support(&test_tap).await;
+            // The values are arbitrary. They only have to yield the rules of a private network's guest.
             let test_rules = GuestRules {
                 tap: test_tap.clone(),
                 macs: vec![[2, 0, 0, 0, 0, 1]],
@@ -407,15 +431,17 @@ impl Routed {
                 resolver_ports: [1].into(),
             };
             let mut table = Table::open(format!("hearth_try_{}", node.replace('-', "_"))).await?;
-            let text = table::guest_text(table.name(), &test_rules, Some(&[]), &[]);
+            let no_groups: &[String] = &[];
+            let text = table::guest_text(table.name(), &test_rules, Some(no_groups), &[]);
             table
                 .set(BTreeMap::from([(Part::Guest(test_tap.clone()), text)]))
                 .await?;
+            // Without parts, the table is removed again.
             table.set(BTreeMap::new()).await
         };
-        let checks = checks.await;
+        let result = checks.await;
         self.delete_tap(&test_tap).await?;
-        checks
+        result
     }
 
     /// Creates the guest's tap, routes, services and rules. A repeated call applies only the differences.
@@ -441,11 +467,16 @@ impl Routed {
             seed_url: Some(metadata::SEED_URL.to_owned()),
         };
         let mut state = self.state.lock().await;
-        if state.attached.get(&guest.id).is_some_and(|a| a.guest == *guest) && super::ip::exists(&tap) {
+        let is_unchanged = state
+            .attached
+            .get(&guest.id)
+            .is_some_and(|attached| attached.guest == *guest);
+        if is_unchanged && super::ip::exists(&tap) {
             state.set_security_groups(&guest.id, groups).await?;
             return Ok(attachment);
         }
 
+        // Dropping the old port stops its services.
         state.attached.remove(&guest.id);
         self.create_tap(&tap, guest.multiqueue).await?;
         let setup = async {
@@ -529,12 +560,12 @@ impl Routed {
         state.sync().await
     }
 
-    /// Packets dropped so far, by tap and reason.
-    /// Runs a periodic repair pass first.
+    /// Runs a periodic repair pass, and returns the packets dropped so far, by tap and reason.
     #[cfg(test)]
     pub(super) async fn count_now(&self) -> Drops {
         let mut state = self.state.lock().await;
-        state.reconcile(true).await;
+        let is_periodic = true;
+        state.reconcile(is_periodic).await;
         state.read_drop_counters(None).await.unwrap()
     }
 

@@ -8,6 +8,9 @@
 //! An ordinary port's chains have no anonymous sets (`{ a, b }`), because the time to load them grows with
 //! the square of their number.
 //!
+//! A guest is on the network that all projects share, or on a private network. `hv*` matches the taps of all
+//! guests on this host.
+//!
 //! The chain names are visible in the kernel's ruleset. Each port has these chains:
 //!
 //! - `speaks`: anti-spoofing for packets from the guest
@@ -43,6 +46,9 @@ pub(super) const DROP_REASONS: [&str; 11] = [
     "egress",
     "ingress",
 ];
+
+/// Rules that accept replies, and related packets such as ICMP errors.
+const ACCEPT_REPLIES: &str = "ct direction reply accept\nct state related accept\n";
 
 /// A netfilter hook that guest packets pass. Each has a base chain `at_NAME`, which dispatches a packet to
 /// its guest's chain through a verdict map.
@@ -101,9 +107,11 @@ pub(super) const HOOK_POINTS: [HookPoint; 10] = [
         "oifname",
         "receives",
     ),
+    // Applies the ingress filter to the host's own packets as well.
     hook_point("hears", "filter hook output priority 0", "oifname", "receives"),
     // Filters the node's own connections to a forwarded port on its own address. The output hook misses them,
-    // because at that point they are still routed to loopback.
+    // because at that point they are still routed to loopback. The matches before the key `oifname` select
+    // locally created packets (`meta iif 0`) whose destination was rewritten.
     hook_point(
         "redirected",
         "filter hook postrouting priority 0",
@@ -139,15 +147,15 @@ pub(super) struct GuestRules {
 
 /// A guest's network in one address family.
 struct Family {
-    /// `ip` or `ip6`.
-    ip: &'static str,
+    /// The nftables keyword of the family: `ip` or `ip6`.
+    keyword: &'static str,
     /// The network's ranges, as an nftables value.
     ranges: String,
     gateway: IpAddr,
     masquerade: bool,
 }
 
-/// An nftables value that matches any of `items`.
+/// An nftables value that matches any of `items`. A single item is not wrapped in an anonymous set.
 fn any_of(items: impl Iterator<Item = String>) -> String {
     let items = Vec::from_iter(items.collect::<BTreeSet<_>>());
     match items.as_slice() {
@@ -186,13 +194,13 @@ impl GuestRules {
 
     fn families(&self) -> Vec<Family> {
         let ipv4 = Family {
-            ip: "ip",
+            keyword: "ip",
             ranges: any_of(self.ranges()),
             gateway: self.gateway.into(),
             masquerade: true,
         };
         let ipv6 = self.ipv6.as_ref().map(Rules6::subnet).map(|subnet| Family {
-            ip: "ip6",
+            keyword: "ip6",
             ranges: subnet.to_string(),
             gateway: subnet.gateway().into(),
             masquerade: subnet.is_unique_local(),
@@ -204,95 +212,115 @@ impl GuestRules {
     /// names of its security groups in the table; `None` allows all traffic. `shared` are the ranges of the
     /// shared network.
     pub(super) fn chains(&self, groups: Option<&[String]>, shared: &[IpNet]) -> Vec<(&'static str, String)> {
-        let Self {
-            tap,
-            gateway,
-            network,
-            metadata_port,
-            dns_udp_port,
-            dns_tcp_port,
-            ..
-        } = self;
         let families = self.families();
         let mut mark_rules = String::new();
         let mut zone_rules = String::new();
-        if *network != SHARED_NETWORK {
-            mark_rules = format!("ct mark set {}\n", layout::mark(*network));
-            zone_rules = format!("ct zone set {network}\n");
+        if self.network != SHARED_NETWORK {
+            mark_rules = format!("ct mark set {}\n", layout::mark(self.network));
+            zone_rules = format!("ct zone set {}\n", self.network);
         }
-
-        let mut redirect_rules = format!(
-            "ip daddr 169.254.169.254 tcp dport 80 redirect to :{metadata_port}\n\
-             ip daddr {gateway} udp dport 53 redirect to :{dns_udp_port}\n\
-             ip daddr {gateway} tcp dport 53 redirect to :{dns_tcp_port}\n"
-        );
 
         let mut masquerade_rules = String::new();
-        for Family { ip, ranges, .. } in families.iter().filter(|family| family.masquerade) {
-            masquerade_rules.push_str(&format!("{ip} daddr != {ranges} oifname != \"hv*\" masquerade\n"));
+        for Family { keyword, ranges, .. } in families.iter().filter(|family| family.masquerade) {
+            masquerade_rules.push_str(&format!(
+                "{keyword} daddr != {ranges} oifname != \"hv*\" masquerade\n"
+            ));
         }
-
-        let mut host_input_rules6 = "";
-        let mut ingress_rules6 = "";
-        if let Some(ipv6) = &self.ipv6 {
-            redirect_rules.push_str(&ipv6.dns_redirect_rules());
-            host_input_rules6 = GUEST_INPUT_RULES;
-            ingress_rules6 = INGRESS_EXEMPTIONS;
-        }
-        let host_input_rules = format!(
-            "ct state established,related accept\n\
-             ct status dnat accept\n\
-             meta nfproto ipv4 udp dport 67 accept\n\
-             meta nfproto ipv4 icmp type echo-request accept\n\
-             {host_input_rules6}counter name {tap}_host drop\n"
-        );
 
         let mut egress_rules = self.confinement(&families, shared);
         let mut ingress_rules = String::new();
         if let Some(groups) = groups {
-            let replies = "ct direction reply accept\nct state related accept\n";
-            egress_rules.push_str(replies);
+            egress_rules.push_str(ACCEPT_REPLIES);
             egress_rules.push_str(&self.filter(groups, &families, Direction::Egress));
-            ingress_rules = format!(
-                "{replies}ip saddr {gateway} udp sport 67 udp dport 68 accept\n{ingress_rules6}{}",
-                self.filter(groups, &families, Direction::Ingress)
-            );
+            ingress_rules.push_str(ACCEPT_REPLIES);
+            ingress_rules.push_str(&self.ingress_exemptions());
+            ingress_rules.push_str(&self.filter(groups, &families, Direction::Ingress));
         }
         vec![
             ("speaks", self.anti_spoofing_rules()),
             ("marks", mark_rules),
             ("answers", zone_rules),
-            ("asks", redirect_rules),
+            ("asks", self.redirect_rules()),
             ("leaves", masquerade_rules),
-            ("calls", host_input_rules),
+            ("calls", self.host_input_rules()),
             ("sends", egress_rules),
             ("receives", ingress_rules),
         ]
     }
 
+    /// Returns the rules that redirect metadata and DNS requests to the agent's ports.
+    fn redirect_rules(&self) -> String {
+        let Self {
+            gateway,
+            metadata_port,
+            dns_udp_port,
+            dns_tcp_port,
+            ..
+        } = self;
+        let mut text = format!(
+            "ip daddr 169.254.169.254 tcp dport 80 redirect to :{metadata_port}\n\
+             ip daddr {gateway} udp dport 53 redirect to :{dns_udp_port}\n\
+             ip daddr {gateway} tcp dport 53 redirect to :{dns_tcp_port}\n"
+        );
+        if let Some(ipv6) = &self.ipv6 {
+            text.push_str(&ipv6.dns_redirect_rules());
+        }
+        text
+    }
+
+    /// Returns the rules for traffic to the host itself. It accepts replies, redirected requests, DHCP and
+    /// pings.
+    fn host_input_rules(&self) -> String {
+        let tap = &self.tap;
+        let ipv6_rules = if self.ipv6.is_some() {
+            GUEST_INPUT_RULES
+        } else {
+            ""
+        };
+        format!(
+            "ct state established,related accept\n\
+             ct status dnat accept\n\
+             meta nfproto ipv4 udp dport 67 accept\n\
+             meta nfproto ipv4 icmp type echo-request accept\n\
+             {ipv6_rules}\
+             counter name {tap}_host drop\n"
+        )
+    }
+
+    /// Returns the rules that let the node's DHCP replies and neighbor discovery pass any security group.
+    fn ingress_exemptions(&self) -> String {
+        let gateway = self.gateway;
+        let ipv6_rules = if self.ipv6.is_some() {
+            INGRESS_EXEMPTIONS
+        } else {
+            ""
+        };
+        format!("ip saddr {gateway} udp sport 67 udp dport 68 accept\n{ipv6_rules}")
+    }
+
     /// Returns the anti-spoofing rules. IPv6 packets continue in the chain of [`Self::anti_spoofing_rules6`].
     fn anti_spoofing_rules(&self) -> String {
         let Self { tap, address, .. } = self;
-        let ipv6 = match self.ipv6 {
+        let ipv6_action = match self.ipv6 {
             Some(_) => format!("goto {tap}_speaks6"),
             None => format!("counter name {tap}_ipv6 drop"),
         };
         let mark_rules = match self.network {
             SHARED_NETWORK => String::new(),
             network => {
+                // The node itself serves the metadata address and DHCP broadcasts, so they count as internal.
                 let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
-                private_network::mark_and_zone_rules(
-                    network,
-                    "ip",
-                    &Vec::from_iter(self.ranges().chain(services)),
-                )
+                let internal_ranges: Vec<String> = self.ranges().chain(services).collect();
+                private_network::mark_and_zone_rules(network, "ip", &internal_ranges)
             }
         };
-        // Other packets to the metadata address are dropped. If they were forwarded and this host is itself a
-        // VM in a cloud, that cloud's metadata service might answer them.
+        // A DHCP client may send before it has an address, but no guest may act as a DHCP server. The
+        // metadata address is open only on port 80 and from the guest's own address. If other packets to it
+        // were forwarded and this host is itself a VM in a cloud, that cloud's metadata service might answer
+        // them.
         format!(
             "ether saddr != {macs} counter name {tap}_mac drop\n\
-             meta nfproto ipv6 {ipv6}\n\
+             meta nfproto ipv6 {ipv6_action}\n\
              {mark_rules}\
              ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 accept\n\
              ip daddr 169.254.169.254 ip saddr != {address} counter name {tap}_metadata drop\n\
@@ -315,66 +343,83 @@ impl GuestRules {
 
     /// Returns the egress rules that apply regardless of the guest's security groups.
     fn confinement(&self, families: &[Family], shared: &[IpNet]) -> String {
-        let drop = format!("counter name {}_egress drop\n", self.tap);
+        let drop_statement = format!("counter name {}_egress drop\n", self.tap);
         let mut text = String::new();
-        for Family { ip, ranges, .. } in families {
+        for Family { keyword, ranges, .. } in families {
             if self.network != SHARED_NETWORK {
                 text.push_str(&private_network::isolation_rules(
                     &self.tap,
                     self.network,
-                    ip,
+                    keyword,
                     ranges,
                 ));
             }
             // A forged tunnel packet would be decapsulated on another node and could impersonate any guest.
             text.push_str(&format!(
-                "{ip} daddr != {ranges} udp dport {} {drop}",
+                "{keyword} daddr != {ranges} udp dport {} {drop_statement}",
                 layout::TUNNEL_PORT
             ));
             // After NAT, another node's DNS server would treat the query as coming from this node, which may
             // resolve all names. Port 53 stays open, because all other DNS servers use it too.
             for port in self.resolver_ports.iter().filter(|port| **port != 53) {
                 for protocol in ["tcp", "udp"] {
-                    text.push_str(&format!("{ip} daddr != {ranges} {protocol} dport {port} {drop}"));
+                    text.push_str(&format!(
+                        "{keyword} daddr != {ranges} {protocol} dport {port} {drop_statement}"
+                    ));
                 }
             }
         }
-        // After NAT, a shared-network guest on another node would treat the packet as external traffic.
+        // A private network may not reach the shared network. After NAT, a shared-network guest on another
+        // node would treat the packet as external traffic. Only connections that were redirected there (DNAT)
+        // pass. Packets that conntrack does not track have no status, so they need a rule of their own.
         if self.network != SHARED_NETWORK {
             for range in shared {
-                let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
-                text.push_str(&format!("{ip} daddr {range} ct state invalid,untracked {drop}"));
-                text.push_str(&format!("{ip} daddr {range} ct status & dnat == 0 {drop}"));
+                let keyword = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+                text.push_str(&format!(
+                    "{keyword} daddr {range} ct state invalid,untracked {drop_statement}"
+                ));
+                text.push_str(&format!(
+                    "{keyword} daddr {range} ct status & dnat == 0 {drop_statement}"
+                ));
             }
         }
         text
     }
 
-    /// Returns the rules that evaluate the guest's security groups. Their `outside` rules apply only if the
-    /// peer is not a guest.
+    /// Returns the rules that evaluate the guest's security groups. Each group has two chains per direction:
+    /// one for its ordinary rules, and one for its `outside` rules, which apply only if the peer is not a
+    /// guest.
     fn filter(&self, groups: &[String], families: &[Family], direction: Direction) -> String {
         let (device, peer) = match direction {
             Direction::Ingress => ("iifname", "saddr"),
             Direction::Egress => ("oifname", "daddr"),
         };
         let direction_name = direction.as_str();
-        let drop = format!("counter name {}_{direction_name} drop\n", self.tap);
+        let drop_statement = format!("counter name {}_{direction_name} drop\n", self.tap);
         let jumps = |suffix: &str| -> String {
             groups
                 .iter()
                 .map(|group| format!("jump {group}_{direction_name}{suffix}\n"))
                 .collect()
         };
-        // Try the ordinary rules. Then drop traffic with other guests (`hv*` matches their taps), so that
-        // only outside peers reach the `outside` rules.
-        let mut text = format!("{}{device} \"hv*\" {drop}", jumps(""));
+        // Try the ordinary rules. Then drop traffic with other guests, whether they are on this host or
+        // elsewhere in the network, so that only outside peers reach the `outside` rules.
+        let mut text = jumps("");
+        text.push_str(&format!("{device} \"hv*\" {drop_statement}"));
         for Family {
-            ip, ranges, gateway, ..
+            keyword,
+            ranges,
+            gateway,
+            ..
         } in families
         {
-            text.push_str(&format!("{ip} {peer} {ranges} {ip} {peer} != {gateway} {drop}"));
+            text.push_str(&format!(
+                "{keyword} {peer} {ranges} {keyword} {peer} != {gateway} {drop_statement}"
+            ));
         }
-        format!("{text}{}{drop}", jumps("_outside"))
+        text.push_str(&jumps("_outside"));
+        text.push_str(&drop_statement);
+        text
     }
 
     /// Returns the ARP rules: the guest may claim only its own IP and MAC addresses. The sender 0.0.0.0 is
@@ -434,7 +479,8 @@ mod tests {
     #[test]
     fn a_guest_without_security_groups_is_still_confined() {
         let shared: [IpNet; 1] = ["10.88.0.0/16".parse().unwrap()];
-        let chains = std::collections::BTreeMap::from_iter(rules(1).chains(None, &shared));
+        let private_network = 1;
+        let chains = std::collections::BTreeMap::from_iter(rules(private_network).chains(None, &shared));
         let tunnel = format!("udp dport {} counter name hv1_egress drop", layout::TUNNEL_PORT);
         for (chain, rule) in [
             (
@@ -475,7 +521,7 @@ mod tests {
 
     #[test]
     fn rules_for_the_outside_admit_no_guest_of_this_node_or_of_the_network() {
-        let rules = rules(0);
+        let rules = rules(SHARED_NETWORK);
         let text = rules.filter(&["web".to_owned()], &rules.families(), Direction::Ingress);
         assert_eq!(
             Vec::from_iter(text.lines()),

@@ -15,6 +15,8 @@ use super::guest::{Guest, Syntax};
 use super::port::NicSummary;
 
 const GENISOIMAGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The metric of the DHCP routes of NIC `n` is this number plus `n`, for every NIC but the first.
+const SECONDARY_ROUTE_METRIC: u32 = 2000;
 /// The user data of a guest that has none. cloud-init treats an empty file as an error.
 pub(crate) const EMPTY_USER_DATA: &str = "#cloud-config\n";
 
@@ -44,6 +46,7 @@ pub(crate) fn meta_data(guest: &Guest) -> String {
     text
 }
 
+/// Renders the guest's SSH keys as a YAML list under `name`, or nothing if it has none.
 fn key_list(name: &str, guest: &Guest) -> String {
     if guest.ssh_keys.is_empty() {
         return String::new();
@@ -82,8 +85,8 @@ fn drive_user_data(guest: &Guest) -> Vec<u8> {
         .unwrap_or_else(|| format!("{EMPTY_USER_DATA}{}", key_list("ssh_authorized_keys", guest)).into())
 }
 
-/// Renders the `network-config` file. For a single ordinary NIC it matches cloud-init's default: DHCP on that
-/// NIC.
+/// Renders the `network-config` file. `guest.nics` is empty if the VM has a single NIC without IPv6 or static
+/// addresses. The result then matches cloud-init's default: DHCP on that NIC.
 pub(crate) fn network_config(guest: &Guest) -> String {
     if !guest.nics.is_empty() {
         let nics: Vec<String> = guest.nics.iter().map(nic_config).collect();
@@ -112,7 +115,7 @@ fn nic_config(nic: &NicSummary) -> String {
         // The NIC is optional because it may be gone at a later boot.
         text += &format!(
             "    dhcp4-overrides: {{route-metric: {}}}\n    optional: true\n",
-            2000 + index
+            SECONDARY_ROUTE_METRIC + index
         );
     }
     text
@@ -133,7 +136,7 @@ pub(crate) async fn create(dir: &Path, guest: &Guest, syntax: Syntax) -> Result<
         };
         fs::write(staging_dir.join("meta-data"), meta_data)?;
         fs::write(staging_dir.join("user-data"), drive_user_data(guest))?;
-        // Without it, cloud-init configures only the first NIC.
+        // Without this file, cloud-init configures only the first NIC, and only with DHCP for IPv4.
         if !guest.nics.is_empty() {
             fs::write(staging_dir.join("network-config"), network_config(guest))?;
         }
@@ -161,11 +164,11 @@ pub(crate) async fn create(dir: &Path, guest: &Guest, syntax: Syntax) -> Result<
         durable::rename_volatile(&partial_path, &target)?;
         Ok(target.clone())
     };
-    let build = build.await;
+    let result = build.await;
     // The temporary files contain SSH keys and user data, so they are removed even after a failure.
     let _ = fs::remove_dir_all(&staging_dir);
     let _ = fs::remove_file(&partial_path);
-    build
+    result
 }
 
 /// Removes the seed drive if it exists.
@@ -242,7 +245,7 @@ mod tests {
             "ssh-ed25519 AAAA a@b".to_owned(),
             "x\nlocal-hostname: evil".to_owned(),
         ];
-        // As after a migration.
+        // After a migration the local machine id differs, but the instance id must stay the same.
         guest.id = MachineId::try_from("vm-1-7".to_owned()).unwrap();
         let text = meta_data(&guest);
         assert!(text.starts_with("instance-id: \"vm-1\"\n"), "{text}");

@@ -16,6 +16,10 @@ const ALL_SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
 /// Lease duration in seconds, the same as for IPv4.
 const LEASE_S: u32 = 24 * 3600;
 const MAX_REQUEST_BYTES: usize = 1500;
+/// The type of a server ID that consists of 16 arbitrary bytes (RFC 6355).
+const DUID_UUID: u16 = 4;
+/// The renewal timers T1 and T2 of an association that gets nothing.
+const ZERO_TIMERS: [u8; 8] = [0; 8];
 
 // Message types.
 const SOLICIT: u8 = 1;
@@ -77,7 +81,7 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
 }
 
 /// Parses a sequence of options into codes and values. Returns `None` if an option is truncated.
-fn parse(mut bytes: &[u8]) -> Option<Vec<(u16, &[u8])>> {
+fn parse_options(mut bytes: &[u8]) -> Option<Vec<(u16, &[u8])>> {
     let mut options = Vec::new();
     while !bytes.is_empty() {
         let (code, rest) = bytes.split_first_chunk::<2>()?;
@@ -98,6 +102,7 @@ fn status(code: u16) -> Vec<u8> {
     option(STATUS, &code.to_be_bytes())
 }
 
+/// Encodes an address with `lifetime_s` as both its preferred and its valid lifetime.
 fn lease(address: Ipv6Addr, lifetime_s: u32) -> Vec<u8> {
     let lifetime = lifetime_s.to_be_bytes();
     option(
@@ -115,9 +120,12 @@ struct Association {
 
 fn parse_association(value: &[u8]) -> Option<Association> {
     // The options follow the ID and the timers T1 and T2, of four bytes each.
-    let options = parse(value.get(12..)?)?;
-    let addresses = options.iter().filter(|(code, _)| *code == IA_ADDRESS);
-    let addresses = addresses.filter_map(|(_, value)| value.first_chunk::<16>().copied().map(Ipv6Addr::from));
+    let options = parse_options(value.get(12..)?)?;
+    let addresses = options
+        .iter()
+        .filter(|(code, _)| *code == IA_ADDRESS)
+        .filter_map(|(_, value)| value.first_chunk::<16>().copied())
+        .map(Ipv6Addr::from);
     Some(Association {
         id: *value.first_chunk()?,
         addresses: addresses.collect(),
@@ -126,18 +134,19 @@ fn parse_association(value: &[u8]) -> Option<Association> {
 
 /// Builds the reply to a request, or returns `None` if the request is to be ignored.
 fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
+    // The header is one byte of message type and three bytes of transaction ID.
     let (&[kind, transaction_id @ ..], options) = request.split_first_chunk::<4>()?;
-    let options = parse(options)?;
+    let options = parse_options(options)?;
     let values_of = |option_code: u16| {
         options
             .iter()
             .filter(move |(code, _)| *code == option_code)
             .map(|(_, value)| *value)
     };
-    // The server ID is a DUID-UUID that is the same on every node, so that a lease can be renewed after a
-    // migration.
+    // The server ID is made from the gateway's address, which is the same on every node, so that a lease can
+    // be renewed after a migration.
     let gateway = settings.subnet().gateway().octets();
-    let server_id = [&[0, 4][..], &gateway].concat();
+    let server_id = [&DUID_UUID.to_be_bytes()[..], &gateway].concat();
 
     // Discard messages with missing or foreign identifiers (RFC 8415, section 16).
     let client = values_of(CLIENT_ID).next();
@@ -154,8 +163,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     }
 
     let associations: Vec<_> = values_of(IA_NA).map(parse_association).collect::<Option<_>>()?;
-    let rapid = kind == SOLICIT && values_of(RAPID_COMMIT).next().is_some();
-    let reply_kind = if kind == SOLICIT && !rapid {
+    let is_rapid_commit = kind == SOLICIT && values_of(RAPID_COMMIT).next().is_some();
+    let reply_kind = if kind == SOLICIT && !is_rapid_commit {
         ADVERTISE
     } else {
         REPLY
@@ -169,14 +178,16 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     match kind {
         RELEASE | DECLINE => reply.extend(status(SUCCESS)),
         CONFIRM => {
-            let mut listed = associations
+            let listed: Vec<&Ipv6Addr> = associations
                 .iter()
                 .flat_map(|association| &association.addresses)
-                .peekable();
+                .collect();
             // A confirmation without addresses gets no reply.
-            listed.peek()?;
-            let is_assigned = listed.all(|address| *address == settings.address);
-            reply.extend(status(if is_assigned { SUCCESS } else { NOT_ON_LINK }));
+            if listed.is_empty() {
+                return None;
+            }
+            let all_are_assigned = listed.into_iter().all(|address| *address == settings.address);
+            reply.extend(status(if all_are_assigned { SUCCESS } else { NOT_ON_LINK }));
         }
         INFORMATION_REQUEST => {}
         // SOLICIT, REQUEST, RENEW and REBIND; all other types were discarded above.
@@ -184,14 +195,15 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
             let is_renewal = matches!(kind, RENEW | REBIND);
             reply.extend(assignments(&associations, is_renewal, settings.address));
             for delegation in values_of(IA_PD) {
-                // Prefix delegation is refused: the client's association ID, zero timers, and the status.
-                let refusal = [delegation.get(..4)?, &[0; 8], &status(NO_PREFIXES)].concat();
+                // Prefix delegation is refused.
+                let association_id = delegation.get(..4)?;
+                let refusal = [association_id, &ZERO_TIMERS, &status(NO_PREFIXES)].concat();
                 reply.extend(option(IA_PD, &refusal));
             }
         }
     }
 
-    if rapid {
+    if is_rapid_commit {
         reply.extend(option(RAPID_COMMIT, &[]));
     } else if kind == SOLICIT {
         // The highest preference: the client need not wait for other servers.
@@ -214,12 +226,13 @@ fn assignments(associations: &[Association], is_renewal: bool, assigned: Ipv6Add
             // T1 and T2: renew after 50 % of the lease, and rebind after 80 %.
             value.extend([LEASE_S / 2, LEASE_S / 5 * 4].map(u32::to_be_bytes).concat());
             value.extend(lease(assigned, LEASE_S));
-            let stale = addresses
-                .iter()
-                .filter(|address| is_renewal && **address != assigned);
-            value.extend(stale.flat_map(|address| lease(*address, 0)));
+            if is_renewal {
+                for stale in addresses.iter().filter(|address| **address != assigned) {
+                    value.extend(lease(*stale, 0));
+                }
+            }
         } else {
-            value.extend([0; 8]);
+            value.extend(ZERO_TIMERS);
             value.extend(status(NO_ADDRESSES));
         }
         options.extend(option(IA_NA, &value));
@@ -232,8 +245,10 @@ mod tests {
     use super::*;
     use crate::net::ipv6::tests::settings;
 
+    /// An address that is not assigned to the guest.
     const OTHER: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0xbad);
 
+    /// Builds a request with an optional server ID, and with one association that contains `listed`.
     fn request(kind: u8, server: Option<&[u8]>, listed: &[Ipv6Addr]) -> Vec<u8> {
         // An arbitrary ID and timers.
         let mut association = vec![7; 12];
@@ -257,18 +272,26 @@ mod tests {
     fn exactly_the_assigned_address_is_handed_out() {
         let settings = settings();
         let assigned_lease = lease(settings.address, LEASE_S);
+
+        // The offer ignores the address that the client asks for.
         let offer = reply(&request(SOLICIT, None, &[OTHER]), &settings).unwrap();
         assert_eq!(offer[..4], [ADVERTISE, 1, 2, 3]);
         assert!(contains(&offer, &assigned_lease));
         assert!(!contains(&offer, &OTHER.octets()));
-        let options = parse(&offer[4..]).unwrap();
+
+        // A renewal extends the assigned address and expires the other one.
+        let options = parse_options(&offer[4..]).unwrap();
         let server = options.iter().find(|(code, _)| *code == SERVER_ID).unwrap().1;
         let renewed = reply(&request(RENEW, Some(server), &[OTHER]), &settings).unwrap();
         assert!(renewed[0] == REPLY);
         assert!(contains(&renewed, &assigned_lease));
         assert!(contains(&renewed, &lease(OTHER, 0)));
+
+        // A rapid commit skips the offer.
         let rapid = [request(SOLICIT, None, &[]), option(RAPID_COMMIT, &[])].concat();
         assert_eq!(reply(&rapid, &settings).unwrap()[0], REPLY);
+
+        // Only the assigned address is confirmed.
         for (address, expected) in [(settings.address, SUCCESS), (OTHER, NOT_ON_LINK)] {
             let confirmed = reply(&request(CONFIRM, None, &[address]), &settings).unwrap();
             assert!(contains(&confirmed, &status(expected)));
@@ -283,7 +306,8 @@ mod tests {
         assert_eq!(reply(&request(ADVERTISE, None, &[]), &settings), None);
         let complete = request(SOLICIT, None, &[OTHER]);
         let answered = (0..complete.len()).filter(|length| reply(&complete[..*length], &settings).is_some());
-        // Only truncating directly after the client ID leaves a well-formed message.
+        // Only truncating directly after the client ID leaves a well-formed message. That is after 14 bytes:
+        // the message header (4), the option header (4) and `client` (6).
         assert_eq!(answered.collect::<Vec<_>>(), [14]);
     }
 }

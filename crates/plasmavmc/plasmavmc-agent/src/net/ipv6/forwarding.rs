@@ -1,9 +1,9 @@
 //! Turns on IPv6 forwarding for guests, without making the host a router for anyone else.
 //!
 //! Linux forwards IPv6 only if `net.ipv6.conf.all.forwarding` is 1, and setting that also sets `forwarding`
-//! on every interface and on `default`. The agent resets those to 0, and adds a rule that limits forwarding
-//! to guests' traffic. If the administrator or a program such as Docker later enables forwarding, `default`
-//! becomes 1 again, and the agent removes the rule.
+//! on every interface and on `default`. The agent resets those to 0, and adds an nftables chain that limits
+//! forwarding to guests' traffic. If the administrator or a program such as Docker later enables forwarding,
+//! `default` becomes 1 again. The agent then treats the host as a router, and removes the chain.
 
 use crate::net::error::NetError;
 use crate::net::host::{Host, interfaces};
@@ -31,9 +31,9 @@ fn is_router() -> bool {
 }
 
 /// Returns the interfaces that do not belong to the agent and have forwarding disabled.
-fn host_interfaces() -> Vec<String> {
-    let names = interfaces().into_iter();
-    names
+fn non_forwarding_host_interfaces() -> Vec<String> {
+    interfaces()
+        .into_iter()
         .filter(|name| !is_managed(name) && has_setting(name, "forwarding", "0"))
         .collect()
 }
@@ -51,10 +51,11 @@ pub(super) fn enable_on(host: &mut Host, device: &str) -> Result<(), NetError> {
     }
 }
 
-/// Sets `accept_ra` to 2 on the host's interfaces that accept router advertisements. Otherwise, enabling
-/// forwarding on any interface makes the kernel delete the default routes that it has learned from them.
+/// Changes `accept_ra` from 1 to 2 (accept even when forwarding) on the host's interfaces. Otherwise,
+/// enabling forwarding on any interface makes the kernel delete the default routes that it has learned from
+/// router advertisements.
 fn keep_default_routes(host: &mut Host) -> Result<(), NetError> {
-    let autoconfigured = host_interfaces()
+    let autoconfigured = non_forwarding_host_interfaces()
         .into_iter()
         .filter(|name| has_setting(name, "accept_ra", "1"));
     for name in autoconfigured {
@@ -63,27 +64,40 @@ fn keep_default_routes(host: &mut Host) -> Result<(), NetError> {
     Ok(())
 }
 
+/// Returns the script that removes the node's table. It adds the table first, in case there is none.
 fn removal_script(node: &str) -> String {
     let table = table::name_of(node);
     format!("add table ip6 {table}\ndelete table ip6 {table}\n")
 }
 
-/// Returns the script that replaces the table `ip6 hearth_NODE`.
+/// Returns the script that replaces the node's table with one that forwards only guests' traffic.
 fn rules(node: &str) -> String {
     // Accept packets that leave through the interface on which they arrived: they reach nothing new, and
-    // br_netfilter presents bridged frames that way.
-    let names = interfaces().into_iter();
-    let same_interface_rules: Vec<String> = names
+    // br_netfilter presents bridged frames that way. Names that nft has no way to quote are left out.
+    let same_interface_rules: String = interfaces()
+        .into_iter()
         .filter(|name| !is_managed(name) && !name.contains(['"', '\\', '*']))
         .map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept\n"))
         .collect();
+    let removal = removal_script(node);
+    let table = table::name_of(node);
+    // `hv*` are guests' taps, `hx*` are tunnels, and `hbf*` are the bridges that filter bridged guests'
+    // frames.
     format!(
-        "{}table ip6 {} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
-         iifname \"hv*\" accept\noifname \"hv*\" accept\niifname \"hx*\" accept\noifname \"hx*\" accept\n\
-         iifname \"hbf*\" accept\nct status dnat accept\n{}counter drop\n}}\n}}\n",
-        removal_script(node),
-        table::name_of(node),
-        same_interface_rules.concat()
+        "{removal}\
+         table ip6 {table} {{\n\
+             chain guests_only {{\n\
+                 type filter hook forward priority 0; policy accept;\n\
+                 iifname \"hv*\" accept\n\
+                 oifname \"hv*\" accept\n\
+                 iifname \"hx*\" accept\n\
+                 oifname \"hx*\" accept\n\
+                 iifname \"hbf*\" accept\n\
+                 ct status dnat accept\n\
+                 {same_interface_rules}\
+                 counter drop\n\
+             }}\n\
+         }}\n"
     )
 }
 
@@ -97,21 +111,27 @@ pub(super) struct Forwarding {
 impl Forwarding {
     /// Enables forwarding if it is off, and updates the rule that limits it.
     pub(super) async fn enable(&mut self, host: &mut Host) -> Result<(), NetError> {
-        // List the interfaces before checking `all`, because another agent on this host may enable forwarding
-        // at any moment.
-        let mut non_forwarding = host_interfaces();
-        if !has_setting("all", "forwarding", "0") {
+        // Another agent on this host may set `all` at any moment, which turns forwarding on for every
+        // interface. The interfaces to reset are therefore listed before `all` is checked.
+        let mut to_reset = non_forwarding_host_interfaces();
+        let is_disabled = has_setting("all", "forwarding", "0");
+        if !is_disabled {
             return self.limit(host).await;
         }
+
         host.record_ipv6_forwarding(true);
-        self.write(rules(host.node())).await?;
+        self.apply_script(rules(host.node())).await?;
         keep_default_routes(host)?;
         write_sysctl(&setting("all", "forwarding"), "1")?;
-        non_forwarding.extend(["default", "lo"].map(str::to_owned));
-        let mut to_reset = non_forwarding
-            .iter()
-            .filter(|name| has_setting(name, "forwarding", "1"));
-        to_reset.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
+
+        // Undo the side effect of that write on the single interfaces.
+        to_reset.extend(["default", "lo"].map(str::to_owned));
+        for name in &to_reset {
+            if has_setting(name, "forwarding", "1") {
+                write_sysctl(&setting(name, "forwarding"), "0")?;
+            }
+        }
+        Ok(())
     }
 
     /// Disables forwarding again once no agent on this host has a dual-stack tap.
@@ -145,10 +165,10 @@ impl Forwarding {
         } else {
             rules(host.node())
         };
-        self.write(script).await
+        self.apply_script(script).await
     }
 
-    async fn write(&mut self, script: String) -> Result<(), NetError> {
+    async fn apply_script(&mut self, script: String) -> Result<(), NetError> {
         if self.applied_script.as_ref() != Some(&script) {
             table::apply(&script).await?;
             self.applied_script = Some(script);

@@ -3,7 +3,9 @@
 //!
 //! The host's IPv6 configuration is not changed until it runs its first dual-stack guest.
 //!
-//! An *inherited* guest was attached by an earlier agent process, and this one has not adopted it yet.
+//! A guest is on the shared network that all projects use, or on a private network, which has its own packet
+//! mark and routing table. A *port* is the host's side of a guest's NIC. An *inherited* guest was attached by
+//! an earlier agent process, and the current process has not adopted it yet.
 
 mod dhcp;
 mod forwarding;
@@ -35,7 +37,7 @@ use super::tunnel::Tunnels;
 use super::{dns, layout, private_network};
 pub(super) use forwarding::is_available;
 use forwarding::{Forwarding, setting};
-use peers::Peers;
+use peers::{Peers, SubnetRoute};
 use rules::Rules6;
 
 /// Listen backlog of a guest's DNS relay.
@@ -61,10 +63,15 @@ pub(super) fn check_addresses(address: Ipv6Addr) -> Result<(), NetError> {
     let subnet = Subnet6::of(address);
     let entries = getifaddrs().map_err(net_error("list this machine's addresses"))?;
     for entry in entries.filter(|entry| !layout::is_managed(&entry.interface_name)) {
-        let host_address = entry
+        let Some(socket_address) = entry
             .address
-            .and_then(|address| Some(address.as_sockaddr_in6()?.ip()));
-        if let Some(host_address) = host_address.filter(|host_address| subnet.contains(*host_address)) {
+            .as_ref()
+            .and_then(|address| address.as_sockaddr_in6())
+        else {
+            continue;
+        };
+        let host_address = socket_address.ip();
+        if subnet.contains(host_address) {
             let name = entry.interface_name;
             return Err(NetError::Invalid(format!(
                 "{subnet} contains {host_address} of this node's `{name}`; use other addresses"
@@ -79,7 +86,7 @@ pub(super) fn check_addresses(address: Ipv6Addr) -> Result<(), NetError> {
 struct Port {
     network: u16,
     address: Ipv6Addr,
-    /// False while its guest is still migrating here.
+    /// Whether the address is routed to the tap. False while the guest is still migrating here.
     routed: bool,
 }
 
@@ -98,6 +105,7 @@ pub(super) struct Ipv6 {
 #[derive(Debug, PartialEq, Eq)]
 struct RoutingPlan {
     private_networks: BTreeSet<u16>,
+    /// The routes to other nodes, and the addresses for which this node answers them.
     peers: Peers,
     /// Whether entries that are not in this plan stay in the kernel.
     keep_unlisted: bool,
@@ -135,12 +143,14 @@ impl Ipv6 {
                 "it has an IPv6 address, but this node's kernel has no IPv6".to_owned(),
             ));
         }
+
         self.forwarding.enable(host).await?;
         if guest.network != SHARED_NETWORK {
             // The kernel's own replies, such as "packet too big", must find the private network's routing
             // table.
             host.set("net/ipv6/fwmark_reflect", "1")?;
         }
+
         // The tap gets no link-local address besides `ROUTER`.
         enable_device(tap, ADDR_GEN_MODE_NONE)?;
         forwarding::enable_on(host, tap)?;
@@ -151,20 +161,18 @@ impl Ipv6 {
             .execute()
             .await
             .map_err(net_error("assign the router's IPv6 address"))?;
-        super::gateway::assign6(
-            &self.netlink,
-            index,
-            guest.network,
-            Subnet6::of(address).gateway(),
-        )
-        .await
-        .map_err(net_error("assign the gateway's IPv6 address"))?;
+        let gateway = Subnet6::of(address).gateway();
+        super::gateway::assign6(&self.netlink, index, guest.network, gateway)
+            .await
+            .map_err(net_error("assign the gateway's IPv6 address"))?;
+
         let port = Port {
             network: guest.network,
             address,
             routed: false,
         };
         self.ports.insert(tap.to_owned(), port);
+        // A standby guest is the target of a migration. Its route is added when the guest has arrived.
         if guest.standby {
             Ok(())
         } else {
@@ -234,8 +242,9 @@ impl Ipv6 {
         self.ports.remove(tap);
     }
 
-    /// Updates the routing rules and the routes to other nodes to match the ports. With `keep_unlisted`, other entries
-    /// are retained because inherited guests may still need them.
+    /// Updates the routing rules and the routes to other nodes to match the ports. `tunnels` is `None` if
+    /// there is no link to other nodes. With `keep_unlisted`, other entries are retained because inherited
+    /// guests may still need them.
     pub(super) async fn apply(
         &mut self,
         host: &mut Host,
@@ -245,30 +254,38 @@ impl Ipv6 {
         if !is_available() {
             return Ok(());
         }
-        let mut networks: BTreeSet<u16> = self.ports.values().map(|port| port.network).collect();
+        let networks: BTreeSet<u16> = self.ports.values().map(|port| port.network).collect();
         let mut peers = Peers::default();
         if let Some(tunnels) = tunnels {
+            // Route each subnet to the device that leads to the other nodes, and answer there for local
+            // guests.
             for network in &networks {
-                let index = enable_proxy_ndp(host, &tunnels.device(*network))?;
+                let device_index = enable_proxy_ndp(host, &tunnels.device(*network))?;
+                let table = layout::table(*network);
                 for port in self.ports.values().filter(|port| port.network == *network) {
-                    peers
-                        .routes
-                        .insert((Subnet6::of(port.address), index, layout::table(*network)));
+                    peers.routes.insert(SubnetRoute {
+                        subnet: Subnet6::of(port.address),
+                        device_index,
+                        table,
+                    });
                     if port.routed {
-                        peers.proxies.insert((port.address, index));
+                        peers.proxies.insert((port.address, device_index));
                     }
                 }
             }
         }
-        networks.remove(&SHARED_NETWORK);
+        let mut private_networks = networks;
+        private_networks.remove(&SHARED_NETWORK);
         let desired = RoutingPlan {
-            private_networks: networks,
+            private_networks,
             peers,
             keep_unlisted,
         };
         if self.applied.as_ref() == Some(&desired) {
             return Ok(());
         }
+
+        // Forget the last plan first, so that the next call tries again if one of these steps fails.
         self.applied = None;
         let rules_result = self.routing.set(&desired.private_networks, keep_unlisted).await;
         // Ignore the error unless there are private networks: the shared network works without IPv6 policy
@@ -310,9 +327,10 @@ fn enable_device(device: &str, address_mode: &str) -> Result<(), NetError> {
         ("addr_gen_mode", address_mode),
         ("disable_ipv6", "0"),
     ];
-    settings
-        .into_iter()
-        .try_for_each(|(name, value)| write_sysctl(&setting(device, name), value))
+    for (name, value) in settings {
+        write_sysctl(&setting(device, name), value)?;
+    }
+    Ok(())
 }
 
 /// Prepares a device that connects the nodes for proxy NDP, and returns its index.
@@ -321,16 +339,18 @@ fn enable_proxy_ndp(host: &mut Host, device: &str) -> Result<u32, NetError> {
         (setting(device, "proxy_ndp"), "1"),
         (format!("net/ipv6/neigh/{device}/proxy_delay"), "0"),
     ];
+    // The agent's own devices are changed directly. Changes to a host interface go through `host`, which
+    // records them so that they can be undone.
     if layout::is_managed(device) {
         enable_device(device, ADDR_GEN_MODE_EUI64)?;
-        settings
-            .iter()
-            .try_for_each(|(path, value)| write_sysctl(path, value))?;
+        for (path, value) in &settings {
+            write_sysctl(path, value)?;
+        }
     } else {
         host.set(&setting(device, "disable_ipv6"), "0")?;
-        settings
-            .iter()
-            .try_for_each(|(path, value)| host.set(path, value))?;
+        for (path, value) in &settings {
+            host.set(path, value)?;
+        }
     }
     // Without this, unicast reachability probes are forwarded to the guest instead of being answered.
     host.set(&setting("all", "proxy_ndp"), "1")?;
@@ -338,7 +358,8 @@ fn enable_proxy_ndp(host: &mut Host, device: &str) -> Result<u32, NetError> {
     index_of(device)
 }
 
-/// Undoes a stopped agent's IPv6 changes, except for the settings that its record lists.
+/// Undoes a stopped agent's IPv6 forwarding, routes and routing rules. The caller restores the sysctls that
+/// are listed in `changes`.
 pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
     if !is_available() {
         return Ok(());
@@ -346,6 +367,8 @@ pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), N
     if changes.ipv6_forwarding {
         forwarding::disable(&changes.node).await?;
     }
+
+    // Applying an empty plan deletes all of the agent's entries.
     let keep_unlisted = false;
     // The route to other hosts' guests is recorded when the node joins a cluster LAN.
     let had_peers = changes.route.is_some();
@@ -397,21 +420,21 @@ pub(super) fn services(
     };
     let icmp = ndp::socket(&settings)?;
     let dhcp_socket = dhcp::socket(tap, settings.index)?;
-    let udp = UdpSocket::from_std(settings.bind(Type::DGRAM)?.into())?;
-    let tcp = settings.bind(Type::STREAM)?;
-    tcp.listen(BACKLOG)?;
-    let tcp = TcpListener::from_std(tcp.into())?;
+    let dns_udp = UdpSocket::from_std(settings.bind(Type::DGRAM)?.into())?;
+    let dns_tcp = settings.bind(Type::STREAM)?;
+    dns_tcp.listen(BACKLOG)?;
+    let dns_tcp = TcpListener::from_std(dns_tcp.into())?;
     let rules = Rules6 {
         address,
-        dns_udp_port: udp.local_addr()?.port(),
-        dns_tcp_port: tcp.local_addr()?.port(),
+        dns_udp_port: dns_udp.local_addr()?.port(),
+        dns_tcp_port: dns_tcp.local_addr()?.port(),
     };
     let serving = async move {
         tokio::select! {
             result = ndp::serve(icmp, settings.clone()) => result,
             result = dhcp::serve(dhcp_socket, settings.clone()) => result,
-            result = dns::serve_udp(udp, relay.clone()) => result,
-            result = dns::serve_tcp(tcp, relay.clone()) => result,
+            result = dns::serve_udp(dns_udp, relay.clone()) => result,
+            result = dns::serve_tcp(dns_tcp, relay.clone()) => result,
         }
     };
     Ok((rules, serving))

@@ -19,12 +19,17 @@ use super::settings::Settings;
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
+
+// ICMPv6 message types.
 const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOR_SOLICITATION: u8 = 135;
 const NEIGHBOR_ADVERTISEMENT: u8 = 136;
+
+// Flags of a neighbor advertisement.
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
+
 const OPTION_TARGET_MAC: u8 = 2;
 const OPTION_PREFIX: u8 = 3;
 const OPTION_MTU: u8 = 5;
@@ -66,6 +71,23 @@ fn mac_of(device: &str) -> io::Result<[u8; 6]> {
     mac.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("`{device}` has no MAC address")))
 }
 
+/// A tap's MAC address, and the time at which it was read.
+#[derive(Default)]
+struct MacCache(Option<([u8; 6], Instant)>);
+
+impl MacCache {
+    fn get(&mut self, tap: &str) -> io::Result<[u8; 6]> {
+        if let Some((mac, read_at)) = self.0
+            && read_at.elapsed() < MAC_TTL
+        {
+            return Ok(mac);
+        }
+        let mac = mac_of(tap)?;
+        self.0 = Some((mac, Instant::now()));
+        Ok(mac)
+    }
+}
+
 /// Announces on a device that `address` is now reached through this node (RFC 4861, section 7.2.6).
 pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Result<()> {
     let message = neighbor_advertisement(OVERRIDE, address, mac_of(device)?);
@@ -78,63 +100,78 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
     let all_nodes = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
     let mut advertise_at = Instant::now();
     let mut rate_limited_until = Instant::now();
-    let mut mac: Option<([u8; 6], Instant)> = None;
+    let mut mac_cache = MacCache::default();
     let mut buffer = [0; 128];
     loop {
-        let received = tokio::select! {
-            () = tokio::time::sleep_until(advertise_at) => None,
-            received = socket.recv_from(&mut buffer) => Some(received),
-        };
-        let handle_event = async {
-            // Without a received message, the timer for the next router advertisement has expired.
-            let Some((length, from)) = received.transpose()? else {
+        let result = tokio::select! {
+            () = tokio::time::sleep_until(advertise_at) => {
                 advertise_at = Instant::now() + ADVERTISEMENT_INTERVAL;
                 rate_limited_until = Instant::now() + MIN_ADVERTISEMENT_INTERVAL;
-                return socket
-                    .send_to(&router_advertisement(&settings), all_nodes)
-                    .await
-                    .map(drop);
-            };
-            let message = buffer.get(..length).unwrap_or_default();
-            if message.first() == Some(&ROUTER_SOLICITATION) {
-                // Advertise as soon as the rate limit allows.
-                advertise_at = rate_limited_until;
-            } else if let Some(target) = solicited_neighbor(message, &settings)
-                && !from.ip().is_unspecified()
-            {
-                let (tap_mac, _) = match mac.filter(|(_, read_at)| read_at.elapsed() < MAC_TTL) {
-                    Some(cached) => cached,
-                    None => *mac.insert((mac_of(&settings.tap)?, Instant::now())),
-                };
-                socket
-                    .send_to(
-                        &neighbor_advertisement(SOLICITED | OVERRIDE, target, tap_mac),
-                        from,
-                    )
-                    .await?;
+                let advertisement = router_advertisement(&settings);
+                socket.send_to(&advertisement, all_nodes).await.map(drop)
             }
-            Ok(())
+            received = socket.recv_from(&mut buffer) => match received {
+                Ok((length, from)) => {
+                    let message = buffer.get(..length).unwrap_or_default();
+                    if message.first() == Some(&ROUTER_SOLICITATION) {
+                        // Advertise as soon as the rate limit allows.
+                        advertise_at = rate_limited_until;
+                        Ok(())
+                    } else {
+                        answer_for_neighbor(&socket, message, from, &settings, &mut mac_cache).await
+                    }
+                }
+                Err(error) => Err(error),
+            },
         };
-        if let Err(error) = handle_event.await {
+        if let Err(error) = result {
             tracing::debug!(%error, tap = settings.tap, "neighbor discovery");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 }
 
-/// Returns the target of a neighbor solicitation if the agent should answer it. The kernel itself answers for
-/// the shared network's gateway.
+/// Answers a solicitation for one of the guest's neighbors with the tap's MAC address. Ignores other
+/// messages.
+async fn answer_for_neighbor(
+    socket: &UdpSocket,
+    message: &[u8],
+    from: SocketAddr,
+    settings: &Settings,
+    mac_cache: &mut MacCache,
+) -> io::Result<()> {
+    let Some(target) = solicited_neighbor(message, settings) else {
+        return Ok(());
+    };
+    let is_duplicate_address_detection = from.ip().is_unspecified();
+    if is_duplicate_address_detection {
+        return Ok(());
+    }
+    let tap_mac = mac_cache.get(&settings.tap)?;
+    let advertisement = neighbor_advertisement(SOLICITED | OVERRIDE, target, tap_mac);
+    socket.send_to(&advertisement, from).await?;
+    Ok(())
+}
+
+/// Returns the target of a neighbor solicitation if the agent should answer it.
 fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
+    if message.first() != Some(&NEIGHBOR_SOLICITATION) {
+        return None;
+    }
+    // The target follows a header of 8 bytes.
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
     let subnet = settings.subnet();
-    // Only the shared network has no mark.
-    let is_shared_gateway = target == subnet.gateway() && settings.mark == 0;
-    let is_neighbor = subnet.contains(target) && !is_shared_gateway && target != settings.address;
-    (message.first() == Some(&NEIGHBOR_SOLICITATION) && is_neighbor).then_some(target)
+    // Private networks have a mark, and the network that all projects share has none. On the shared network
+    // the tap has the gateway's address, so the kernel answers for it.
+    let is_shared_network = settings.mark == 0;
+    let is_answered_by_kernel = is_shared_network && target == subnet.gateway();
+    let is_neighbor = subnet.contains(target) && !is_answered_by_kernel && target != settings.address;
+    is_neighbor.then_some(target)
 }
 
 /// Builds a neighbor advertisement. The kernel fills in the checksum.
 fn neighbor_advertisement(flags: u8, target: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
+    // Type, code, checksum (two bytes), flags and three reserved bytes.
     let header = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
     [&header[..], &target.octets(), &option(OPTION_TARGET_MAC, &[&mac])].concat()
 }
@@ -142,6 +179,7 @@ fn neighbor_advertisement(flags: u8, target: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> 
 /// Encodes an option, padded to a multiple of 8 bytes.
 fn option(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
     let value = parts.concat();
+    // The length is in units of 8 bytes, and includes the two bytes of kind and length.
     let units = (value.len() + 2).div_ceil(8);
     let mut option = vec![kind, u8::try_from(units).unwrap_or(u8::MAX)];
     option.extend(value);
@@ -153,6 +191,8 @@ fn router_advertisement(settings: &Settings) -> Vec<u8> {
     const MANAGED_AND_OTHER: u8 = 0xc0;
     // The autonomous flag is not set, because the firewall would drop packets from SLAAC addresses.
     const ON_LINK: u8 = 0x80;
+    const INFINITE_LIFETIME: [u8; 4] = [0xff; 4];
+    const RESERVED: [u8; 2] = [0; 2];
     let subnet = settings.subnet();
     let lifetime = u32::from(LIFETIME_S).to_be_bytes();
     let router_lifetime = if settings.is_default_router { LIFETIME_S } else { 0 };
@@ -161,26 +201,28 @@ fn router_advertisement(settings: &Settings) -> Vec<u8> {
     message.extend(router_lifetime.to_be_bytes());
     // The reachable time and the retransmission timer are unspecified.
     message.extend([0; 8]);
-    // The prefix's valid and preferred lifetimes are infinite.
+    // The prefix has a valid and a preferred lifetime, which are followed by four reserved bytes.
     message.extend(option(
         OPTION_PREFIX,
         &[
             &[Subnet6::PREFIX_LENGTH, ON_LINK],
-            &[0xff; 8],
+            &INFINITE_LIFETIME,
+            &INFINITE_LIFETIME,
             &[0; 4],
             &subnet.network().octets(),
         ],
     ));
-    message.extend(option(OPTION_MTU, &[&[0; 4], &settings.mtu.to_be_bytes()]));
+    let mtu = u32::from(settings.mtu).to_be_bytes();
+    message.extend(option(OPTION_MTU, &[&RESERVED, &mtu]));
     // The resolver and the search domain (RFC 8106).
     message.extend(option(
         OPTION_DNS_SERVERS,
-        &[&[0; 2], &lifetime, &subnet.gateway().octets()],
+        &[&RESERVED, &lifetime, &subnet.gateway().octets()],
     ));
     if !settings.search_domain.is_empty() {
         message.extend(option(
             OPTION_SEARCH_DOMAINS,
-            &[&[0; 2], &lifetime, &settings.search_domain],
+            &[&RESERVED, &lifetime, &settings.search_domain],
         ));
     }
     message
@@ -193,15 +235,15 @@ mod tests {
 
     #[test]
     fn only_the_first_nic_gets_a_default_router() {
-        let lifetime = |is_default_router| {
+        let router_lifetime = |is_default_router| {
             let message = router_advertisement(&Settings {
                 is_default_router,
                 ..settings()
             });
             assert_eq!(message.len() % 8, 0);
-            [message[6], message[7]]
+            u16::from_be_bytes([message[6], message[7]])
         };
-        assert_eq!([lifetime(true), lifetime(false)], [[0xff; 2], [0; 2]]);
+        assert_eq!([router_lifetime(true), router_lifetime(false)], [u16::MAX, 0]);
     }
 
     #[test]
@@ -226,7 +268,8 @@ mod tests {
                 expected,
                 "{target}"
             );
-            assert_eq!(solicited_neighbor(&message[..23], &settings()), None);
+            let truncated = &message[..23];
+            assert_eq!(solicited_neighbor(truncated, &settings()), None);
         }
     }
 }

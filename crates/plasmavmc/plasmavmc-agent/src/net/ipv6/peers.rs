@@ -23,25 +23,47 @@ const AGENT_PROTOCOL: RouteProtocol = RouteProtocol::Other(72);
 /// The routes and proxy entries of a node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Peers {
-    /// Subnets, with the index of their device and their routing table.
-    pub(super) routes: BTreeSet<(Subnet6, u32, u32)>,
+    pub(super) routes: BTreeSet<SubnetRoute>,
     /// Addresses of the node's guests, with the index of the device.
     pub(super) proxies: BTreeSet<(Ipv6Addr, u32)>,
 }
 
-fn route_key(route: &RouteMessage) -> (Subnet6, u32, u32) {
+/// A route for a guest subnet to the device that connects the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SubnetRoute {
+    pub(super) subnet: Subnet6,
+    pub(super) device_index: u32,
+    pub(super) table: u32,
+}
+
+impl SubnetRoute {
+    fn to_message(self) -> RouteMessage {
+        RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(self.subnet.network(), Subnet6::PREFIX_LENGTH)
+            .output_interface(self.device_index)
+            .table_id(self.table)
+            .protocol(AGENT_PROTOCOL)
+            .build()
+    }
+}
+
+fn parse_route(route: &RouteMessage) -> SubnetRoute {
     let mut network = Ipv6Addr::UNSPECIFIED;
-    let mut device = 0;
+    let mut device_index = 0;
     let mut table = route.header.table.into();
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet6(address)) => network = *address,
-            RouteAttribute::Oif(index) => device = *index,
+            RouteAttribute::Oif(index) => device_index = *index,
             RouteAttribute::Table(id) => table = *id,
             _ => {}
         }
     }
-    (Subnet6::of(network), device, table)
+    SubnetRoute {
+        subnet: Subnet6::of(network),
+        device_index,
+        table,
+    }
 }
 
 fn proxy_key(proxy: &NeighbourMessage) -> Option<(Ipv6Addr, u32)> {
@@ -55,7 +77,7 @@ fn proxy_key(proxy: &NeighbourMessage) -> Option<(Ipv6Addr, u32)> {
 
 impl Peers {
     /// Adds the missing routes and proxy entries to the kernel. The agent's other entries are deleted, unless
-    /// `keep_unlisted` is set because inherited guests may still need them.
+    /// `keep_unlisted` is set because guests that an earlier agent process attached may still need them.
     pub(super) async fn apply(&self, netlink: &Handle, keep_unlisted: bool) -> Result<(), NetError> {
         self.apply_routes(netlink, keep_unlisted)
             .await
@@ -72,26 +94,23 @@ impl Peers {
             .execute();
         let existing: Vec<RouteMessage> = existing.try_collect().await?;
         let mut missing = self.routes.clone();
-        let route = |(subnet, device, table): (Subnet6, u32, u32)| {
-            RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(subnet.network(), Subnet6::PREFIX_LENGTH)
-                .output_interface(device)
-                .table_id(table)
-                .protocol(AGENT_PROTOCOL)
-                .build()
-        };
         let is_ours = |route: &&RouteMessage| {
             route.header.protocol == AGENT_PROTOCOL && route.header.address_family == AddressFamily::Inet6
         };
-        let present: Vec<_> = existing.iter().filter(is_ours).map(route_key).collect();
-        for key in present {
-            let is_listed = missing.remove(&key);
+        let present: Vec<SubnetRoute> = existing.iter().filter(is_ours).map(parse_route).collect();
+        for route in present {
+            let is_listed = missing.remove(&route);
             if !is_listed && !keep_unlisted {
-                netlink.route().del(route(key)).execute().await?;
+                netlink.route().del(route.to_message()).execute().await?;
             }
         }
-        for key in missing {
-            netlink.route().add(route(key)).replace().execute().await?;
+        for route in missing {
+            netlink
+                .route()
+                .add(route.to_message())
+                .replace()
+                .execute()
+                .await?;
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! The IPv6 rules of a guest's firewall chains.
+//! The IPv6 rules of a guest's nftables chains.
 //!
-//! ICMPv6 is protocol 58. Its types 133 and 134 are router solicitations and advertisements; 135 and 136 are
-//! those of neighbors. `@th,OFFSET,LENGTH` reads bits of the transport header.
+//! ICMPv6 is protocol 58. Its types 133 and 134 are router solicitations and advertisements, and 135 and 136
+//! are neighbor solicitations and advertisements. DHCPv6 servers use UDP port 547, and clients 546.
+//! `@th,OFFSET,LENGTH` reads bits of the transport header.
 
 use std::net::Ipv6Addr;
 
@@ -21,8 +22,8 @@ pub(in crate::net) struct Rules6 {
     pub(super) dns_tcp_port: u16,
 }
 
-/// Rules for the traffic that the host accepts from a guest, besides replies and DNS. Multicast listener
-/// reports need no answer, so they are dropped.
+/// Rules for the traffic that the host accepts from a guest, besides replies and DNS: pings, neighbor
+/// discovery and DHCPv6. The last rule drops multicast listener reports, which need no answer.
 pub(in crate::net) const GUEST_INPUT_RULES: &str = "\
     meta nfproto ipv6 icmpv6 type echo-request accept\n\
     meta nfproto ipv6 icmpv6 type 133-136 accept\n\
@@ -46,55 +47,84 @@ impl Rules6 {
 
     /// Returns the anti-spoofing rules for every IPv6 packet from the guest. The kernel has already
     /// reassembled fragments at this point, and nftables finds the protocol behind any extension headers.
+    ///
+    /// `network` is the network that all projects share, or a private one. Each drop is counted by tap and
+    /// reason.
     pub(in crate::net) fn anti_spoofing_rules(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
         let address = self.address;
         let subnet = self.subnet();
         let gateway = subnet.gateway();
-        let on_link_ranges = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
-        let mark_rules = if network != SHARED_NETWORK {
-            private_network::mark_and_zone_rules(network, "ip6", &on_link_ranges)
-        } else {
-            String::new()
-        };
-        // nft 1.0.6 has no names for the target of neighbor discovery (bits 64 to 191) and its first option.
-        let address_bits = address.to_bits();
-        let router = ROUTER.to_bits();
-        let prefix = address.to_bits() >> 64;
-        // Matches a link-layer address option that has none of the guest's MAC addresses.
-        let other_mac: Vec<String> = macs
-            .iter()
-            .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))
-            .collect();
-        let other_mac = other_mac.concat();
-        // Solicitations for the subnet are redirected to `ff02::1`, where the agent answers them. The shared
-        // network's gateway (`::1` in the subnet) is exempt, because the kernel answers for it.
-        let unless_gateway = if network != SHARED_NETWORK {
-            ""
-        } else {
-            "@th,128,64 != 1 "
-        };
+        let is_private = network != SHARED_NETWORK;
+
+        // A guest may not use routing headers or fragments, pose as a router or DHCP server, or reach the
+        // metadata service of a public cloud in which the host itself runs.
         let [ec2, gce] = FOREIGN_METADATA;
-        format!(
+        let forbidden_traffic = format!(
             "exthdr rt exists counter name {tap}_ipv6 drop\n\
              exthdr frag exists counter name {tap}_ipv6 drop\n\
              icmpv6 type nd-router-advert counter name {tap}_router_advert drop\n\
              icmpv6 type nd-redirect counter name {tap}_router_advert drop\n\
              udp sport 547 counter name {tap}_dhcp_server drop\n\
              ip6 daddr {ec2} counter name {tap}_metadata drop\n\
-             ip6 daddr {gce} counter name {tap}_metadata drop\n\
-             icmpv6 type 133-136 ip6 saddr != :: ip6 saddr != fe80::/64 ip6 saddr != {address} counter name {tap}_ndp drop\n\
-             icmpv6 type nd-neighbor-advert @th,64,128 != {address_bits:#x} @th,64,64 != 0xfe80000000000000 counter name {tap}_ndp drop\n\
-             icmpv6 type nd-neighbor-advert @th,64,128 {router:#x} counter name {tap}_ndp drop\n\
-             icmpv6 type 135-136 @th,192,8 1-2 {other_mac}counter name {tap}_ndp drop\n\
-             ip6 saddr {ROUTER} counter name {tap}_source drop\n\
-             {mark_rules}\
-             icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} {unless_gateway}ip6 daddr set ff02::1 accept\n\
-             ip6 saddr :: ip6 daddr ff02::/16 accept\n\
+             ip6 daddr {gce} counter name {tap}_metadata drop\n"
+        );
+
+        // Neighbor discovery may claim only the guest's own address, a link-local address other than the
+        // router's, and the guest's own MAC addresses. nft 1.0.6 has no names for these fields:
+        // - bits 64 to 191 are the target address
+        // - bits 192 to 199 are the type of the first option, where 1 and 2 mean a MAC address
+        // - bits 208 to 255 are that MAC address
+        let address_bits = address.to_bits();
+        let router_bits = ROUTER.to_bits();
+        let has_foreign_mac: String = macs
+            .iter()
+            .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))
+            .collect();
+        let forged_claims = format!(
+            "icmpv6 type 133-136 ip6 saddr != :: ip6 saddr != fe80::/64 ip6 saddr != {address} \
+                 counter name {tap}_ndp drop\n\
+             icmpv6 type nd-neighbor-advert @th,64,128 != {address_bits:#x} @th,64,64 != 0xfe80000000000000 \
+                 counter name {tap}_ndp drop\n\
+             icmpv6 type nd-neighbor-advert @th,64,128 {router_bits:#x} counter name {tap}_ndp drop\n\
+             icmpv6 type 135-136 @th,192,8 1-2 {has_foreign_mac}counter name {tap}_ndp drop\n\
+             ip6 saddr {ROUTER} counter name {tap}_source drop\n"
+        );
+
+        // The packets of a private network get the mark that selects its routing table.
+        let on_link_ranges = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
+        let mark_rules = if is_private {
+            private_network::mark_and_zone_rules(network, "ip6", &on_link_ranges)
+        } else {
+            String::new()
+        };
+
+        // Solicitations for the subnet are redirected to `ff02::1`, where the agent answers them. The shared
+        // network's gateway (`::1` in the subnet) is exempt, because the kernel answers for it.
+        let prefix = address_bits >> 64;
+        let unless_gateway = if is_private { "" } else { "@th,128,64 != 1 " };
+        let solicitation_redirect = format!(
+            "icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} {unless_gateway}\
+                 ip6 daddr set ff02::1 accept\n"
+        );
+
+        // Unspecified and link-local sources may reach only multicast groups and this node. Every other
+        // packet must come from the guest's address.
+        let source_checks = format!(
+            "ip6 saddr :: ip6 daddr ff02::/16 accept\n\
              ip6 saddr fe80::/64 ip6 daddr ff02::/16 accept\n\
              ip6 saddr fe80::/64 ip6 daddr {ROUTER} accept\n\
              ip6 saddr fe80::/64 ip6 daddr {gateway} icmpv6 type 135-136 accept\n\
              ip6 saddr != {address} counter name {tap}_source drop\n"
-        )
+        );
+
+        [
+            forbidden_traffic,
+            forged_claims,
+            mark_rules,
+            solicitation_redirect,
+            source_checks,
+        ]
+        .concat()
     }
 
     /// Returns the rules that redirect the guest's DNS queries to its relay.

@@ -12,16 +12,20 @@ use crate::net::error::NetError;
 use crate::net::table::{self, Drops};
 
 impl State {
-    /// Reads the drop counters. A missing counter means that another program changed the tables, and triggers
-    /// a repair.
-    /// `recent` is a listing of the routed ports' counters that the caller has already made.
+    /// Reads the drop counters of routed and bridged ports. A missing counter means that another program
+    /// changed the tables, and triggers a repair. `recent` is a listing of the routed ports' counters that
+    /// the caller has already made.
     pub(super) async fn read_drop_counters(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
-        let counters = [self.table.drops(recent).await?, self.bridged.drops().await?];
-        if counters.contains(&None) {
+        let routed = self.table.drops(recent).await?;
+        let bridged = self.bridged.drops().await?;
+        let are_counters_missing = routed.is_none() || bridged.is_none();
+        if are_counters_missing {
             self.repairs.is_firewall_lost = true;
             self.events.wake();
         }
-        Ok(counters.into_iter().flatten().flatten().collect())
+        let mut drops = routed.unwrap_or_default();
+        drops.extend(bridged.unwrap_or_default());
+        Ok(drops)
     }
 }
 
@@ -38,14 +42,17 @@ impl Routed {
                         () = next_tick(POLL_INTERVAL) => {}
                         () = node_tasks.stopping() => return Ok(()),
                     }
-                    #[cfg(test)] if state.lock().await.is_polling_disabled { continue; }
+                    #[cfg(test)]
+                    if state.lock().await.is_polling_disabled {
+                        continue;
+                    }
                     // With many ports, listing the counters takes seconds. The lock is not held meanwhile, so
-                    // that rule changes do not wait.
-                    let name = {
+                    // that rule changes do not wait. An unused table has no counters, so it is not listed.
+                    let table_to_list = {
                         let table = &state.lock().await.table;
                         table.is_used().then(|| table.name().to_owned())
                     };
-                    let recent = match name {
+                    let recent = match table_to_list {
                         Some(name) => match table::counters(&name).await {
                             Ok(recent) => Some(recent),
                             // nft restarts its listing whenever the rules change, so it may time out.

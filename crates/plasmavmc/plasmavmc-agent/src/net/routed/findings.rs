@@ -12,27 +12,31 @@ use crate::net::private_network;
 use crate::net::reachability::{self, NetworkProbe, Target};
 
 impl State {
+    /// Returns what the agent has failed to repair, and whether its firewall can be bypassed.
     fn findings(&self) -> Vec<HostFinding> {
         let status = self.host_networks.status.borrow();
-        let overlay = Some(&status.overlay_error).filter(|error| !error.is_empty());
-        let differences = status
+        let mut findings: Vec<HostFinding> = status
             .differences
             .iter()
-            .chain(overlay)
-            .map(|difference| HostFinding {
-                check: "host-network-drift",
+            .map(|difference| drift(difference))
+            .collect();
+        if !status.overlay_error.is_empty() {
+            findings.push(drift(&status.overlay_error));
+        }
+        // The gate drops guests' traffic while the firewall's rules are missing.
+        if let Some(reason) = self.gate.unavailable_reason() {
+            findings.push(HostFinding {
+                check: "firewall-fails-open",
                 project: None,
-                cause: format!("the agent cannot repair the host's network: {difference}"),
-                remedy: "remove the cause, and the agent repairs the rest by itself; its log has the details"
+                cause: format!(
+                    "guests are unfiltered for a moment whenever the host's ruleset is reloaded: {reason}"
+                ),
+                remedy: "give the agent CAP_SYS_ADMIN and a kernel with cls_bpf, sch_htb and sch_ingress, \
+                         then restart it"
                     .to_owned(),
             });
-        let gate = self.gate.unavailable_reason().map(|reason| HostFinding {
-            check: "firewall-fails-open",
-            project: None,
-            cause: format!("guests are unfiltered for a moment whenever the host's ruleset is reloaded: {reason}"),
-            remedy: "give the agent CAP_SYS_ADMIN and a kernel with cls_bpf, sch_htb and sch_ingress, then restart it".to_owned(),
-        });
-        differences.chain(gate).collect()
+        }
+        findings
     }
 
     /// Returns each host interface that guests depend on, with descriptions of what it is used for.
@@ -57,6 +61,16 @@ impl State {
     }
 }
 
+fn drift(difference: &str) -> HostFinding {
+    HostFinding {
+        check: "host-network-drift",
+        project: None,
+        cause: format!("the agent cannot repair the host's network: {difference}"),
+        remedy: "remove the cause, and the agent repairs the rest by itself; its log has the details"
+            .to_owned(),
+    }
+}
+
 fn uplink_down(name: &str, users: BTreeSet<String>) -> HostFinding {
     let users = Vec::from_iter(users).join(" and ");
     HostFinding {
@@ -71,13 +85,14 @@ fn uplink_down(name: &str, users: BTreeSet<String>) -> HostFinding {
 
 impl Routed {
     pub(in crate::net) async fn findings(&self) -> Vec<HostFinding> {
-        let subnet = self.shared_subnet().await;
+        let shared_subnet = self.shared_subnet().await;
+        // The edge serves the node's external addresses: floating IPs, port forwards and load balancers.
         let edge = self.edge.report().await;
         let state = self.state.lock().await;
         let mut findings = state.findings();
         let traffic = Traffic {
-            // The first address after the gateway's represents all guests.
-            guest: subnet.map(|(network, _)| (network.to_bits() + 2).into()),
+            // The gateway is host 1 of the subnet, so host 2 represents all guests.
+            guest: shared_subnet.map(|(network, _)| (network.to_bits() + 2).into()),
             bridges: state
                 .bridged
                 .bridges()
@@ -105,8 +120,9 @@ impl Routed {
             Ok(firewall_findings) => findings.extend(firewall_findings),
             Err(error) => tracing::warn!(error = %chain(&error), "cannot check the host's firewall"),
         }
-        let overlap = subnet.and_then(|subnet| private_network::overlap_with_host(subnet).ok()?);
-        if let Some(overlap) = overlap {
+        if let Some(subnet) = shared_subnet
+            && let Ok(Some(overlap)) = private_network::overlap_with_host(subnet)
+        {
             findings.push(HostFinding {
                 check: "network-overlap",
                 project: None,
@@ -126,30 +142,33 @@ impl Routed {
         let Some(link) = state.tunnels.as_ref().map(|tunnels| tunnels.link().clone()) else {
             return Vec::new();
         };
-        let guests = state.attached.values().map(|port| &port.guest);
-        let targets = guests.map(|guest| {
-            let name = match (guest.network, guest.subnet()) {
-                (SHARED_NETWORK, _) => "the shared network".to_owned(),
-                (_, (first, prefix)) => format!("{first}/{prefix} of project {}", guest.project),
+        // One target for each network.
+        let mut targets = BTreeMap::new();
+        for guest in state.attached.values().map(|port| &port.guest) {
+            let name = if guest.network == SHARED_NETWORK {
+                "the shared network".to_owned()
+            } else {
+                let (address, prefix) = guest.subnet();
+                format!("{address}/{prefix} of project {}", guest.project)
             };
-            (
-                guest.network,
-                Target {
-                    name,
-                    device: link.device(guest.network),
-                    gateway: guest.gateway,
-                },
-            )
-        });
-        let targets = targets.collect();
-        let peers = state.host_networks.peers().len();
+            let target = Target {
+                name,
+                device: link.device(guest.network),
+                gateway: guest.gateway,
+            };
+            targets.insert(guest.network, target);
+        }
+        let peer_count = state.host_networks.peers().len();
         drop(state);
-        let mut probes = reachability::probe(link.address, targets, peers)
+
+        let mut probes = reachability::probe(link.address, targets, peer_count)
             .await
             .unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot probe the other nodes");
                 Vec::new()
             });
+
+        // Remember who replied, and report each result together with the previous one.
         let responders = probes
             .iter()
             .map(|probe| (probe.network, probe.responders.clone()))

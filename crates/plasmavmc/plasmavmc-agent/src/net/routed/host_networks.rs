@@ -1,4 +1,6 @@
-//! Applies the control plane's bridged networks and overlay to this node, and reports their state.
+//! Applies the control plane's bridged networks and overlay to this node, and reports their state. The
+//! overlay is the set of tunnels to the other nodes, which run over the *cluster link*: the node's LAN
+//! interface.
 //!
 //! The last message is stored, so that an agent that starts without a control plane applies the same
 //! configuration.
@@ -42,29 +44,35 @@ pub(super) struct HostState {
     path: PathBuf,
     netlink: Handle,
     pub(super) desired: HostNetworks,
+    /// `None` on a node that has not joined a cluster LAN.
     lan: Option<LanConfig>,
     pub(super) endpoint: Endpoint,
     /// Whether the last attempt to set up the overlay failed, or has not finished.
     pub(super) needs_retry: bool,
     pub(super) status: watch::Sender<HostNetworkStatus>,
     pub(super) link: watch::Sender<Option<lan::ClusterLink>>,
+    /// Wakes the task that sets up the bridges.
     pub(super) changed: Arc<Notify>,
 }
 
 impl HostState {
     pub(super) fn open(node: &str, data_dir: &Path, netlink: Handle) -> Result<Self, NetError> {
         let path = data_dir.join(FILE);
-        // An unreadable record is an error, because it may have required encryption.
-        let desired = stored::read::<Record>(&path, FORMAT)?.map(|record| {
-            let bytes = hex::decode(record.message).ok();
-            let message = bytes.and_then(|bytes| HostNetworks::decode(bytes.as_slice()).ok());
-            message.ok_or_else(|| NetError::Host(format!("`{}` is corrupt; delete it", path.display())))
-        });
+        // An unreadable record is an error. It may have turned encryption on, and continuing with the default
+        // would send guests' traffic unencrypted.
+        let desired = match stored::read::<Record>(&path, FORMAT)? {
+            Some(record) => {
+                let corrupt = || NetError::Host(format!("`{}` is corrupt; delete it", path.display()));
+                let bytes = hex::decode(record.message).map_err(|_| corrupt())?;
+                HostNetworks::decode(bytes.as_slice()).map_err(|_| corrupt())?
+            }
+            None => HostNetworks::default(),
+        };
         let endpoint = Endpoint::new(node, data_dir);
         let mut status = HostNetworkStatus::default();
         endpoint.report(&mut status);
         Ok(Self {
-            desired: desired.transpose()?.unwrap_or_default(),
+            desired,
             path,
             netlink,
             lan: None,
@@ -85,11 +93,17 @@ impl HostState {
         });
     }
 
+    /// Returns the cluster addresses of the other nodes.
     pub(super) fn peers(&self) -> Vec<IpAddr> {
-        let peers = self.desired.overlay.iter().flat_map(|overlay| &overlay.peers);
-        let peers = peers.filter_map(|peer| peer.address.parse().ok());
-        peers
-            .filter(|peer| self.lan.as_ref().is_none_or(|lan| lan.address != *peer))
+        let Some(overlay) = &self.desired.overlay else {
+            return Vec::new();
+        };
+        let own_address = self.lan.as_ref().map(|lan| lan.address);
+        overlay
+            .peers
+            .iter()
+            .filter_map(|peer| peer.address.parse::<IpAddr>().ok())
+            .filter(|address| Some(*address) != own_address)
             .collect()
     }
 }
@@ -102,23 +116,26 @@ impl State {
         let Some(lan) = networks.lan else {
             return Ok(());
         };
+        // The flag stays set if this call fails early or is cancelled.
         networks.needs_retry = true;
         networks.endpoint.find_key().await;
         let overlay = networks.desired.overlay.as_ref();
         let link = lan::join(&networks.netlink, &mut self.host, &lan, overlay).await?;
-        let (transport, applied) = networks
+        let (transport, overlay_result) = networks
             .endpoint
             .apply(&link, (lan.guests, lan.guests_prefix), overlay)
             .await;
         let address = format!("{}/{}", link.address, link.prefix);
         networks.link.send_replace(Some(link.clone()));
         self.tunnels = Some(Tunnels::new(networks.netlink.clone(), link, transport));
-        let error = applied.and(self.sync().await).err().map(|error| chain(&error));
+        let sync_result = self.sync().await;
+
+        // Publish the first error. It is logged only when it changes.
+        let error = overlay_result.and(sync_result).err().map(|error| chain(&error));
         let networks = &mut self.host_networks;
         networks.needs_retry = error.is_some();
-        if let Some(error) = error
-            .as_ref()
-            .filter(|error| **error != networks.status.borrow().overlay_error)
+        if let Some(error) = &error
+            && *error != networks.status.borrow().overlay_error
         {
             tracing::warn!(error, "cannot set up the tunnels to other nodes; retrying");
         }
@@ -163,8 +180,8 @@ impl State {
     }
 }
 
-/// Keeps the host prepared for the bridged networks. Moving an uplink is slow, so the state lock is released
-/// during the setup.
+/// Keeps the host prepared for the bridged networks. Preparing may move an uplink (a host interface) into a
+/// bridge, and its addresses with it. That is slow, so the state lock is released during the setup.
 async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
     let changed = state.lock().await.host_networks.changed.clone();
     loop {
@@ -177,6 +194,7 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
             )
         };
         let (bridges, addresses_moved) = setup.apply(&networks, &peers, has_unknown_ports).await;
+
         let mut state = state.lock().await;
         if let Err(error) = state.check_overlay(addresses_moved).await {
             tracing::warn!(error = %chain(&error), "cannot set up the link to other nodes; retrying");
@@ -187,6 +205,7 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
         }
         state.host_networks.report(|status| status.bridges = bridges);
         drop(state);
+
         tokio::select! {
             () = next_tick(POLL_INTERVAL) => {}
             () = changed.notified() => {}
@@ -194,6 +213,7 @@ async fn follow_networks(state: &Mutex<State>, mut setup: Setup) {
     }
 }
 
+/// Updates the firewall whenever a bridged guest's DHCP lease changes.
 async fn follow_leases(state: &Mutex<State>, mut leases: Leases) {
     while let Some((tap, lease)) = leases.recv().await {
         let mut state = state.lock().await;
@@ -238,6 +258,7 @@ impl Routed {
         if networks.desired == desired {
             return Ok(());
         }
+        // The configuration is applied even if it cannot be stored. That error is returned at the end.
         let record = Record {
             message: hex::encode(desired.encode_to_vec()),
         };
@@ -265,10 +286,8 @@ impl Routed {
         self.create_tap(&tap, guest.multiqueue).await?;
         state.bridged.attach(&tap, guest, groups, &state.groups).await?;
         state.advance_gate().await;
-        state
-            .gate
-            .attach(&tap, bridged::veth(&tap, guest).as_deref())
-            .await?;
+        let veth = bridged::veth(&tap, guest);
+        state.gate.attach(&tap, veth.as_deref()).await?;
         Ok(Attachment {
             nic: NicSpec {
                 mac: guest.mac_text(),

@@ -5,7 +5,10 @@
 //! is set up again, and any remaining difference is reported. A pass that finds no difference changes
 //! nothing, so it does not trigger another pass.
 //!
-//! The gate (`net::gate`) drops guest traffic unless the firewall has the current generation number.
+//! The *gate* (`net::gate`) drops guest traffic unless the firewall in the kernel carries the current
+//! generation number. The agent advances that number after each of its own changes, so a flushed or outdated
+//! ruleset passes nothing. An *uplink* is a host interface that a bridged network uses, and the *edge* serves
+//! the node's external addresses.
 
 use std::time::Duration;
 
@@ -70,7 +73,8 @@ impl Repairs {
 }
 
 impl State {
-    /// Advances the gate's generation. Called after every change of the tables.
+    /// Advances the gate's generation. Called after every change of the tables. While the firewall is lost,
+    /// the gate is left to [`Self::restore_firewall`].
     pub(super) async fn advance_gate(&mut self) {
         self.repairs.is_firewall_lost |= self.events.take_tampered();
         if self.repairs.is_firewall_lost {
@@ -80,7 +84,8 @@ impl State {
         // Set the flag during the call: if this future is cancelled, the generation is unknown and the
         // firewall must be restored.
         self.repairs.is_firewall_lost = true;
-        match self.gate.advance(ports, self.events.take_written()).await {
+        let has_changed = self.events.take_written();
+        match self.gate.advance(ports, has_changed).await {
             Ok(()) => self.repairs.is_firewall_lost = false,
             Err(error) => {
                 tracing::warn!(error = %chain(&error), "cannot advance the firewall's generation");
@@ -95,6 +100,7 @@ impl State {
         let tables = table::list().await?;
         self.gate.find_tables(&tables);
         for (family, name) in tables {
+            // The node's tables are named after its main table, with a suffix for each feature.
             let is_unused = match name.strip_prefix(self.table.name()) {
                 Some("") => family == "ip6" && !self.host.enabled_ipv6_forwarding(),
                 Some(".bridged") => self.bridged.taps().is_empty(),
@@ -112,8 +118,8 @@ impl State {
         Ok(())
     }
 
-    /// Closes the gate, rewrites all tables, and reopens the gate. Guests that this agent has not adopted yet
-    /// stay cut off until it adopts them.
+    /// Closes the gate, rewrites all tables, and reopens the gate. Guests of an earlier agent process stay
+    /// cut off until this one has attached them.
     async fn restore_firewall(&mut self) -> Result<(), NetError> {
         tracing::warn!("the node's nftables tables were changed by another program; restoring them");
         self.host.invalidate_rules();
@@ -121,6 +127,7 @@ impl State {
         self.bridged.invalidate_rules();
         self.table.invalidate();
         self.remove_unused_tables().await?;
+
         let routed = self
             .attached
             .values()
@@ -132,19 +139,22 @@ impl State {
                 bridged: self.bridged.taps(),
             })
             .await?;
+
         // A table that fails to load is retried periodically. Until then, only its own ports are cut off.
-        let overlay = self.host_networks.endpoint.restore_rules().await;
-        self.host_networks.needs_retry |= overlay.is_err();
+        let overlay_result = self.host_networks.endpoint.restore_rules().await;
+        self.host_networks.needs_retry |= overlay_result.is_err();
         self.repairs.sync_error = self.sync().await.err().map(|error| chain(&error));
         self.edge.restore_rules().await;
-        // Clear the record of the writes above, because this advance covers them.
+
+        // Reopen the gate. This advance covers the writes above, so their record is cleared.
         self.events.take_written();
         let has_changed = true;
         self.gate.advance(self.filtered_ports(), has_changed).await?;
         self.repairs.is_firewall_lost = false;
-        overlay
+        overlay_result
     }
 
+    /// The ports whose firewall rules are in the kernel, and which the gate may therefore admit.
     fn filtered_ports(&self) -> Ports {
         Ports {
             routed: self.table.taps(),
@@ -159,8 +169,8 @@ impl State {
             .chain(self.bridged.guests())
     }
 
-    /// Compares the desired state with the kernel's. `uplinks_are_stable` is false while an uplink is being moved
-    /// with its addresses and routes; the bridges and the cluster link are then skipped.
+    /// Compares the desired state with the kernel's. `uplinks_are_stable` is false while an uplink is being
+    /// moved with its addresses and routes; the bridges and the cluster link are then skipped.
     async fn differences(&self, uplinks_are_stable: bool) -> Result<Differences, NetError> {
         let mut parts = Vec::new();
         if uplinks_are_stable {
@@ -169,16 +179,17 @@ impl State {
                 (Part::Cluster, self.cluster_facts()),
             ]);
         }
-        if parts.iter().all(|(_, facts)| facts.is_empty()) && self.guests().next().is_none() {
+        let has_no_facts = parts.iter().all(|(_, facts)| facts.is_empty());
+        let has_no_guests = self.guests().next().is_none();
+        if has_no_facts && has_no_guests {
             return Ok(Vec::new());
         }
 
-        let kernel = tokio::task::spawn_blocking(Snapshot::read)
-            .await
-            .map_err(std::io::Error::other);
-        let kernel = kernel
-            .and_then(|result| result)
-            .map_err(NetError::io("read the host's network"))?;
+        let snapshot_result = match tokio::task::spawn_blocking(Snapshot::read).await {
+            Ok(result) => result,
+            Err(join_error) => Err(std::io::Error::other(join_error)),
+        };
+        let kernel = snapshot_result.map_err(NetError::io("read the host's network"))?;
         for guest in self.guests() {
             let id = &guest.id;
             let tap = tap_name(&guest.id);
@@ -229,9 +240,8 @@ impl State {
             )));
         }
         if matches!(part, Part::Filters(_)) {
-            self.gate
-                .attach(&tap, bridged::veth(&tap, &guest).as_deref())
-                .await?;
+            let veth = bridged::veth(&tap, &guest);
+            self.gate.attach(&tap, veth.as_deref()).await?;
             shaping::apply(&tap, guest.options.rates()).await
         } else if let Some(routed_port) = self.attached.get(id) {
             // A guest that is still migrating here stays on standby.
@@ -242,17 +252,20 @@ impl State {
         }
     }
 
+    /// Repairs the parts that differ from the desired state, and records those that could not be repaired.
     async fn repair_parts(&mut self, is_periodic: bool, uplinks_are_stable: bool) -> Result<(), NetError> {
         let current = self.differences(uplinks_are_stable).await?;
-        // Nothing new has broken. Known failures are retried only in periodic passes.
-        if current == self.repairs.unresolved && (current.is_empty() || !is_periodic) {
+        let has_changed = current != self.repairs.unresolved;
+        // Known failures are retried only in periodic passes.
+        let is_retry_due = is_periodic && !current.is_empty();
+        if !has_changed && !is_retry_due {
             self.repairs.last_found = current;
             return Ok(());
         }
 
         let mut errors = Vec::new();
         for (part, facts) in &current {
-            if current != self.repairs.unresolved {
+            if has_changed {
                 tracing::info!(
                     difference = facts.first().map(Fact::to_string),
                     "repairing the host's network"
@@ -262,8 +275,9 @@ impl State {
                 errors.push((part, chain(&error)));
             }
         }
-        // A part may have broken again during this pass, so it counts as failed only after an error or a
-        // second attempt.
+
+        // A part that still differs may have been repaired and broken again meanwhile. It therefore counts as
+        // unresolved only if its repair returned an error, or if the previous pass found the same difference.
         let mut remaining = self.differences(uplinks_are_stable).await?;
         let error_of = |part: &Part| errors.iter().find(|(failed_part, _)| *failed_part == part);
         remaining.retain(|difference| {
@@ -294,10 +308,12 @@ impl State {
         results.push(self.gate.ensure_blackhole_rule());
         results.push(self.host.forward_for_guests().await);
 
-        // `None` while an agent is moving an uplink into or out of its bridge.
-        let uplinks = UplinkLock::try_shared();
-        results.push(self.repair_parts(is_periodic, uplinks.is_some()).await);
-        if uplinks.is_some() {
+        // The lock is unavailable while an agent is moving an uplink into or out of its bridge.
+        let uplink_guard = UplinkLock::try_shared();
+        let uplinks_are_stable = uplink_guard.is_some();
+        results.push(self.repair_parts(is_periodic, uplinks_are_stable).await);
+        if uplinks_are_stable {
+            // Taps of an earlier agent process may still need their routes.
             let has_inherited_guests = !self.table.inherited_taps().is_empty();
             results.push(
                 self.ipv6
@@ -305,7 +321,7 @@ impl State {
                     .await,
             );
         }
-        drop(uplinks);
+        drop(uplink_guard);
 
         let leases_expired = self.bridged.expire_leases();
         if leases_expired || (self.is_out_of_sync && is_periodic) {
@@ -349,7 +365,11 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
     loop {
         let trigger = tokio::select! {
             () = next_tick(POLL_INTERVAL) => Trigger::Timer,
-            result = events.wait() => result.map(|()| Trigger::Event)?,
+            result = events.wait() => {
+                result?;
+                Trigger::Event
+            }
+            // The agent itself has changed the firewall. That needs a new generation, but no pass.
             () = events.written() => {
                 state.lock().await.advance_gate().await;
                 continue;
@@ -390,6 +410,7 @@ impl Routed {
                         result = run(&state) => result?,
                         () = tasks.stopping() => {}
                 }
+                // The agent is stopping. Leave the gate in a state that an older agent can continue from.
                 Ok(state.lock().await.gate.hand_over().await?)
             });
     }

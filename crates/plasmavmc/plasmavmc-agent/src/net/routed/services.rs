@@ -18,6 +18,19 @@ use crate::net::{dhcp, dns, identity, metadata};
 /// Listen backlog of a guest's DNS and metadata services.
 const BACKLOG: i32 = 16;
 
+/// Opens a TCP listener on the gateway's address that receives only from the tap. The kernel picks the port.
+fn listen_tcp(tap: &str, guest: &Guest) -> io::Result<TcpListener> {
+    let socket = dns::bind(Type::STREAM, tap, guest.gateway)?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// The UDP counterpart of [`listen_tcp`].
+fn bind_udp(tap: &str, guest: &Guest) -> io::Result<UdpSocket> {
+    let socket = dns::bind(Type::DGRAM, tap, guest.gateway)?;
+    UdpSocket::from_std(socket.into())
+}
+
 impl Routed {
     /// Starts the guest's DHCP, DNS and metadata services. They stop when the returned value is dropped.
     pub(super) fn start_services(
@@ -26,26 +39,26 @@ impl Routed {
         guest: &Guest,
         mtu: u16,
     ) -> Result<AttachedPort, NetError> {
-        let io = |action| move |source| NetError::Io { action, source };
-        let dhcp_socket = dhcp::socket(tap).map_err(io("serve DHCP"))?;
-        let open_sockets = || -> io::Result<(UdpSocket, TcpListener, TcpListener)> {
-            let udp = UdpSocket::from_std(dns::bind(Type::DGRAM, tap, guest.gateway)?.into())?;
-            let listen = |socket: socket2::Socket| -> io::Result<TcpListener> {
-                socket.listen(BACKLOG)?;
-                TcpListener::from_std(socket.into())
-            };
-            let tcp = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
-            let metadata_listener = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
-            Ok((udp, tcp, metadata_listener))
+        let dhcp_socket = dhcp::socket(tap).map_err(NetError::io("serve DHCP"))?;
+        let socket_error = |source: io::Error| NetError::Io {
+            action: "serve DNS and metadata",
+            source,
         };
-        let (udp, tcp, metadata_listener) = open_sockets().map_err(io("serve DNS and metadata"))?;
-        let port =
-            |address: io::Result<SocketAddr>| address.map(|a| a.port()).map_err(io("serve DNS and metadata"));
+        let dns_udp = bind_udp(tap, guest).map_err(socket_error)?;
+        let dns_tcp = listen_tcp(tap, guest).map_err(socket_error)?;
+        let metadata_listener = listen_tcp(tap, guest).map_err(socket_error)?;
+        let port_of =
+            |address: io::Result<SocketAddr>| address.map(|address| address.port()).map_err(socket_error);
+
         let relay = dns::Relay::new(self.resolvers.clone(), guest);
-        let services6 = guest
-            .ipv6
-            .map(|address| ipv6::services(tap, guest, address, mtu, relay.clone()));
-        let (rules6, serving6) = services6.transpose().map_err(io("serve IPv6"))?.unzip();
+        let (ipv6_rules, ipv6_services) = match guest.ipv6 {
+            Some(address) => {
+                let (rules, services) = ipv6::services(tap, guest, address, mtu, relay.clone())
+                    .map_err(NetError::io("serve IPv6"))?;
+                (Some(rules), Some(services))
+            }
+            None => (None, None),
+        };
 
         // The firewall redirects the guest's requests to the ports that the sockets were given.
         let rules = GuestRules {
@@ -53,25 +66,25 @@ impl Routed {
             macs: [&[guest.mac][..], &guest.options.allowed_macs].concat(),
             allowed: guest.options.allowed.clone(),
             secondary_ranges: guest.options.secondary_ranges.clone(),
-            ipv6: rules6,
+            ipv6: ipv6_rules,
             address: guest.address,
             prefix: guest.prefix,
             gateway: guest.gateway,
             network: guest.network,
-            metadata_port: port(metadata_listener.local_addr())?,
-            dns_udp_port: port(udp.local_addr())?,
-            dns_tcp_port: port(tcp.local_addr())?,
+            metadata_port: port_of(metadata_listener.local_addr())?,
+            dns_udp_port: port_of(dns_udp.local_addr())?,
+            dns_tcp_port: port_of(dns_tcp.local_addr())?,
             resolver_ports: self.resolvers.ports(),
         };
 
         let stop = CancellationToken::new();
         let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
-        if let Some(serving) = serving6 {
-            self.spawn("IPv6 services", &stop, serving);
+        if let Some(services) = ipv6_services {
+            self.spawn("IPv6 services", &stop, services);
         }
         self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone(), mtu));
-        self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
-        self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));
+        self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(dns_udp, relay.clone()));
+        self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(dns_tcp, relay));
         self.spawn("metadata", &stop, async move {
             axum::serve(metadata_listener, router).await
         });
@@ -85,6 +98,7 @@ impl Routed {
         })
     }
 
+    /// Runs `service` until it ends, `stop` is cancelled, or the node stops.
     pub(in crate::net) fn spawn<F>(&self, name: &'static str, stop: &CancellationToken, service: F)
     where
         F: Future<Output = io::Result<()>> + Send + 'static,

@@ -36,6 +36,7 @@ fn tap_mtu(guest: &Guest, announced: u16) -> u16 {
     }
 }
 
+/// Routes the guest's address to its tap, in the routing table of its network.
 pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<(), NetError> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(guest.address, 32)
@@ -54,6 +55,7 @@ pub(super) async fn route(netlink: &Handle, tap: &str, guest: &Guest) -> Result<
 }
 
 impl State {
+    /// Sets up a routed port's tap. Idempotent. `mtu` is the MTU that DHCP announces to the guest.
     pub(super) async fn configure_tap(&mut self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
         let index = if_nametoindex(tap).map_err(|_| missing_tap_error(tap))?;
         if guest.network != SHARED_NETWORK {
@@ -81,12 +83,14 @@ impl State {
             .map_err(tap_error("bring up", tap))?;
         let assigned = gateway::assign(&self.netlink, index, guest.network, guest.gateway).await;
         assigned.map_err(tap_error("assign the gateway's address to", tap))?;
+        // A standby guest is still migrating here. Its route is added when it has arrived.
         if !guest.standby {
             route(&self.netlink, tap, guest).await?;
         }
         self.ipv6.configure(&mut self.host, tap, guest).await
     }
 
+    /// Returns the kernel state that [`Self::configure_tap`] establishes.
     pub(super) fn tap_facts(&self, port: &AttachedPort) -> Vec<Fact> {
         let tap = &port.rules.tap;
         let guest = &port.guest;
