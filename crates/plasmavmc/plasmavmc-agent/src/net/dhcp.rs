@@ -34,8 +34,8 @@ pub(super) fn socket(tap: &str) -> io::Result<UdpSocket> {
 pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Result<()> {
     let mut buffer = [0; MAX_REQUEST_BYTES];
     loop {
-        let n = match socket.recv(&mut buffer).await {
-            Ok(n) => n,
+        let length = match socket.recv(&mut buffer).await {
+            Ok(length) => length,
             // The device is being removed, or this is the delayed error of an earlier reply. Neither is
             // fatal.
             Err(error) => {
@@ -44,7 +44,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Resu
                 continue;
             }
         };
-        let Some(request) = decode_message(buffer.get(..n).unwrap_or_default()) else {
+        let Some(request) = decode_message(buffer.get(..length).unwrap_or_default()) else {
             continue;
         };
         let Some(reply) = reply_to(&request, &guest, mtu) else {
@@ -84,19 +84,22 @@ pub(super) fn reply_to(request: &Message, guest: &Guest, mtu: u16) -> Option<Mes
     if request.opcode() != Opcode::BootRequest || request.chaddr() != guest.mac {
         return None;
     }
-    let kind = match request.opts().get(OptionCode::MessageType) {
-        Some(DhcpOption::MessageType(kind)) => *kind,
+    let request_type = match request.opts().get(OptionCode::MessageType) {
+        Some(DhcpOption::MessageType(request_type)) => *request_type,
         _ => return None,
     };
-    let other_server = matches!(request.opts().get(OptionCode::ServerIdentifier),
-        Some(DhcpOption::ServerIdentifier(server)) if *server != guest.gateway);
+    // The guest's gateway address is also this server's identifier.
+    let is_for_other_server = match request.opts().get(OptionCode::ServerIdentifier) {
+        Some(DhcpOption::ServerIdentifier(server)) => *server != guest.gateway,
+        _ => false,
+    };
     let requested_address = match request.opts().get(OptionCode::RequestedIpAddress) {
         Some(DhcpOption::RequestedIpAddress(address)) => *address,
         _ => request.ciaddr(),
     };
-    let kind = match kind {
+    let reply_type = match request_type {
         MessageType::Discover => MessageType::Offer,
-        MessageType::Request if other_server => return None,
+        MessageType::Request if is_for_other_server => return None,
         MessageType::Request if requested_address == guest.address => MessageType::Ack,
         MessageType::Request => MessageType::Nak,
         MessageType::Inform => MessageType::Ack,
@@ -113,20 +116,22 @@ pub(super) fn reply_to(request: &Message, guest: &Guest, mtu: u16) -> Option<Mes
         .set_siaddr(guest.gateway)
         .set_ciaddr(request.ciaddr());
     let options = reply.opts_mut();
-    options.insert(DhcpOption::MessageType(kind));
+    options.insert(DhcpOption::MessageType(reply_type));
     options.insert(DhcpOption::ServerIdentifier(guest.gateway));
-    if kind == MessageType::Nak {
+    if reply_type == MessageType::Nak {
         return Some(reply);
     }
 
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
     options.insert(DhcpOption::InterfaceMtu(mtu));
-    // A guest that is the router for a range must not get a route that sends the range back to the network.
+    // A guest that may send from a range is the router for that range. It must not get a route that sends the
+    // range back to the network.
     let is_behind_guest = |range: &Ipv4Net| guest.options.allowed.contains(range);
     let mut ranges = guest.options.secondary_ranges.clone();
     ranges.retain(|range| !is_behind_guest(range));
-    if guest.options.index == 0 {
+    let is_primary_nic = guest.options.index == 0;
+    if is_primary_nic {
         options.insert(DhcpOption::Router(vec![guest.gateway]));
         // The agent relays queries to the node's resolver, so guests need no route to the resolver.
         options.insert(DhcpOption::DomainNameServer(vec![guest.gateway]));
@@ -144,7 +149,9 @@ pub(super) fn reply_to(request: &Message, guest: &Guest, mtu: u16) -> Option<Mes
 }
 
 fn mask(prefix: u8) -> Ipv4Addr {
-    Ipv4Addr::from(u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0))
+    let host_bits = 32 - u32::from(prefix.min(32));
+    // A shift by all 32 bits overflows; the mask of /0 is zero.
+    Ipv4Addr::from(u32::MAX.checked_shl(host_bits).unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -152,13 +159,16 @@ mod tests {
     use super::*;
     use crate::net::guest::tests::guest;
 
+    const MTU: u16 = 1450;
+    const TRANSACTION_ID: u32 = 7;
+
     fn reply_to(request: &Message, guest: &Guest) -> Option<Message> {
-        super::reply_to(request, guest, 1450)
+        super::reply_to(request, guest, MTU)
     }
 
     fn request(kind: MessageType, mac: &[u8], options: &[DhcpOption]) -> Message {
         let mut message = Message::new_with_id(
-            7,
+            TRANSACTION_ID,
             Ipv4Addr::UNSPECIFIED,
             Ipv4Addr::UNSPECIFIED,
             Ipv4Addr::UNSPECIFIED,
@@ -166,9 +176,9 @@ mod tests {
             mac,
         );
         message.opts_mut().insert(DhcpOption::MessageType(kind));
-        options.iter().for_each(|o| {
-            message.opts_mut().insert(o.clone());
-        });
+        for option in options {
+            message.opts_mut().insert(option.clone());
+        }
         message
     }
 
@@ -196,12 +206,12 @@ mod tests {
         let guest = guest("vm");
         let offer = reply_to(&request(MessageType::Discover, &guest.mac, &[]), &guest).unwrap();
         assert_eq!(offer.yiaddr(), guest.address);
-        assert_eq!(offer.xid(), 7);
+        assert_eq!(offer.xid(), TRANSACTION_ID);
         let mask = DhcpOption::SubnetMask(Ipv4Addr::new(255, 255, 0, 0));
         assert_eq!(offer.opts().get(OptionCode::SubnetMask), Some(&mask));
         assert_eq!(
             offer.opts().get(OptionCode::InterfaceMtu),
-            Some(&DhcpOption::InterfaceMtu(1450))
+            Some(&DhcpOption::InterfaceMtu(MTU))
         );
         let assigned_address = [DhcpOption::RequestedIpAddress(guest.address)];
         assert_eq!(
@@ -234,9 +244,13 @@ mod tests {
             routes(&guest),
             [Some(DhcpOption::Router(vec![guest.gateway])), None]
         );
+
+        // A secondary NIC gets only a route to the range.
         guest.options.index = 1;
         let to_range = DhcpOption::ClasslessStaticRoute(vec![(range, guest.gateway)]);
         assert_eq!(routes(&guest), [None, Some(to_range)]);
+
+        // That route goes too once the guest itself routes the range.
         guest.options.allowed.push(range);
         assert_eq!(routes(&guest), [None, None]);
     }

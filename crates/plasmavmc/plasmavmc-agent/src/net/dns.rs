@@ -1,7 +1,8 @@
 //! Relays a guest's DNS queries from its gateway address to the cluster's resolvers.
 //!
 //! Messages are not parsed beyond their response code. The relay prefixes each query with a header that
-//! identifies the guest.
+//! identifies the guest. A resolver on another host is reached through a hub, the PlasmaVMC server on that
+//! host.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -26,6 +27,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_QUERY_BYTES: usize = 4096;
 /// The response code of success (RFC 1035, section 4.1.1).
 const NOERROR: u8 = 0;
+/// Pause after a socket error, so that a persistent error does not cause a busy loop.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The resolvers for a guest's queries, and the details that identify the guest to them.
 #[derive(Debug, Clone)]
@@ -49,24 +52,25 @@ impl Relay {
             network: guest.network,
             gateway: guest.gateway,
             address: guest.address,
-            other_networks: (guest.nics.iter().map(|nic| nic.network))
+            other_networks: guest
+                .nics
+                .iter()
+                .map(|nic| nic.network)
                 .filter(|network| *network != SHARED_NETWORK && *network != guest.network)
                 .collect(),
         }
     }
 
-    /// Resolves a query in this NIC's network. If that fails, the query is repeated in the VM's other
-    /// networks.
+    /// Resolves a UDP query in this NIC's network. If the response is an error, the query is repeated in the
+    /// VM's other networks. If none of them succeeds, the first response is returned.
     async fn resolve(&self, from: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
         let over_tcp = false;
         let message = |network| [&self.header(from, network, over_tcp)[..], query].concat();
-        // The response code is the low half of the DNS header's fourth byte.
-        let code = |response: &[u8]| response.get(3).map(|flags| flags & 0xf);
         let response = self.resolvers.query(&message(self.network), over_tcp).await?;
-        if code(&response) != Some(NOERROR) {
+        if !is_success(&response) {
             for network in &self.other_networks {
                 let other = self.resolvers.query(&message(*network), over_tcp).await?;
-                if code(&other) == Some(NOERROR) {
+                if is_success(&other) {
                     return Ok(other);
                 }
             }
@@ -74,8 +78,8 @@ impl Relay {
         Ok(response)
     }
 
-    /// Builds the header that identifies the guest. `is_connection` is true for TCP.
-    fn header(&self, from: SocketAddr, network: u16, is_connection: bool) -> Vec<u8> {
+    /// Builds the header that identifies the guest.
+    fn header(&self, from: SocketAddr, network: u16, over_tcp: bool) -> Vec<u8> {
         let guest = match from {
             SocketAddr::V4(from) => from,
             // The resolver identifies a guest by its IPv4 address.
@@ -87,8 +91,13 @@ impl Relay {
             guest,
             gateway: self.gateway,
         };
-        origin.header(is_connection)
+        origin.header(over_tcp)
     }
+}
+
+fn is_success(response: &[u8]) -> bool {
+    // The response code is the low half of the DNS header's fourth byte.
+    response.get(3).is_some_and(|flags| flags & 0xf == NOERROR)
 }
 
 /// Opens a socket on the gateway's address that receives only from the tap.
@@ -114,13 +123,13 @@ pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()>
     loop {
         tokio::select! {
             received = socket.recv_from(&mut buffer), if in_flight.len() < MAX_CONCURRENT_QUERIES => match received {
-                Ok((n, from)) => {
-                    let query = buffer.get(..n).unwrap_or_default().to_vec();
+                Ok((length, from)) => {
+                    let query = buffer.get(..length).unwrap_or_default().to_vec();
                     in_flight.push(relay_datagram(&socket, &relay, query, from));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "DNS receive");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             },
             Some(relayed) = in_flight.next() => if let Err(error) = relayed {
@@ -133,14 +142,14 @@ pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()>
 async fn relay_datagram(
     socket: &UdpSocket,
     relay: &Relay,
-    message: Vec<u8>,
+    query: Vec<u8>,
     from: SocketAddr,
 ) -> io::Result<()> {
-    let response = relay.resolve(from, &message).await?;
+    let response = relay.resolve(from, &query).await?;
     socket.send_to(&response, from).await.map(drop)
 }
 
-/// Splices the connection to a local resolver. Without one, relays it query by query.
+/// Splices the connection to a resolver on this host. If none accepts it, relays it query by query.
 async fn relay_connection(mut guest: TcpStream, relay: &Relay, header: Vec<u8>) -> io::Result<()> {
     for resolver in relay.resolvers.local() {
         if let Ok(mut upstream) = TcpStream::connect(resolver).await {
@@ -150,12 +159,12 @@ async fn relay_connection(mut guest: TcpStream, relay: &Relay, header: Vec<u8>) 
                 .map(drop);
         }
     }
-    // A guest that has no more queries closes the connection.
+
+    let over_tcp = true;
+    // The loop ends when the guest closes the connection.
     while let Ok(query) = read_frame(&mut guest).await {
-        let response = relay
-            .resolvers
-            .query(&[&header[..], &query].concat(), true)
-            .await?;
+        let message = [&header[..], &query].concat();
+        let response = relay.resolvers.query(&message, over_tcp).await?;
         guest.write_all(&response).await?;
     }
     Ok(())
@@ -168,12 +177,14 @@ pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result
         tokio::select! {
             accepted = listener.accept(), if in_flight.len() < MAX_CONNECTIONS => match accepted {
                 Ok((guest, from)) => {
-                    let relayed = relay_connection(guest, &relay, relay.header(from, relay.network, true));
+                    let over_tcp = true;
+                    let header = relay.header(from, relay.network, over_tcp);
+                    let relayed = relay_connection(guest, &relay, header);
                     in_flight.push(tokio::time::timeout(CONNECTION_TIMEOUT, relayed));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "DNS accept");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             },
             Some(ended) = in_flight.next() => if let Ok(Err(error)) = ended {
@@ -194,10 +205,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_is_relayed_query_by_query_through_a_live_hub() {
+        // The first hub is down, and the second echoes every query.
         let relay = Relay::new(behind_hubs().await, &guest("web"));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let querying = async {
+            // Over TCP, each message starts with its length in two bytes.
             for query in [b"\0\x04ping", b"\0\x04pong"] {
                 client.write_all(query).await.unwrap();
                 assert_eq!(read_frame(&mut client).await.unwrap(), query);
@@ -223,27 +236,28 @@ mod tests {
         let split_message = |message: &[u8]| {
             let (origin, length) = Origin::read(message).unwrap().unwrap();
             assert_eq!(origin.project.unwrap().as_str(), "default");
-            assert_eq!(origin.network, 0);
+            assert_eq!(origin.network, SHARED_NETWORK);
             (origin.guest, message[length..].to_vec())
         };
         let exchange = async {
             let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             client.send_to(b"question", udp).await.unwrap();
             let mut buffer = [0; 128];
-            let (n, from) = upstream.recv_from(&mut buffer).await.unwrap();
+            let (length, from) = upstream.recv_from(&mut buffer).await.unwrap();
             let expected = (client.local_addr().unwrap(), b"question".to_vec());
-            let (guest, query) = split_message(&buffer[..n]);
+            let (guest, query) = split_message(&buffer[..length]);
             assert_eq!((SocketAddr::V4(guest), query), expected);
             upstream.send_to(b"answer", from).await.unwrap();
-            let n = client.recv(&mut buffer).await.unwrap();
-            assert_eq!(&buffer[..n], b"answer");
+            let length = client.recv(&mut buffer).await.unwrap();
+            assert_eq!(&buffer[..length], b"answer");
 
             // The same over TCP.
             let mut client = TcpStream::connect(tcp).await.unwrap();
             client.write_all(b"long question").await.unwrap();
             let (mut server, _) = upstream_tcp.accept().await.unwrap();
-            let mut response = [0; 13];
-            let header = relay.header(client.local_addr().unwrap(), relay.network, true);
+            let mut response = [0; b"long question".len()];
+            let over_tcp = true;
+            let header = relay.header(client.local_addr().unwrap(), relay.network, over_tcp);
             let mut received = vec![0; header.len() + response.len()];
             server.read_exact(&mut received).await.unwrap();
             assert_eq!(split_message(&received).1, b"long question");

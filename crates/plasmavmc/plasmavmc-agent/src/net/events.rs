@@ -4,6 +4,8 @@
 //! agent can therefore tell that the node's tables are unchanged without listing them, which takes seconds
 //! with many ports. The agent recognises its own transactions because they begin by creating and deleting a
 //! marker table, which no saved ruleset can contain.
+//!
+//! The kernel numbers the ruleset's versions; each transaction starts a new *generation*.
 
 use std::io::{self, Read};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -32,6 +34,8 @@ const ROUTING_GROUPS: [u32; 10] = [
 const NFNLGRP_NFTABLES: u32 = 7;
 const NFT_MSG_NEWGEN: u16 = 0x0a0f;
 const NFT_MSG_GETGEN: u16 = 0x0a10;
+/// Size of `struct nfgenmsg`, with which the body of every nftables message starts.
+const NFGENMSG_BYTES: usize = 4;
 /// Every nftables object names its table in this attribute.
 const TABLE_ATTRIBUTE: u16 = 1;
 /// Size limit of the socket's receive buffer. The kernel does not allocate it in advance.
@@ -42,7 +46,8 @@ const MAX_READS: usize = 100_000;
 /// The changes to the node's nftables tables that have been observed but not yet handled.
 #[derive(Debug, Default)]
 struct RulesetChanges {
-    /// The ruleset generation of the transaction being read, if an agent issued it.
+    /// The generation of the transaction whose notifications are being read. `None` between transactions, and
+    /// if the transaction is not an agent's.
     own_generation: Option<[u8; 2]>,
     /// The agent changed the node's firewall.
     is_written: bool,
@@ -53,11 +58,14 @@ struct RulesetChanges {
 /// Subscriptions to the kernel's routing and nftables notifications.
 #[derive(Debug)]
 pub(super) struct Events {
-    table: String,
+    /// The node's tables are named `BASE` or `BASE.SUFFIX`; this is `BASE`.
+    base_table: String,
     routing: AsyncFd<Socket>,
     ruleset: AsyncFd<Socket>,
     changes: Mutex<RulesetChanges>,
+    /// Ends [`Self::wait`].
     wake: Notify,
+    /// Ends [`Self::written`].
     written: Notify,
 }
 
@@ -70,7 +78,7 @@ fn current_generation() -> Option<[u8; 2]> {
     let mut client = Client::open(libc::NETLINK_NETFILTER).ok()?;
     let mut current = None;
     client
-        .request(NFT_MSG_GETGEN, netlink::ACK, &[0; 4], |body| {
+        .request(NFT_MSG_GETGEN, netlink::ACK, &[0; NFGENMSG_BYTES], |body| {
             current = generation(body)
         })
         .ok()?;
@@ -99,7 +107,7 @@ impl Events {
             ruleset.get_ref().set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         }
         Ok(Self {
-            table: table::name_of(node),
+            base_table: table::name_of(node),
             routing: netlink::subscribe(libc::NETLINK_ROUTE, &ROUTING_GROUPS)?,
             ruleset,
             changes: Mutex::default(),
@@ -119,9 +127,11 @@ impl Events {
             }
         });
         if !is_complete {
-            // Harmless only if the lost notifications were the rest of an agent's transaction.
+            // The loss is harmless only if it hit an agent's transaction, and no other transaction has
+            // followed: the lost notifications were then all the agent's own.
             let own_generation = changes.own_generation.take();
-            changes.is_tampered |= own_generation.is_none() || own_generation != current_generation();
+            let is_harmless = own_generation.is_some() && own_generation == current_generation();
+            changes.is_tampered |= !is_harmless;
             changes.is_written = true;
         }
         if changes.is_written && !was_written {
@@ -140,17 +150,23 @@ impl Events {
             return;
         }
         let name = body
-            .get(4..)
+            .get(NFGENMSG_BYTES..)
             .and_then(|attributes| netlink::text(attributes, TABLE_ATTRIBUTE))
             .unwrap_or_default();
-        // The node's tables are named `BASE` or `BASE.SUFFIX`. The gate's table is rewritten in response to
-        // every other write, so writing it must not count as one.
-        let (base, suffix) = name.split_once('.').unwrap_or((name, ""));
         if name == table::MARKER_TABLE {
             changes.own_generation = generation(body);
-        } else if base == self.table && changes.own_generation.is_none() {
+            return;
+        }
+        let (base, suffix) = name.split_once('.').unwrap_or((name, ""));
+        if base != self.base_table {
+            return;
+        }
+        let is_agents_transaction = changes.own_generation.is_some();
+        if !is_agents_transaction {
             changes.is_tampered = true;
-        } else if base == self.table && suffix != super::gate::TABLE_SUFFIX {
+        } else if suffix != super::gate::TABLE_SUFFIX {
+            // The `gate` module rewrites its table after every change of the firewall. If that counted as a
+            // change too, the rewriting would never end.
             changes.is_written = true;
         }
     }
@@ -186,6 +202,7 @@ impl Events {
                     drain(self.routing.get_ref(), |_| {});
                     return Ok(());
                 }
+                // If another program has changed the tables, `poll_changes` wakes the first branch.
                 ready = self.ruleset.readable() => {
                     ready?.clear_ready();
                     drop(self.poll_changes());

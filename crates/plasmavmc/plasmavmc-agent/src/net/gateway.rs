@@ -20,6 +20,7 @@ pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
     let mut facts = vec![Fact::Address(tap.to_owned(), gateway)];
     if network != SHARED_NETWORK {
         facts.extend([
+            // A private network's mark is also the number of its routing table.
             Fact::Route(mark(network), gateway.into(), tap.to_owned()),
             Fact::NotLocal(tap.to_owned(), gateway),
         ]);
@@ -29,60 +30,83 @@ pub(super) fn facts(tap: &str, network: u16, gateway: IpAddr) -> Vec<Fact> {
 
 /// Assigns the IPv4 gateway address to a tap. The network's routing rule must already exist, because without
 /// any rule the kernel treats `local` and `main` as one table.
-pub(super) async fn assign(netlink: &Handle, tap: u32, network: u16, gateway: Ipv4Addr) -> Result<(), Error> {
-    let [mut host_address, mut address] =
-        [32, 31].map(|prefix| netlink.address().add(tap, IpAddr::V4(gateway), prefix).replace());
+pub(super) async fn assign(
+    netlink: &Handle,
+    tap_index: u32,
+    network: u16,
+    gateway: Ipv4Addr,
+) -> Result<(), Error> {
+    let request_with_prefix = |prefix| {
+        netlink
+            .address()
+            .add(tap_index, IpAddr::V4(gateway), prefix)
+            .replace()
+    };
+    let mut slash_32 = request_with_prefix(32);
     if network == SHARED_NETWORK {
-        return host_address.execute().await;
+        return slash_32.execute().await;
     }
-    // Older agents assign the address as a /32, so this one uses a /31. After a rollback the /32 must be a
-    // new address, or the older agent would not get its local route back.
-    let attributes = &mut address.message_mut().attributes;
+
+    // Older agents assign the address as a /32, and rely on the kernel to add its local route. The kernel
+    // does that only for a new address. This agent therefore assigns a /31 and deletes any /32, so that the
+    // /32 is new again after a downgrade.
+    let mut slash_31 = request_with_prefix(31);
+    let attributes = &mut slash_31.message_mut().attributes;
     attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
     attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+
+    // Make the gateway local in the network's own table. The metric keeps the routes of different taps apart.
     let route = || RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(gateway, 32);
-    let private_route = local_route(route(), tap).table_id(mark(network)).priority(tap);
+    let private_route = local_route(route(), tap_index)
+        .table_id(mark(network))
+        .priority(tap_index);
     netlink
         .route()
         .add(private_route.build())
         .replace()
         .execute()
         .await?;
-    // ARP, DHCP and NAT need the address on the tap, and the kernel then appends a local route. Until that is
-    // deleted, a `throw` route hides it.
+
+    // ARP, DHCP and NAT need the address on the tap. Assigning it makes the kernel add a route to the table
+    // `local`, which must never take effect. A `throw` route hides that route until it has been deleted.
     let throw_route = route().kind(RouteType::Throw).table_id(LOCAL_TABLE).build();
     ignore_errno(
         Errno::EEXIST,
         netlink.route().add(throw_route.clone()).execute().await,
     )?;
     let assign_result = async {
-        address.execute().await?;
-        let deletion = netlink.address().del(host_address.message_mut().clone());
+        slash_31.execute().await?;
+        let deletion = netlink.address().del(slash_32.message_mut().clone());
         ignore_errno(Errno::EADDRNOTAVAIL, deletion.execute().await)
     }
     .await;
-    let kernel_route = local_route(route(), tap)
+
+    // Clean up even if the assignment has failed.
+    let kernel_route = local_route(route(), tap_index)
         .table_id(LOCAL_TABLE)
         .protocol(RouteProtocol::Kernel);
     delete(netlink, kernel_route.build()).await?;
-    delete(netlink, throw_route).await.and(assign_result)
+    delete(netlink, throw_route).await?;
+    assign_result
 }
 
 /// Assigns the IPv6 gateway address to a tap. A private network's gateway gets only a route, and the agent
 /// answers neighbor solicitations for it.
 pub(super) async fn assign6(
     netlink: &Handle,
-    tap: u32,
+    tap_index: u32,
     network: u16,
     gateway: Ipv6Addr,
 ) -> Result<(), Error> {
-    let mut address = netlink.address().add(tap, gateway.into(), 128).replace();
+    let mut address = netlink.address().add(tap_index, gateway.into(), 128).replace();
     address.message_mut().header.flags = AddressHeaderFlags::Nodad;
     if network == SHARED_NETWORK {
         return address.execute().await;
     }
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(gateway, 128);
-    let private_route = local_route(route, tap).table_id(mark(network)).priority(tap);
+    let private_route = local_route(route, tap_index)
+        .table_id(mark(network))
+        .priority(tap_index);
     netlink
         .route()
         .add(private_route.build())
@@ -94,11 +118,11 @@ pub(super) async fn assign6(
     ignore_errno(Errno::EADDRNOTAVAIL, deletion.execute().await)
 }
 
-fn local_route<T>(route: RouteMessageBuilder<T>, tap: u32) -> RouteMessageBuilder<T> {
+fn local_route<T>(route: RouteMessageBuilder<T>, tap_index: u32) -> RouteMessageBuilder<T> {
     route
         .kind(RouteType::Local)
         .scope(RouteScope::Host)
-        .output_interface(tap)
+        .output_interface(tap_index)
 }
 
 async fn delete(netlink: &Handle, route: RouteMessage) -> Result<(), Error> {

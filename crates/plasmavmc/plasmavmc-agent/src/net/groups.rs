@@ -69,8 +69,10 @@ impl Groups {
         groups
     }
 
-    /// Handles one message of an update from the control plane. With the last message, the update is applied
-    /// and written to disk before this returns.
+    /// Handles one message of an update from the control plane. All messages of an update but the last have
+    /// `more` set. With the last one, the update is applied and written to disk before this returns.
+    ///
+    /// An update whose first message has `full` set replaces all groups. Any other update lists only changes.
     pub(super) fn apply_update(&mut self, message: Firewall) -> Result<(), NetError> {
         let mut update = std::mem::take(&mut self.partial_update);
         if message.full {
@@ -88,6 +90,7 @@ impl Groups {
             self.partial_update = update;
             return Ok(());
         }
+
         if update.full {
             self.known.clear();
         }
@@ -115,13 +118,15 @@ impl Groups {
             let name = name_of(id);
             let ingress = group.map_or(&[][..], |group| &group.ingress);
             let egress = group.map_or(&[][..], |group| &group.egress);
-            for (direction, peer_field, rules) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)]
-            {
-                parts.insert(
-                    Part::Outside(format!("{name}_{direction}")),
-                    outside_rules(id, rules, peer_field),
-                );
-            }
+            // Each direction has one chain for its `outside` rules, and one for the other rules.
+            parts.insert(
+                Part::Outside(format!("{name}_ingress")),
+                outside_rules(id, ingress, "saddr"),
+            );
+            parts.insert(
+                Part::Outside(format!("{name}_egress")),
+                outside_rules(id, egress, "daddr"),
+            );
             parts.insert(Part::Ingress(name.clone()), ordinary_rules(id, ingress, "saddr"));
             parts.insert(Part::Egress(name), ordinary_rules(id, egress, "daddr"));
             let referenced = ingress.iter().chain(egress).map(|rule| &rule.group);
@@ -133,8 +138,12 @@ impl Groups {
             let members = self.known.get(id).into_iter().flat_map(|group| &group.members);
             let members: BTreeSet<IpAddr> = members.filter_map(|address| address.parse().ok()).collect();
             let elements = |is_in_family: fn(&IpAddr) -> bool| {
-                let family = members.iter().filter(|address| is_in_family(address));
-                Vec::from_iter(family.map(IpAddr::to_string)).join(", ")
+                let addresses: Vec<String> = members
+                    .iter()
+                    .filter(|address| is_in_family(address))
+                    .map(IpAddr::to_string)
+                    .collect();
+                addresses.join(", ")
             };
             parts.insert(Part::Members(name_of(id)), elements(IpAddr::is_ipv4));
             parts.insert(Part::Members6(name_of(id)), elements(IpAddr::is_ipv6));
@@ -184,33 +193,58 @@ fn render_rules<'a>(id: &str, rules: impl Iterator<Item = &'a FirewallRule>, pee
     text
 }
 
-/// Returns the nftables match for a rule's protocol and ports, and the protocol number.
-/// The number is `None` if the rule allows any protocol. The whole result is `None` if the rule is invalid.
-fn protocol_match(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
+/// The protocol and ports that a rule allows.
+struct Traffic {
+    /// The nftables match, followed by a space; empty if the rule allows everything.
+    expression: String,
+    /// `None` allows any protocol.
+    protocol: Option<u8>,
+}
+
+/// Parses a rule's protocol and ports, or returns `None` if they are invalid.
+fn parse_traffic(rule: &FirewallRule) -> Option<Traffic> {
     let first = u16::try_from(rule.first_port).ok()?;
     let last = u16::try_from(rule.last_port).ok()?;
     let is_any_port = first == 0 && last == 0;
+    if rule.protocol.is_empty() {
+        // Ports have no meaning without a protocol.
+        if !is_any_port {
+            return None;
+        }
+        return Some(Traffic {
+            expression: String::new(),
+            protocol: None,
+        });
+    }
+
     let protocol: u8 = match rule.protocol.as_str() {
-        "" if is_any_port => return Some((String::new(), None)),
-        "" => return None,
         "icmp" => ICMP,
         "tcp" => TCP,
         "udp" => UDP,
         number => number.parse().ok()?,
     };
-    let ports = match protocol {
-        _ if is_any_port => String::new(),
-        TCP | UDP | SCTP if first == last => format!("th dport {first} "),
-        TCP | UDP | SCTP if first < last => format!("th dport {first}-{last} "),
-        _ => return None,
+    let has_ports = matches!(protocol, TCP | UDP | SCTP);
+    let ports = if is_any_port {
+        String::new()
+    } else if !has_ports || first > last {
+        return None;
+    } else if first == last {
+        format!("th dport {first} ")
+    } else {
+        format!("th dport {first}-{last} ")
     };
-    Some((format!("meta l4proto {protocol} {ports}"), Some(protocol)))
+    Some(Traffic {
+        expression: format!("meta l4proto {protocol} {ports}"),
+        protocol: Some(protocol),
+    })
 }
 
 /// Renders one rule, or returns `None` if it is invalid. The rule came over the network, so every field is
 /// parsed or hashed before it enters the script.
 fn rule_text(rule: &FirewallRule, peer_field: &str) -> Option<String> {
-    let (traffic_match, protocol) = protocol_match(rule)?;
+    let Traffic { expression, protocol } = parse_traffic(rule)?;
+
+    // Collect the matches for the allowed peers, by IP version. Each match becomes one nftables rule.
     let mut ipv4 = Vec::new();
     let mut ipv6 = Vec::new();
     if !rule.group.is_empty() {
@@ -218,8 +252,9 @@ fn rule_text(rule: &FirewallRule, peer_field: &str) -> Option<String> {
         ipv4.push(format!("ip {members}"));
         ipv6.push(format!("ip6 {members}6"));
     } else if rule.outside {
-        // The guest's own chain has already excluded its neighbors and the other guests of this node.
-        // `network` is the guests' shared network. Its gateway is the node itself, so it counts as outside.
+        // The guest's own chain has already excluded its neighbors and the other guests of this node. What
+        // remains to exclude is the guests' shared network, which an `outside` rule has in `network`. That
+        // network's first address is its gateway, the node itself, which counts as outside.
         let shared: Ipv4Net = rule.network.parse().ok()?;
         let gateway = Ipv4Addr::from_bits(shared.addr().to_bits().checked_add(1)?);
         ipv4.extend([
@@ -237,8 +272,9 @@ fn rule_text(rule: &FirewallRule, peer_field: &str) -> Option<String> {
         ipv4.push("meta nfproto ipv4".to_owned());
         ipv6.push("meta nfproto ipv6".to_owned());
     } else {
-        return Some(format!("{traffic_match}accept\n"));
+        return Some(format!("{expression}accept\n"));
     }
+
     // Each version of ICMP is allowed only over its own version of IP.
     let peers = match protocol {
         Some(ICMP) => ipv4,
@@ -248,7 +284,7 @@ fn rule_text(rule: &FirewallRule, peer_field: &str) -> Option<String> {
     Some(
         peers
             .iter()
-            .map(|peer| format!("{peer} {traffic_match}accept\n"))
+            .map(|peer| format!("{peer} {expression}accept\n"))
             .collect(),
     )
 }
@@ -362,6 +398,8 @@ mod tests {
         assert_eq!(parts.get(&Part::Members6(name_of("b"))).unwrap(), "fd77::a4d:9");
         // Four chains for `a`, and two member sets for its peer `b`.
         assert_eq!(parts.len(), 6, "{parts:?}");
+
+        // A full update forgets `a`, and an unknown group has no rules.
         groups.apply_update(full_update(vec![group("c", "c")])).unwrap();
         assert_eq!(groups.known.len(), 1);
         assert_eq!(

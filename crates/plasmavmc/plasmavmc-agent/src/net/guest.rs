@@ -1,4 +1,6 @@
 //! A guest's validated network settings and metadata.
+//!
+//! A port is the host's side of one NIC. A seed is the NoCloud data from which cloud-init configures a guest.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -16,8 +18,8 @@ const MAX_USER_DATA_BYTES: usize = 2 * plasmavmc_core::MAX_USER_DATA_LIMIT;
 /// The syntax of the `meta-data` file on a seed drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Syntax {
-    /// Block-style YAML, for seed drives that are virtio disks. Tiny images that were already imported look
-    /// for the seed there, and parse only this form.
+    /// Block-style YAML, for seed drives that are virtio disks. Some minimal images that users have already
+    /// imported look for the seed only on such a disk, and cannot parse JSON.
     Yaml,
     /// JSON, which is YAML too, and the only form that CirrOS reads.
     Json,
@@ -30,7 +32,7 @@ pub(crate) struct Guest {
     pub(crate) id: MachineId,
     /// The VM's id.
     pub(crate) instance: MachineId,
-    /// Replaces the VM's id in the instance id of a restored guest.
+    /// Set for a restored guest. It replaces the VM's id in cloud-init's instance id.
     pub(crate) uuid: Option<String>,
     /// The number of times that the guest's SSH keys or user data have changed.
     pub(crate) revision: u32,
@@ -58,8 +60,8 @@ pub(crate) struct Guest {
     pub(crate) multiqueue: bool,
     pub(crate) ipv6: Option<Ipv6Addr>,
     pub(crate) options: PortOptions,
-    /// All NICs of the VM if it has several. For a single NIC, empty unless that NIC has a static address or
-    /// IPv6.
+    /// The NICs that the guest's network configuration lists: all of them if the VM has several. A single NIC
+    /// is listed only if it has a static address or IPv6.
     pub(crate) nics: Vec<NicSummary>,
 }
 
@@ -85,7 +87,7 @@ impl Guest {
             .address
             .parse()
             .map_err(|_| invalid("address", &nic.address))?;
-        // In user mode, the control plane assigns no gateway.
+        // With QEMU's user-mode network, the control plane assigns no gateway.
         let gateway = if nic.gateway.is_empty() {
             Ipv4Addr::UNSPECIFIED
         } else {
@@ -93,7 +95,10 @@ impl Guest {
                 .parse()
                 .map_err(|_| invalid("gateway", &nic.gateway))?
         };
-        let prefix = u8::try_from(nic.prefix_length).ok().filter(|p| *p <= 32);
+        let prefix = u8::try_from(nic.prefix_length)
+            .ok()
+            .filter(|prefix| *prefix <= 32);
+
         let is_valid_name = |text: &str| {
             text.len() <= 253
                 && text
@@ -111,24 +116,32 @@ impl Guest {
                 "user data is longer than {MAX_USER_DATA_BYTES} bytes"
             )));
         }
+
         // An empty hypervisor name means the default, `kvm`.
         let is_kvm = matches!(spec.hypervisor.as_str(), "" | "kvm");
         let bridged = !nic.bridged_network.is_empty();
+        let is_primary_nic = options.index == 0;
+        // A secondary NIC's gateway has the same MAC address on every node, so that it survives a migration.
+        // The gateway MAC address of the primary NIC is transferred with the guest instead.
+        let gateway_mac = if is_primary_nic {
+            None
+        } else {
+            Some([0xfe, 0x54, 0, 0, 0, options.index])
+        };
         Ok(Self {
             id: port_id(id, options.index),
             instance: id.clone(),
             uuid: spec.guest_uuid.clone(),
-            multiqueue: options.index == 0 && spec.vcpus > 1 && is_kvm,
+            multiqueue: is_primary_nic && spec.vcpus > 1 && is_kvm,
             revision: spec.guest_data_revision,
             standby: false,
-            // A secondary NIC's gateway has the same MAC address on every node, so that it survives a
-            // migration. The gateway MAC address of NIC 0 is transferred with the guest.
-            gateway_mac: (options.index > 0).then_some([0xfe, 0x54, 0, 0, 0, options.index]),
+            gateway_mac,
             hostname: spec.hostname.clone(),
             project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
-            // QEMU's q35 gets the seed as a CD-ROM. Other machine types and bridged guests get a virtio disk.
+            // A `kvm` guest (QEMU's q35 machine) gets the seed as a CD-ROM. Other machine types and bridged
+            // guests get a virtio disk.
             seed_syntax: if is_kvm && !bridged {
                 Syntax::Json
             } else {

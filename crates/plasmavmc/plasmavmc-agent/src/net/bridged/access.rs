@@ -1,8 +1,9 @@
-//! The effective permissions of a bridged port, beyond sending IPv4 from its assigned address: the options
-//! that its NIC requests, limited to what its network currently grants.
+//! The effective permissions of a bridged port, which connects a guest's NIC to a LAN. A NIC requests
+//! options, such as static addresses or VLANs, and gets only those that an administrator has granted on its
+//! network.
 //!
-//! The node computes them, so revoking a grant takes effect immediately, and a copy of a VM cannot carry a
-//! grant with it.
+//! The node computes the permissions, so revoking a grant takes effect immediately, and a copy of a VM cannot
+//! carry a grant with it.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -16,6 +17,8 @@ use super::rules::Port;
 const SOURCE_ADDRESS_BIT: u32 = 64;
 /// Bit offset of the target address in a neighbor advertisement.
 const TARGET_ADDRESS_BIT: u32 = 64;
+/// Length of each half of an IPv6 address: the prefix, and the interface identifier after it.
+const HALF_ADDRESS_BITS: u32 = 64;
 /// The upper half of an address in `fe80::/64`.
 const LINK_LOCAL_PREFIX: u128 = 0xfe80 << 48;
 
@@ -33,7 +36,8 @@ pub(super) struct Ipv6Access {
     /// The low 64 bits of the port's link-local address, and of its SLAAC addresses in `prefixes`.
     interface_id: u64,
     prefixes: BTreeSet<Ipv6Prefix>,
-    address: Option<Ipv6Addr>,
+    /// The granted static address, if any.
+    static_address: Option<Ipv6Addr>,
 }
 
 impl Access {
@@ -43,26 +47,28 @@ impl Access {
         let grants = network.map(|network| network.grants.clone()).unwrap_or_default();
         let is_trusted = network.is_some_and(|network| network.trusted_macs.contains(&port.mac));
         let requested = port.options.clone().unwrap_or_default();
-        let is_granted = |address: &Ipv4Addr| !port.lan_dhcp || grants.is_static((*address).into());
-        let allowed = port
-            .allowed
-            .iter()
-            .filter(|range| is_granted(&range.net().addr()));
-        let mut access = Self {
-            sources: allowed.map(ToString::to_string).collect(),
-            ..Self::default()
-        };
+
+        // Where the LAN's DHCP server assigns the addresses, a port may choose one only from the granted
+        // ranges. Where the control plane assigns them, no grant is needed.
+        let may_choose = |address: Ipv4Addr| !port.lan_dhcp || grants.is_static(address.into());
+        let mut access = Self::default();
+        for range in &port.allowed {
+            if may_choose(range.net().addr()) {
+                access.sources.push(range.to_string());
+            }
+        }
 
         // A static address needs a grant. Any other assigned address is valid only until the port has a
         // lease.
         let may_use_assigned = if requested.static_ipv4 {
-            is_granted(&port.address)
+            may_choose(port.address)
         } else {
             port.lease.is_none()
         };
         if may_use_assigned && !port.address.is_unspecified() {
             access.sources.push(port.address.to_string());
         }
+        // An expired lease has the unspecified address.
         if let Some(lease) = port.lease
             && !lease.address.is_unspecified()
         {
@@ -78,12 +84,14 @@ impl Access {
                 .collect();
         }
 
-        // A port without options was created by an older agent, so its bridge does not filter IPv6.
-        if port.options.is_some() && !grants.ipv6_prefixes.is_empty() {
+        // A port without options was created by an older agent. Its devices do not pass IPv6 to the security
+        // groups, so the port gets no IPv6.
+        let can_filter_ipv6 = port.options.is_some();
+        if can_filter_ipv6 && !grants.ipv6_prefixes.is_empty() {
             access.ipv6 = Some(Ipv6Access {
                 interface_id: interface_id(port.mac),
                 prefixes: grants.ipv6_prefixes.clone(),
-                address: requested
+                static_address: requested
                     .static_ipv6
                     .filter(|address| grants.is_static((*address).into())),
             });
@@ -94,57 +102,74 @@ impl Access {
 
 impl Ipv6Access {
     /// Returns rules that apply `verdict` if the address at offset `bit` of `header` belongs to the port.
+    /// `header` is `nh` for the network header, or `th` for the transport header.
     fn match_port_address(&self, header: &str, bit: u32, verdict: &str) -> String {
         // `@header,offset,length` is nftables' raw payload syntax, in bits.
-        let field_equals =
-            |offset: u32, length: u8, value: u128| format!("@{header},{},{length} {value:#x}", bit + offset);
-        // `nh` is the network header and `th` the transport header.
-        let id = field_equals(64, 64, self.interface_id.into());
-        let mut matches = vec![format!("{} {id}", field_equals(0, 64, LINK_LOCAL_PREFIX))];
+        let whole_address = format!("@{header},{bit},128");
+        let upper_half = format!("@{header},{bit},{HALF_ADDRESS_BITS}");
+        let lower_half = format!("@{header},{},{HALF_ADDRESS_BITS}", bit + HALF_ADDRESS_BITS);
+        let has_interface_id = format!("{lower_half} {:#x}", self.interface_id);
+
+        // The port owns its link-local address, its SLAAC addresses and its static address.
+        let mut rules = format!("{upper_half} {LINK_LOCAL_PREFIX:#x} {has_interface_id} {verdict}\n");
         for net in self.prefixes.iter().map(|prefix| prefix.net()) {
-            let mask = net.netmask().to_bits() >> 64;
-            let prefix = net.network().to_bits() >> 64;
-            matches.push(format!("@{header},{bit},64 & {mask:#x} == {prefix:#x} {id}"));
+            let mask = net.netmask().to_bits() >> HALF_ADDRESS_BITS;
+            let prefix = net.network().to_bits() >> HALF_ADDRESS_BITS;
+            rules += &format!("{upper_half} & {mask:#x} == {prefix:#x} {has_interface_id} {verdict}\n");
         }
-        matches.extend(
-            self.address
-                .map(|address| field_equals(0, 128, address.to_bits())),
-        );
-        Vec::from_iter(matches.iter().map(|condition| format!("{condition} {verdict}\n"))).concat()
+        if let Some(address) = self.static_address {
+            rules += &format!("{whole_address} {:#x} {verdict}\n", address.to_bits());
+        }
+        rules
     }
 
     /// Returns the chain `TAP_from6`, which sees every IPv6 frame from the guest. Frames may be fragments, so
     /// it checks only the source address.
     /// ICMPv6 (protocol 58) may also come from `::`, which duplicate address detection uses.
     pub(super) fn frame_chain(&self, tap: &str) -> String {
+        let accept_own_source = self.match_port_address("nh", SOURCE_ADDRESS_BIT, "accept");
         format!(
-            "chain {tap}_from6 {{\n{}ip6 saddr :: ip6 daddr ff02::/16 meta l4proto 58 accept\ncounter name {tap}_source drop\n}}\n",
-            self.match_port_address("nh", SOURCE_ADDRESS_BIT, "accept")
+            "chain {tap}_from6 {{\n\
+             {accept_own_source}\
+             ip6 saddr :: ip6 daddr ff02::/16 meta l4proto 58 accept\n\
+             counter name {tap}_source drop\n\
+             }}\n"
         )
     }
 
     /// Returns the chain `TAP_sends6` for the guest's reassembled packets. It keeps the guest from acting as
     /// a router and from advertising addresses other than its own.
     pub(super) fn packet_chains(&self, tap: &str) -> String {
-        // ICMPv6 types 133-135 are neighbor discovery; 131, 132 and 143 report multicast membership. DHCPv6
-        // uses port 546 (client) and 547 (server). Only its message type 11, Information-request, is allowed.
         let drop = format!("counter name {tap}_egress drop");
-        let [ec2, gce] = plasmavmc_core::trace::FOREIGN_METADATA;
+        let accept_own_target = self.match_port_address("th", TARGET_ADDRESS_BIT, "ip6 hoplimit 255 accept");
+        let [ec2_metadata, gce_metadata] = plasmavmc_core::trace::FOREIGN_METADATA;
+        // ICMPv6 types 133-135 are neighbor discovery; 131, 132 and 143 report multicast membership.
+        // DHCPv6 uses port 546 (client) and 547 (server). The guest may send only its message type 11,
+        // Information-request; `@th,64,8` is the type field. Port 67 belongs to DHCPv4 servers.
         format!(
-            "chain {tap}_advertises {{\n{}{drop}\n}}\n\
+            "chain {tap}_advertises {{\n\
+             {accept_own_target}\
+             {drop}\n\
+             }}\n\
              chain {tap}_sends6 {{\n\
-             exthdr rt exists {drop}\nexthdr frag exists {drop}\n\
-             icmpv6 type nd-router-advert {drop}\nicmpv6 type nd-redirect {drop}\nicmpv6 type mld-listener-query {drop}\n\
-             udp sport 547 counter name {tap}_dhcp_server drop\nudp dport 546 counter name {tap}_dhcp_server drop\n\
+             exthdr rt exists {drop}\n\
+             exthdr frag exists {drop}\n\
+             icmpv6 type nd-router-advert {drop}\n\
+             icmpv6 type nd-redirect {drop}\n\
+             icmpv6 type mld-listener-query {drop}\n\
+             udp sport 547 counter name {tap}_dhcp_server drop\n\
+             udp dport 546 counter name {tap}_dhcp_server drop\n\
              udp dport 67 {drop}\n\
-             ip6 daddr {ec2} counter name {tap}_metadata drop\nip6 daddr {gce} counter name {tap}_metadata drop\n\
+             ip6 daddr {ec2_metadata} counter name {tap}_metadata drop\n\
+             ip6 daddr {gce_metadata} counter name {tap}_metadata drop\n\
              icmpv6 type nd-neighbor-advert goto {tap}_advertises\n\
              ip6 hoplimit 255 icmpv6 type 133-135 accept\n\
-             ip6 daddr ff00::/8 icmpv6 type 131-132 accept\nip6 daddr ff02::16 icmpv6 type 143 accept\n\
+             ip6 daddr ff00::/8 icmpv6 type 131-132 accept\n\
+             ip6 daddr ff02::16 icmpv6 type 143 accept\n\
              ip6 saddr :: {drop}\n\
              ip6 daddr ff02::1:2 udp dport 547 @th,64,8 11 accept\n\
-             udp dport 547 counter name {tap}_dhcp_client drop\n}}\n",
-            self.match_port_address("th", TARGET_ADDRESS_BIT, "ip6 hoplimit 255 accept")
+             udp dport 547 counter name {tap}_dhcp_client drop\n\
+             }}\n"
         )
     }
 }
@@ -195,18 +220,23 @@ mod tests {
             },
             trusted_macs: BTreeSet::from(["02:00:00:00:00:08".parse().unwrap()]),
         };
+
+        // An unknown network grants nothing.
         let unknown = Access::of(&port, None);
         assert!(!unknown.is_unfiltered);
         assert!(unknown.trunk_vlans.is_empty());
         assert!(unknown.sources.is_empty());
         assert!(unknown.ipv6.is_none());
 
+        // The network trusts another MAC address, so the port gets only its IPv4 addresses in the granted
+        // range.
         let untrusted = Access::of(&port, Some(&network));
         assert!(!untrusted.is_unfiltered);
         assert!(untrusted.trunk_vlans.is_empty());
         assert_eq!(untrusted.sources, ["192.0.2.12", "192.0.2.11"]);
-        assert!(untrusted.ipv6.unwrap().address.is_none());
+        assert!(untrusted.ipv6.unwrap().static_address.is_none());
 
+        // A trusted port also gets the VLANs that are both requested and granted.
         network.trusted_macs.insert(port.mac);
         network
             .grants
@@ -215,8 +245,9 @@ mod tests {
         let trusted = Access::of(&port, Some(&network));
         assert!(trusted.is_unfiltered);
         assert_eq!(trusted.trunk_vlans, BTreeSet::from([10]));
-        assert!(trusted.ipv6.unwrap().address.is_some());
+        assert!(trusted.ipv6.unwrap().static_address.is_some());
 
+        // A port of an older agent has requested nothing.
         port.options = None;
         let plain = Access::of(&port, Some(&network));
         assert!(!plain.is_unfiltered);

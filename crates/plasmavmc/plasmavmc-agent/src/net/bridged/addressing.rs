@@ -14,7 +14,7 @@ use crate::net::ip;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Addressing {
     pub(super) addresses: Vec<String>,
-    /// Routes without a gateway come first.
+    /// Routes without a gateway come first, because they make the gateways of the other routes reachable.
     pub(super) routes: Vec<String>,
     pub(super) gateways: BTreeSet<IpAddr>,
 }
@@ -30,17 +30,18 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns ` NAME VALUE` for each `(JSON key, NAME)` pair whose key is present in the object.
 fn options(object: &Value, keys: &[(&str, &str)]) -> String {
-    let present = keys
-        .iter()
-        .filter_map(|(key, name)| Some((name, object.get(key)?)));
-    present
-        .map(|(name, value)| format!(" {name} {}", argument(value)))
-        .collect()
+    let mut text = String::new();
+    for (key, name) in keys {
+        if let Some(value) = object.get(key) {
+            text += &format!(" {name} {}", argument(value));
+        }
+    }
+    text
 }
 
 /// Converts an address from the JSON output of `ip` to command arguments. Returns `None` if the kernel
 /// creates the address by itself, and an error with the reason if it cannot be moved.
-fn address(info: &Value) -> Result<Option<String>, String> {
+fn address_arguments(info: &Value) -> Result<Option<String>, String> {
     let local = argument(&info["local"]);
     let is_v6 = info["family"] == "inet6";
     // A dynamic /128 comes from DHCPv6. Other dynamic IPv6 addresses come from SLAAC.
@@ -53,7 +54,9 @@ fn address(info: &Value) -> Result<Option<String>, String> {
             "its address {local} comes from a DHCP client, which would stop renewing it"
         ));
     }
-    let mut text = local + &options(info, &[("address", "peer")]) + "/" + &argument(&info["prefixlen"]);
+    let peer = options(info, &[("address", "peer")]);
+    let prefix_length = argument(&info["prefixlen"]);
+    let mut text = format!("{local}{peer}/{prefix_length}");
     text += &options(
         info,
         &[
@@ -72,8 +75,8 @@ fn address(info: &Value) -> Result<Option<String>, String> {
     Ok(Some(text))
 }
 
-/// Like [`address`], but for a route. `default_prefix` is the prefix of the family's default route.
-fn route(route: &Value, default_prefix: &str) -> Result<Option<String>, String> {
+/// Like [`address_arguments`], but for a route. `default_prefix` is the prefix of the family's default route.
+fn route_arguments(route: &Value, default_prefix: &str) -> Result<Option<String>, String> {
     const OPTIONS: [(&str, &str); 8] = [
         ("from", "from"),
         ("gateway", "via"),
@@ -84,13 +87,15 @@ fn route(route: &Value, default_prefix: &str) -> Result<Option<String>, String> 
         ("metric", "metric"),
         ("pref", "pref"),
     ];
+    // The kernel creates these routes by itself, from addresses and from router advertisements.
     if route["protocol"] == "kernel" || route["protocol"] == "ra" {
         return Ok(None);
     }
     let mut text = argument(&route["dst"]).replace("default", default_prefix);
-    let is_known = |key: &&String| {
-        ["dst", "dev", "flags", "metrics"].contains(&key.as_str())
-            || OPTIONS.iter().any(|(known, _)| known == key)
+
+    // An attribute that this function does not know would be lost in the move.
+    let is_known = |key: &str| {
+        ["dst", "dev", "flags", "metrics"].contains(&key) || OPTIONS.iter().any(|(known, _)| *known == key)
     };
     let mut keys = route.as_object().into_iter().flat_map(|route| route.keys());
     if let Some(key) = keys.find(|key| !is_known(key)) {
@@ -98,6 +103,7 @@ fn route(route: &Value, default_prefix: &str) -> Result<Option<String>, String> 
             "its route to {text} has the attribute `{key}`, which cannot be moved"
         ));
     }
+
     text += &options(route, &OPTIONS);
     for (name, value) in items(&route["metrics"]).filter_map(Value::as_object).flatten() {
         text += &format!(" {name} {}", argument(value));
@@ -113,38 +119,41 @@ impl Addressing {
     /// reason.
     pub(super) async fn of(device: &str) -> Result<(Self, Option<String>), NetError> {
         let mut addressing = Self::default();
-        let mut obstacle = None;
-        // Passes a movable item through, and records any other as the obstacle.
-        let mut movable = |item: Result<Option<String>, String>| {
-            item.unwrap_or_else(|reason| {
-                obstacle = Some(reason);
-                None
-            })
-        };
+        let mut unmovable_reason = None;
         for link in ip::list(&format!("ip -j address show dev {device}")).await? {
-            let addresses = items(&link["addr_info"]).filter_map(|info| movable(address(info)));
-            addressing.addresses.extend(addresses);
+            for info in items(&link["addr_info"]) {
+                match address_arguments(info) {
+                    Ok(Some(address)) => addressing.addresses.push(address),
+                    Ok(None) => {}
+                    Err(reason) => unmovable_reason = Some(reason),
+                }
+            }
         }
+
         for (family, default_prefix) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {
             let all_routes = ip::list(&format!("ip -j {family} route show table all")).await?;
             let uses_device = |entry: &&Value| {
                 entry["dev"] == device || items(&entry["nexthops"]).any(|hop| hop["dev"] == device)
             };
             for entry in all_routes.iter().filter(uses_device) {
-                addressing.routes.extend(movable(route(entry, default_prefix)));
-                addressing
-                    .gateways
-                    .extend(argument(&entry["gateway"]).parse::<IpAddr>());
+                match route_arguments(entry, default_prefix) {
+                    Ok(Some(route)) => addressing.routes.push(route),
+                    Ok(None) => {}
+                    Err(reason) => unmovable_reason = Some(reason),
+                }
+                if let Ok(gateway) = argument(&entry["gateway"]).parse::<IpAddr>() {
+                    addressing.gateways.insert(gateway);
+                }
             }
         }
         addressing.routes.sort_by_key(|route| route.contains(" via "));
-        Ok((addressing, obstacle))
+        Ok((addressing, unmovable_reason))
     }
 
     /// Returns the commands that add the addresses to a device.
     pub(super) fn add_addresses(&self, device: &str) -> String {
-        let lines = self.addresses.iter();
-        lines
+        self.addresses
+            .iter()
             .map(|entry| format!("address replace {entry} dev {device}\n"))
             .collect()
     }
@@ -152,8 +161,8 @@ impl Addressing {
     /// Returns the commands that add the routes to a device.
     pub(super) fn add_routes(&self, device: &str) -> String {
         // `append` does not replace another device's route to the same destination.
-        let lines = self.routes.iter();
-        lines
+        self.routes
+            .iter()
             .map(|entry| format!("route append {entry} dev {device}\n"))
             .collect()
     }
@@ -183,12 +192,12 @@ mod tests {
     #[test]
     fn dhcp_addresses_and_multipath_routes_cannot_be_moved() {
         let leased = json!({"family": "inet", "local": "192.0.2.5", "prefixlen": 24, "dynamic": true});
-        assert!(address(&leased).unwrap_err().contains("DHCP client"));
+        assert!(address_arguments(&leased).unwrap_err().contains("DHCP client"));
         let slaac = json!({"family": "inet6", "local": "2001:db8::5", "prefixlen": 64, "dynamic": true});
-        assert_eq!(address(&slaac), Ok(None));
+        assert_eq!(address_arguments(&slaac), Ok(None));
         let multipath = json!({"dst": "default", "nexthops": []});
         assert!(
-            route(&multipath, "::/0")
+            route_arguments(&multipath, "::/0")
                 .unwrap_err()
                 .contains("::/0 has the attribute `nexthops`")
         );

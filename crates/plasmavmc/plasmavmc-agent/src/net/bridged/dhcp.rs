@@ -1,8 +1,8 @@
 //! DHCP on a bridged port: either snoops the lease from the LAN's server, or serves the address that the
 //! control plane has assigned.
 //!
-//! Both use a packet socket on the tap, which has no IP address. It sees the guest's frames before the rules,
-//! and frames to the guest after them.
+//! Both use a packet socket on the tap, because the tap has no IP address. The socket sees the guest's frames
+//! before the firewall filters them, and frames to the guest only if the firewall has passed them.
 
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
@@ -51,31 +51,50 @@ fn packet_socket(device: &str, protocol: Option<Protocol>) -> io::Result<Socket>
     Ok(socket)
 }
 
-/// Opens a socket that receives the DHCP messages sent to the guest if `to_guest` is set, and those sent by
-/// the guest otherwise.
-pub(super) fn socket(tap: &str, to_guest: bool) -> io::Result<AsyncFd<Socket>> {
-    const ETH_P_ALL: u16 = 3;
+/// Which DHCP messages a socket receives.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Direction {
+    ToGuest,
+    FromGuest,
+}
+
+/// Returns a classic BPF program (`Documentation/networking/filter.rst`) that accepts only DHCP messages in
+/// one direction. The direction matters: a guest may send what looks like a lease.
+fn dhcp_filter(direction: Direction) -> [SockFilter; 11] {
+    /// The offset at which the kernel provides the packet's type (`SKF_AD_OFF + SKF_AD_PKTTYPE`).
     const PACKET_TYPE: u32 = 0xffff_f004;
-    let port = if to_guest { CLIENT_PORT } else { SERVER_PORT };
-    // The number of instructions to skip for each direction: 0 continues, and 8 jumps to `drop`.
-    let (outgoing, incoming) = if to_guest { (0, 8) } else { (8, 0) };
-    // Classic BPF (`Documentation/networking/filter.rst`). The direction matters: a guest may send what looks
-    // like a lease.
-    let filter = [
-        SockFilter::new(0x20, 0, 0, PACKET_TYPE), // ld type
-        SockFilter::new(0x15, outgoing, incoming, libc::PACKET_OUTGOING.into()), // jeq
-        SockFilter::new(0x28, 0, 0, 12),          // ldh [EtherType]
-        SockFilter::new(0x15, 0, 6, 0x0800),      // jne drop
-        SockFilter::new(0x30, 0, 0, 23),          // ldb [IP protocol]
-        SockFilter::new(0x15, 0, 4, 17),          // jne drop
-        SockFilter::new(0xb1, 0, 0, 14),          // ldx IP header length
-        SockFilter::new(0x48, 0, 0, 16),          // ldh [destination port]
-        SockFilter::new(0x15, 0, 1, port.into()), // jne drop
+    // Jump distances from the second instruction.
+    const CONTINUE: u8 = 0;
+    const DROP: u8 = 8;
+    // A frame to the guest is an outgoing frame of the tap.
+    let (port, if_outgoing, if_incoming) = match direction {
+        Direction::ToGuest => (CLIENT_PORT, CONTINUE, DROP),
+        Direction::FromGuest => (SERVER_PORT, DROP, CONTINUE),
+    };
+    // The arguments are the opcode, the instructions to skip if true and if false, and the operand.
+    [
+        // Check the direction.
+        SockFilter::new(0x20, 0, 0, PACKET_TYPE),
+        SockFilter::new(0x15, if_outgoing, if_incoming, libc::PACKET_OUTGOING.into()),
+        SockFilter::new(0x28, 0, 0, 12),          // load the EtherType
+        SockFilter::new(0x15, 0, 6, 0x0800),      // drop unless IPv4
+        SockFilter::new(0x30, 0, 0, 23),          // load the IP protocol
+        SockFilter::new(0x15, 0, 4, 17),          // drop unless UDP
+        SockFilter::new(0xb1, 0, 0, 14),          // load the IP header's length
+        SockFilter::new(0x48, 0, 0, 16),          // load the destination port
+        SockFilter::new(0x15, 0, 1, port.into()), // drop unless `port`
         SockFilter::new(0x06, 0, 0, u32::MAX),    // accept
         SockFilter::new(0x06, 0, 0, 0),           // drop
-    ];
+    ]
+}
+
+/// Opens a socket that receives a tap's DHCP messages in one direction.
+pub(super) fn socket(tap: &str, direction: Direction) -> io::Result<AsyncFd<Socket>> {
+    const ETH_P_ALL: u16 = 3;
+    let filter = dhcp_filter(direction);
     let socket = packet_socket(tap, Some(i32::from(ETH_P_ALL.to_be()).into()))?;
     socket.attach_filter(&filter)?;
+    // The mark lets the agent's own responses bypass the firewall.
     socket.set_mark(crate::net::layout::AGENT_MARK)?;
     // Discard the frames of all devices that the socket received before it was bound and filtered.
     while (&socket).read(&mut [0]).is_ok() {}
@@ -138,8 +157,8 @@ pub(super) async fn snoop(
 
 /// Answers the guest's DHCP requests, until the future is dropped.
 pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: Settings, mtu: u16) {
-    // The gateway address is also the DHCP server identifier. The guest sends renewals to it, and this socket
-    // sees them before the rules drop them.
+    // The gateway address is also the DHCP server identifier, so the guest sends its renewals to the gateway.
+    // This socket sees them before the firewall drops them.
     guest.gateway = settings.gateway.unwrap_or(guest.gateway);
     loop {
         let (request, destination) = receive(&socket, guest.mac).await;
@@ -152,27 +171,30 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
         if settings.gateway.is_none() {
             options.remove(OptionCode::Router);
         }
-        if options.remove(OptionCode::DomainNameServer).is_some() && !settings.dns_servers.is_empty() {
+        let had_dns_servers = options.remove(OptionCode::DomainNameServer).is_some();
+        if had_dns_servers && !settings.dns_servers.is_empty() {
             options.insert(DhcpOption::DomainNameServer(settings.dns_servers.clone()));
         }
+
         // Answer a unicast renewal from the MAC address to which it was sent.
-        let from = if destination == BROADCAST {
+        let from_mac = if destination == BROADCAST {
             SERVER_MAC
         } else {
             destination
         };
-        let to = Some(request.ciaddr()).filter(|address| !address.is_unspecified());
+        let to_address = if request.ciaddr().is_unspecified() {
+            Ipv4Addr::BROADCAST
+        } else {
+            request.ciaddr()
+        };
         let mut payload = Vec::new();
         let encoded = response.encode(&mut Encoder::new(&mut payload));
-        let frame = frame(
-            (from, guest.gateway),
-            (guest.mac, to.unwrap_or(Ipv4Addr::BROADCAST)),
-            &payload,
-        );
-        if let Err(error) = encoded
-            .map_err(io::Error::other)
-            .and_then(|()| socket.get_ref().send(&frame))
-        {
+        let frame = frame((from_mac, guest.gateway), (guest.mac, to_address), &payload);
+        let sent = match encoded {
+            Ok(()) => socket.get_ref().send(&frame),
+            Err(error) => Err(io::Error::other(error)),
+        };
+        if let Err(error) = sent {
             tracing::debug!(%error, vm = %guest.id, "cannot send a DHCP response");
         }
     }
@@ -196,7 +218,8 @@ pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload:
         ]
         .concat()
     };
-    let ip = header(super::probe::checksum(&header([0, 0])));
+    let header_checksum = super::probe::checksum(&header([0, 0]));
+    let ip = header(header_checksum);
     // The UDP checksum is 0, which means "none" in IPv4.
     let udp = [SERVER_PORT, CLIENT_PORT, udp_length, 0]
         .map(u16::to_be_bytes)

@@ -1,5 +1,8 @@
 //! Bridged ports: guests on a LAN of the host, behind the same anti-spoofing rules and security groups as
 //! routed ones.
+//!
+//! A port is the host's side of one NIC, and is identified by the name of its tap. An uplink is an interface
+//! of the host that the agent has moved into a bridge.
 
 mod access;
 mod addressing;
@@ -44,7 +47,8 @@ const FORMAT: Format = Format::new("the record of bridged ports", 1);
 /// Capacity of the queue of snooped DHCP leases that have not been applied to the rules yet.
 const LEASE_QUEUE_CAPACITY: usize = 64;
 
-/// Receives the DHCP leases snooped on ports, each with its tap. Each must be passed to [`Bridged::record_lease`].
+/// Receives the DHCP leases snooped on ports, with the name of the tap. The owner must pass every lease to
+/// [`Bridged::record_lease`].
 pub(super) type Leases = mpsc::Receiver<(String, Lease)>;
 
 /// The contents of [`FILE`].
@@ -69,24 +73,24 @@ pub(super) struct Bridged {
     path: PathBuf,
     record: Record,
     /// The last version of `record` that was written to disk.
-    stored: Record,
+    stored_record: Record,
     connected: BTreeMap<String, ConnectedPort>,
     networks: Networks,
     /// Number and generation of each network for which the host has been prepared.
-    ready: BTreeSet<(u32, u64)>,
+    ready_generations: BTreeSet<(u32, u64)>,
     /// The taps whose rules are in the kernel.
-    filtered: BTreeSet<String>,
+    filtered_taps: BTreeSet<String>,
     /// The inputs that the rules of all ports share.
     context: Context,
     /// The rule script as last written, with zeroed counters. `None` if the rules in the kernel are unknown.
     applied_script: Option<String>,
     /// The last counts of dropped packets, with which rewritten rules start their counters.
     drops: Drops,
-    leases: mpsc::Sender<(String, Lease)>,
+    lease_sender: mpsc::Sender<(String, Lease)>,
     tasks: Tasks,
 }
 
-fn mac(octets: [u8; 6]) -> Result<MacAddress, NetError> {
+fn parse_mac(octets: [u8; 6]) -> Result<MacAddress, NetError> {
     let text = octets.map(|byte| format!("{byte:02x}")).join(":");
     text.parse()
         .map_err(|_| NetError::Invalid(format!("MAC address `{text}`")))
@@ -107,18 +111,20 @@ impl Bridged {
     ) -> Result<(Self, Leases), NetError> {
         let path = data_dir.join(FILE);
         let record: Record = stored::read(&path, FORMAT)?.unwrap_or_default();
-        let (leases, lease_receiver) = mpsc::channel(LEASE_QUEUE_CAPACITY);
+        let (lease_sender, lease_receiver) = mpsc::channel(LEASE_QUEUE_CAPACITY);
+        let applied_script = if record.ports.is_empty() {
+            // Without ports there is no table, just as if the removal script had run.
+            Some(rules::removal_script(&rules::table_name(node)))
+        } else {
+            None
+        };
         let bridged = Self {
             node: node.to_owned(),
             path,
-            // Without ports there is no table, just as if the removal script had run.
-            applied_script: record
-                .ports
-                .is_empty()
-                .then(|| rules::removal_script(&rules::table_name(node))),
-            stored: record.clone(),
-            filtered: record.ports.keys().cloned().collect(),
-            ready: BTreeSet::new(),
+            applied_script,
+            stored_record: record.clone(),
+            filtered_taps: record.ports.keys().cloned().collect(),
+            ready_generations: BTreeSet::new(),
             record,
             connected: BTreeMap::new(),
             networks: Networks::new(),
@@ -127,7 +133,7 @@ impl Bridged {
                 ..Context::default()
             },
             drops: Drops::new(),
-            leases,
+            lease_sender,
             tasks: tasks.clone(),
         };
         Ok((bridged, lease_receiver))
@@ -136,8 +142,9 @@ impl Bridged {
     /// Records the networks sent by the control plane; [`Self::apply`] applies them.
     pub(super) fn set_networks(&mut self, host_networks: &HostNetworks) {
         self.networks = networks::validated(&self.node, &host_networks.bridges);
-        let vms = self.networks.iter();
-        self.context.vms = vms
+        self.context.vm_macs = self
+            .networks
+            .iter()
             .map(|(number, network)| (*number, network.macs.clone()))
             .collect();
         self.context.shared_subnet = host_networks.shared_subnet.parse().ok();
@@ -152,24 +159,27 @@ impl Bridged {
     }
 
     pub(super) fn filtered_taps(&self) -> BTreeSet<String> {
-        self.filtered.clone()
+        self.filtered_taps.clone()
     }
 
     pub(super) fn guests(&self) -> impl Iterator<Item = &Guest> {
         self.connected.values().map(|port| &port.guest)
     }
 
+    /// Records which networks [`Setup`] has prepared without an error.
     pub(super) fn set_ready(&mut self, states: &[BridgeStatus]) {
         let ready = states.iter().filter(|state| state.error.is_empty());
-        self.ready = ready.map(|state| (state.number, state.generation)).collect();
+        self.ready_generations = ready.map(|state| (state.number, state.generation)).collect();
     }
 
     fn ready_networks(&self) -> impl Iterator<Item = &networks::Network> {
-        let ready = self
-            .networks
+        self.networks
             .iter()
-            .filter(|(number, network)| self.ready.contains(&((**number).into(), network.generation)));
-        ready.map(|(_, network)| network)
+            .filter(|(number, network)| {
+                let key = (u32::from(**number), network.generation);
+                self.ready_generations.contains(&key)
+            })
+            .map(|(_, network)| network)
     }
 
     /// Returns the bridge and the name of each network that is ready.
@@ -178,6 +188,7 @@ impl Bridged {
             .map(|network| (network.bridge.as_str(), network.name.as_str()))
     }
 
+    /// Whether any port may carry IPv6.
     pub(super) fn has_ipv6(&self) -> bool {
         self.context
             .access
@@ -187,25 +198,24 @@ impl Bridged {
 
     /// Returns the kernel state that [`Setup`] has established.
     pub(super) fn bridge_facts(&self) -> Vec<Fact> {
-        let uplinks = self.ready_networks().filter_map(|network| {
-            Some(Fact::Master(
-                network.uplink.clone()?,
-                Some(network.bridge.clone()),
-            ))
-        });
-        uplinks.collect()
+        let mut facts = Vec::new();
+        for network in self.ready_networks() {
+            if let Some(uplink) = &network.uplink {
+                facts.push(Fact::Master(uplink.clone(), Some(network.bridge.clone())));
+            }
+        }
+        facts
     }
 
     /// Returns the kernel state that [`Self::connect`] has established.
     pub(super) fn port_facts(&self, tap: &str) -> Vec<Fact> {
-        let network = self
-            .record
-            .ports
-            .get(tap)
-            .and_then(|port| self.networks.get(&port.network));
-        network.map_or_else(Vec::new, |network| {
-            Devices::of(tap).facts(tap, &network.bridge, network.vlan)
-        })
+        let Some(port) = self.record.ports.get(tap) else {
+            return Vec::new();
+        };
+        let Some(network) = self.networks.get(&port.network) else {
+            return Vec::new();
+        };
+        Devices::of(tap).facts(tap, &network.bridge, network.vlan)
     }
 
     pub(super) fn has_port(&self, tap: &str) -> bool {
@@ -230,10 +240,10 @@ impl Bridged {
         let network = self.networks.get(&guest.network).cloned();
         let network = network
             .ok_or_else(|| NetError::Invalid("this node does not have its bridged network".to_owned()))?;
-        let mac_address = mac(guest.mac)?;
+        let mac_address = parse_mac(guest.mac)?;
+        // The tap's earlier port counts only if its network and MAC address are unchanged.
         let previous = self.record.ports.get(tap);
         let previous = previous.filter(|port| port.network == guest.network && port.mac == mac_address);
-        let allowed = guest.options.allowed.iter();
         let port = Port {
             network: guest.network,
             vlan: network.vlan,
@@ -241,7 +251,11 @@ impl Bridged {
             mac: mac_address,
             address: guest.address,
             lease: previous.and_then(|port| port.lease),
-            allowed: allowed
+            // The stored form of a range is another type, which is built from the range's text.
+            allowed: guest
+                .options
+                .allowed
+                .iter()
                 .filter_map(|range| range.to_string().parse().ok())
                 .collect(),
             allowed_macs: guest
@@ -249,11 +263,12 @@ impl Bridged {
                 .allowed_macs
                 .iter()
                 .copied()
-                .map(mac)
+                .map(parse_mac)
                 .collect::<Result<_, _>>()?,
             groups: group_ids.to_vec(),
             options: Some(guest.options.bridged.clone()),
         };
+
         // A port without options was created by an older agent, which did not filter IPv6.
         if previous.is_some_and(|port| port.options.is_none()) {
             Devices::of(tap).filter_ipv6().await?;
@@ -264,13 +279,14 @@ impl Bridged {
             Devices::of(tap).delete().await?;
         }
         self.record.ports.insert(tap.to_owned(), port);
+
         // Write the rules before connecting the devices, so that the port never passes unfiltered frames.
         self.apply(groups).await?;
-        if self
+        let is_up_to_date = self
             .connected
             .get(tap)
-            .is_none_or(|connected| connected.guest != *guest)
-        {
+            .is_some_and(|connected| connected.guest == *guest);
+        if !is_up_to_date {
             self.connect(tap, guest.clone()).await?;
         }
         Ok(())
@@ -291,18 +307,22 @@ impl Bridged {
             .await?;
 
         // Without DHCP settings, the LAN has its own server. The agent then reads that server's replies.
-        let to_guest = network.dhcp.is_none();
+        let direction = if network.dhcp.is_none() {
+            dhcp::Direction::ToGuest
+        } else {
+            dhcp::Direction::FromGuest
+        };
         let socket =
-            dhcp::socket(tap, to_guest).map_err(NetError::io("listen for DHCP on a bridged port"))?;
+            dhcp::socket(tap, direction).map_err(NetError::io("listen for DHCP on a bridged port"))?;
         let mtu = guest.options.mtu.unwrap_or(bridge_mtu).min(bridge_mtu);
         let settings = network.dhcp.clone();
         let dhcp_guest = guest.clone();
-        let name = tap.to_owned();
-        let leases = self.leases.clone();
+        let tap_name = tap.to_owned();
+        let leases = self.lease_sender.clone();
         let service = async move {
             match settings {
                 Some(settings) => dhcp::serve(socket, dhcp_guest, settings, mtu).await,
-                None => dhcp::snoop(socket, name, dhcp_guest.mac, leases).await,
+                None => dhcp::snoop(socket, tap_name, dhcp_guest.mac, leases).await,
             }
         };
         let stop = CancellationToken::new();
@@ -340,14 +360,17 @@ impl Bridged {
     }
 
     pub(super) fn leases(&self) -> Vec<BridgedLease> {
-        let leases = self.record.ports.values().filter_map(|port| {
-            Some(BridgedLease {
-                network: port.network.into(),
-                mac: port.mac.to_string(),
-                address: port.lease?.address.to_string(),
-            })
-        });
-        leases.collect()
+        let mut leases = Vec::new();
+        for port in self.record.ports.values() {
+            if let Some(lease) = port.lease {
+                leases.push(BridgedLease {
+                    network: port.network.into(),
+                    mac: port.mac.to_string(),
+                    address: lease.address.to_string(),
+                });
+            }
+        }
+        leases
     }
 
     /// Announces the guest's MAC address on the LAN, so that switches learn that it is now on this node.
@@ -371,7 +394,7 @@ impl Bridged {
 
     /// Writes the record to disk if it has changed. Without ports, the file is removed.
     fn store_record(&mut self) -> Result<(), NetError> {
-        if self.stored == self.record {
+        if self.stored_record == self.record {
             return Ok(());
         }
         let record = if self.record.ports.is_empty() {
@@ -380,7 +403,7 @@ impl Bridged {
             Some(&self.record)
         };
         stored::write(&self.path, record)?;
-        self.stored = self.record.clone();
+        self.stored_record = self.record.clone();
         Ok(())
     }
 
@@ -392,8 +415,8 @@ impl Bridged {
         let ports = &self.record.ports;
 
         // Compute the inputs of the rules.
-        let parts = groups.parts(ports.values().flat_map(|port| &port.groups));
-        self.context.groups = parts
+        let group_parts = groups.parts(ports.values().flat_map(|port| &port.groups));
+        self.context.groups_script = group_parts
             .iter()
             .map(|(part, text)| part.write_script(&table, text))
             .collect();
@@ -411,19 +434,20 @@ impl Bridged {
         // Compare scripts without counter values, so that a dropped packet does not count as a change.
         let desired_script = rules::script(&table, ports, &self.context, &Drops::new());
         if self.applied_script.as_ref() != Some(&desired_script) {
+            // If a step below fails, the rules in the kernel are unknown.
             self.applied_script = None;
             self.drops.extend(rules::drops(&table).await?);
             self.drops.retain(|tap, _| ports.contains_key(tap));
             table::apply(&rules::script(&table, ports, &self.context, &self.drops)).await?;
             self.applied_script = Some(desired_script);
-            self.filtered = ports.keys().cloned().collect();
+            self.filtered_taps = ports.keys().cloned().collect();
         }
         store_result
     }
 
     /// Makes the next [`Self::apply`] write all rules.
     pub(super) fn invalidate_rules(&mut self) {
-        self.filtered.clear();
+        self.filtered_taps.clear();
         if !self.record.ports.is_empty() {
             self.applied_script = None;
         }
@@ -447,14 +471,18 @@ impl Bridged {
 
     /// Returns the counts of dropped packets, or `None` if some counters are missing from the kernel.
     pub(super) async fn drops(&mut self) -> Result<Option<Drops>, NetError> {
-        if self.filtered.is_empty() {
+        if self.filtered_taps.is_empty() {
             return Ok(Some(Drops::new()));
         }
         let drops = rules::drops(&rules::table_name(&self.node)).await?;
-        let reasons: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
-        let is_complete = drops.values().map(BTreeMap::len).sum::<usize>() == reasons * self.filtered.len();
+        let counters_per_tap: usize = rules::REASONS.iter().map(|(_, reasons)| reasons.len()).sum();
+        let found_counters: usize = drops.values().map(BTreeMap::len).sum();
+        let is_complete = found_counters == counters_per_tap * self.filtered_taps.len();
         self.drops.extend(drops);
-        Ok(is_complete.then(|| self.drops.clone()))
+        if !is_complete {
+            return Ok(None);
+        }
+        Ok(Some(self.drops.clone()))
     }
 
     /// Reconnects the ports whose DHCP settings have changed.
@@ -483,6 +511,7 @@ pub(super) async fn restore_host(node: &str, data_dir: &Path) -> Result<(), NetE
             ip::delete(&[tap]).await?;
         }
         table::apply(&rules::removal_script(&rules::table_name(node))).await?;
+        // Writing `None` removes the file.
         stored::write::<Record>(&path, None)?;
     }
     let mut uplinks = Uplinks::open(node, data_dir).await?;

@@ -1,4 +1,7 @@
 //! The bridged networks of this node: validates what the control plane sends, and prepares the host for each.
+//!
+//! A network uses either an existing bridge of the host, or an uplink: an interface that the agent moves,
+//! with its addresses, into a bridge of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,13 +25,16 @@ const REPAIR_RETRIES: u8 = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::net) struct Network {
     pub(super) name: String,
+    /// Increases when the network is updated.
     pub(super) generation: u64,
     /// The host's bridge.
     pub(super) bridge: String,
     /// The interface that the agent puts into that bridge.
     pub(super) uplink: Option<String>,
     pub(super) vlan: Option<u16>,
+    /// The settings of the agent's DHCP server. `None` if the LAN has its own server.
     pub(super) dhcp: Option<dhcp::Settings>,
+    /// The MAC addresses of all VMs on the network.
     pub(super) macs: BTreeSet<MacAddress>,
     pub(super) grants: Grants,
     /// The MAC addresses of the ports whose project may disable filtering.
@@ -43,23 +49,26 @@ fn parse_valid<T: std::str::FromStr + Ord>(texts: &[String]) -> BTreeSet<T> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
+/// Returns the network with its number, or `None` if its number, interface or VLAN is invalid.
 fn parse_network(node: &str, spec: &BridgedNetwork) -> Option<(u16, Network)> {
     let interface = spec.node_interfaces.get(node).unwrap_or(&spec.interface);
     let interface = interface.parse::<InterfaceName>().ok()?.to_string();
     let vlan = match u16::try_from(spec.vlan).ok()? {
+        // The control plane sends 0 for an untagged network.
         0 => None,
         vlan if VLAN_RANGE.contains(&vlan) => Some(vlan),
         _ => return None,
     };
+    let (bridge, uplink) = if spec.uplink {
+        (bridge_of(&interface), Some(interface))
+    } else {
+        (interface, None)
+    };
     let network = Network {
         name: spec.name.clone(),
         generation: spec.generation,
-        bridge: if spec.uplink {
-            bridge_of(&interface)
-        } else {
-            interface.clone()
-        },
-        uplink: spec.uplink.then_some(interface),
+        bridge,
+        uplink,
         vlan,
         dhcp: spec.dhcp.as_ref().map(|dhcp| dhcp::Settings {
             gateway: dhcp.gateway.parse().ok(),
@@ -86,17 +95,18 @@ fn parse_network(node: &str, spec: &BridgedNetwork) -> Option<(u16, Network)> {
 
 /// Parses the networks sent by the control plane. Invalid ones are logged and skipped.
 pub(super) fn validated(node: &str, specs: &[BridgedNetwork]) -> Networks {
-    let valid = specs.iter().filter_map(|spec| {
-        let valid = parse_network(node, spec);
-        if valid.is_none() {
+    let mut networks = Networks::new();
+    for spec in specs {
+        if let Some((number, network)) = parse_network(node, spec) {
+            networks.insert(number, network);
+        } else {
             tracing::warn!(
                 network = spec.name,
                 "invalid bridged network; the server may be newer than this agent"
             );
         }
-        valid
-    });
-    valid.collect()
+    }
+    networks
 }
 
 /// Prepares the host for bridged networks.
@@ -125,10 +135,10 @@ impl Setup {
     }
 
     /// Prepares the host for these networks. Returns their states, and whether the host's addresses may have
-    /// moved.
+    /// moved. `peers` are other nodes' addresses, which are probed to verify the move of an uplink.
     ///
-    /// No uplink is released while `has_unknown_ports` is set: after a restore, guests may run on networks
-    /// that the control plane does not know.
+    /// No uplink is released while `has_unknown_ports` is set. After the control plane has been restored from
+    /// a backup, guests may still run on networks that it does not know.
     pub(in crate::net) async fn apply(
         &mut self,
         networks: &Networks,
@@ -136,6 +146,8 @@ impl Setup {
         has_unknown_ports: bool,
     ) -> (Vec<BridgeStatus>, bool) {
         let mut addresses_moved = false;
+
+        // Release the uplinks that no network uses any more.
         for interface in self.uplinks.interfaces() {
             let is_used = networks
                 .values()
@@ -154,20 +166,21 @@ impl Setup {
                 .get(number)
                 .is_some_and(|network| network.generation == *generation)
         });
+
         let mut states = Vec::new();
         for (number, network) in networks {
             let error = match self.failures.get(&(*number, network.generation)) {
                 Some(error) => Some(error.clone()),
-                None => self
-                    .prepare(*number, network, peers, &mut addresses_moved)
-                    .await
-                    .err()
-                    .map(|error| chain(&error)),
+                None => {
+                    let prepared = self.prepare(*number, network, peers, &mut addresses_moved).await;
+                    prepared.err().map(|error| chain(&error))
+                }
             };
             states.push(BridgeStatus {
                 number: (*number).into(),
                 name: network.name.clone(),
                 generation: network.generation,
+                // An empty error means that the network is ready.
                 error: error.unwrap_or_default(),
             });
         }
@@ -190,20 +203,8 @@ impl Setup {
             *addresses_moved = true;
             self.retries.insert(number, REPAIR_RETRIES);
         }
-        let prepared = async {
-            if network.vlan.is_some() && !self.has_vlans {
-                devices::require_vlans(&self.node).await?;
-                self.has_vlans = true;
-            }
-            match &network.uplink {
-                Some(interface) if ip::exists(interface) && !self.uplinks.is_bridged(interface) => {
-                    *addresses_moved = true;
-                    self.uplinks.bridge(interface, peers).await
-                }
-                _ => Ok(()),
-            }
-        };
-        if let Err(error) = prepared.await {
+
+        if let Err(error) = self.set_up_devices(network, peers, addresses_moved).await {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
             // A repair is retried a few times. Any other failure stands until the network is updated.
             match self.retries.get_mut(&number) {
@@ -215,6 +216,7 @@ impl Setup {
             return Err(error);
         }
         self.retries.remove(&number);
+
         // A missing interface is not recorded in `failures`, because it may still appear.
         match &network.uplink {
             Some(interface) if !ip::exists(interface) => {
@@ -223,5 +225,26 @@ impl Setup {
             Some(_) => Ok(()),
             None => devices::host_bridge(&network.bridge).await.map(drop),
         }
+    }
+
+    /// Checks for VLAN support if the network needs it, and moves the network's uplink into its bridge.
+    async fn set_up_devices(
+        &mut self,
+        network: &Network,
+        peers: &[IpAddr],
+        addresses_moved: &mut bool,
+    ) -> Result<(), NetError> {
+        if network.vlan.is_some() && !self.has_vlans {
+            devices::require_vlans(&self.node).await?;
+            self.has_vlans = true;
+        }
+        if let Some(interface) = &network.uplink
+            && ip::exists(interface)
+            && !self.uplinks.is_bridged(interface)
+        {
+            *addresses_moved = true;
+            self.uplinks.bridge(interface, peers).await?;
+        }
+        Ok(())
     }
 }

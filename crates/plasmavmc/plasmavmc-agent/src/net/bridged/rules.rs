@@ -3,7 +3,8 @@
 //! Both tables are replaced as a whole, in one transaction. Open connections are not affected, and counters
 //! are carried over.
 //!
-//! Each port has its own filter bridge (see `devices`). EtherTypes 0x8100 and 0x88a8 are VLAN tags.
+//! A port connects a guest's tap to a LAN through a small bridge of its own, the filter bridge (see
+//! `devices`). The names of a port's chains and counters start with the name of its tap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -18,7 +19,7 @@ use super::devices::Devices;
 use crate::net::table::{self, Drops};
 use crate::net::{gate, groups, layout};
 
-/// Reasons for dropped packets, by the family that counts them.
+/// Reasons for dropped packets, by the nftables family that counts them.
 pub(super) const REASONS: [(&str, &[&str]); 2] = [
     ("bridge", &["mac", "arp", "ipv6", "ethertype", "source", "host"]),
     (
@@ -29,9 +30,19 @@ pub(super) const REASONS: [(&str, &[&str]); 2] = [
 
 /// The conntrack mark of a connection whose last packet was dropped by the receiver's rules.
 ///
-/// Two VMs on one node share a conntrack entry, and the sender's bridge has already confirmed it. Without the
-/// mark, the receiver could bypass its own rules by sending packets that count as replies.
+/// When two VMs on one node talk to each other, both ports use the same conntrack entry. The entry exists as
+/// soon as the packet has left the sender's port, even if the receiver's rules then drop it. Without the
+/// mark, the receiver could bypass its own egress rules, because its packets would count as replies.
 const REFUSED_MARK: u32 = 0x4842_0001;
+
+/// The EtherTypes of VLAN tags (802.1Q and 802.1ad) and of RARP.
+const VLAN_TAG: &str = "0x8100";
+const SERVICE_VLAN_TAG: &str = "0x88a8";
+const RARP: &str = "0x8035";
+/// Matches an ARP header that is not for Ethernet and IPv4, by its first six bytes.
+const IS_UNUSUAL_ARP: &str = "@nh,0,48 != 0x000108000604";
+/// Matches a frame whose destination is a unicast address.
+const IS_UNICAST: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
 
 /// An address from the LAN's DHCP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +64,7 @@ pub(super) struct Port {
     /// The address known to the control plane. A lease overrides it.
     pub(super) address: Ipv4Addr,
     pub(super) lease: Option<Lease>,
+    /// Further source addresses that the NIC has asked to use.
     pub(super) allowed: Vec<AddressRange>,
     pub(super) allowed_macs: Vec<MacAddress>,
     /// Security group IDs. As in `VmSpec`, an empty list allows all traffic.
@@ -66,14 +78,16 @@ pub(super) struct Port {
 #[derive(Debug, Default)]
 pub(super) struct Context {
     /// The MAC addresses of all VMs, by network.
-    pub(super) vms: BTreeMap<u16, BTreeSet<MacAddress>>,
+    pub(super) vm_macs: BTreeMap<u16, BTreeSet<MacAddress>>,
+    /// The IPv4 and IPv6 ranges of the routed network that all projects share.
     pub(super) shared_subnet: Option<Network>,
     pub(super) shared_ipv6: Option<ipnet::IpNet>,
     /// The permissions of each port, by tap.
     pub(super) access: BTreeMap<String, Access>,
+    /// The ports on which the cluster's DNS servers listen.
     pub(super) resolver_ports: BTreeSet<u16>,
     /// The script that creates the security groups' chains and sets.
-    pub(super) groups: String,
+    pub(super) groups_script: String,
 }
 
 pub(super) fn table_name(node: &str) -> String {
@@ -103,36 +117,47 @@ impl Port {
         format!("{{ {} }}", join(self.allowed_macs.iter().chain([&self.mac])))
     }
 
-    /// Returns the chains for frames from the guest, to the guest, and from either side to the filter bridge
-    /// itself.
+    /// Returns the chains for frames from the guest (`_from`), to the guest (`_to`), and from the guest to
+    /// the filter bridge itself (`_local`).
     fn frame_chains(&self, tap: &str, access: &Access) -> String {
         let macs = self.macs();
-        let local = format!("chain {tap}_local {{\nmeta pkttype host counter name {tap}_host\ndrop\n}}\n");
-        let trunk = if access.trunk_vlans.is_empty() {
-            String::new()
-        } else {
+        let local_chain =
+            format!("chain {tap}_local {{\nmeta pkttype host counter name {tap}_host\ndrop\n}}\n");
+        let has_trunk = !access.trunk_vlans.is_empty();
+        let accept_trunk = if has_trunk {
             format!(
-                "ether type 0x8100 vlan id {{ {} }} accept\n",
+                "ether type {VLAN_TAG} vlan id {{ {} }} accept\n",
                 join(&access.trunk_vlans)
             )
+        } else {
+            String::new()
         };
-        // Drop tunnel packets: with a forged node address as their source, they would reach any project's
-        // private network.
-        let no_tunnels = if access.is_unfiltered || !trunk.is_empty() {
+        // Unfiltered and trunk frames may have any source address. A tunnel packet with a node's address as
+        // its source would reach any project's private network.
+        let drop_tunnels = if access.is_unfiltered || has_trunk {
             format!("udp dport {} counter name {tap}_host drop\n", layout::TUNNEL_PORT)
         } else {
             String::new()
         };
         if access.is_unfiltered {
             return format!(
-                "chain {tap}_from {{\n{no_tunnels}{trunk}ether type 0x8100 counter name {tap}_ethertype drop\n\
-         ether type 0x88a8 counter name {tap}_ethertype drop\n}}\n\
-         chain {tap}_to {{\n{trunk}ether type 0x8100 drop\nether type 0x88a8 drop\n}}\n{local}"
+                "chain {tap}_from {{\n\
+                 {drop_tunnels}\
+                 {accept_trunk}\
+                 ether type {VLAN_TAG} counter name {tap}_ethertype drop\n\
+                 ether type {SERVICE_VLAN_TAG} counter name {tap}_ethertype drop\n\
+                 }}\n\
+                 chain {tap}_to {{\n\
+                 {accept_trunk}\
+                 ether type {VLAN_TAG} drop\n\
+                 ether type {SERVICE_VLAN_TAG} drop\n\
+                 }}\n\
+                 {local_chain}"
             );
         }
-        // The IPv6 pieces: an extra chain, the verdict for frames from the guest, and a condition that
-        // exempts frames to the guest from being dropped.
-        let (chain6, from6, to6) = match &access.ipv6 {
+
+        // IPv6 frames are dropped in both directions, unless the port may use IPv6.
+        let (ipv6_chain, ipv6_verdict, unless_ipv6) = match &access.ipv6 {
             Some(ipv6) => (
                 ipv6.frame_chain(tap),
                 format!("goto {tap}_from6"),
@@ -140,106 +165,144 @@ impl Port {
             ),
             None => (String::new(), format!("counter name {tap}_ipv6 drop"), ""),
         };
-        let source_rules: String = access
+        let accept_own_sources: String = access
             .sources
             .iter()
             .map(|source| format!("arp saddr ip {source} accept\nip saddr {source} accept\n"))
             .collect();
-        // 0x8035 is RARP, with which a migrated guest is announced. A guest whose lease has expired may still
-        // ask for a new one.
+        // RARP is accepted because it announces a migrated guest. DHCP broadcasts (port 68 to 67) are
+        // accepted from any source, so that a guest whose lease has expired can ask for a new one.
         format!(
-            "{chain6}chain {tap}_from {{\n{no_tunnels}{trunk}\
+            "{ipv6_chain}\
+             chain {tap}_from {{\n\
+             {drop_tunnels}\
+             {accept_trunk}\
              ether saddr != {macs} counter name {tap}_mac drop\n\
-             ether type 0x8035 accept\n\
-             ether type ip6 {from6}\n\
+             ether type {RARP} accept\n\
+             ether type ip6 {ipv6_verdict}\n\
              ether type != ip ether type != arp counter name {tap}_ethertype drop\n\
-             ether type arp @nh,0,48 != 0x000108000604 counter name {tap}_arp drop\n\
+             ether type arp {IS_UNUSUAL_ARP} counter name {tap}_arp drop\n\
              arp saddr ether != {macs} counter name {tap}_arp drop\n\
-             {source_rules}\
+             {accept_own_sources}\
              arp saddr ip 0.0.0.0 accept\n\
              ether type arp counter name {tap}_arp drop\n\
              ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept\n\
-             counter name {tap}_source drop\n}}\n\
+             counter name {tap}_source drop\n\
+             }}\n\
              chain {tap}_to {{\n\
-             {trunk}ether type != ip ether type != arp {to6}drop\n\
+             {accept_trunk}\
+             ether type != ip ether type != arp {unless_ipv6}drop\n\
              ether saddr {macs} drop\n\
-             ether daddr != {macs} ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 drop\n}}\n\
-             {local}"
+             ether daddr != {macs} {IS_UNICAST} drop\n\
+             }}\n\
+             {local_chain}"
         )
     }
 
-    /// Returns the chains for the port's IP packets: `_tracks` runs before conntrack, and `_passes` after it.
+    /// Returns the chains for the port's IP packets. `_tracks` runs before conntrack, and `_passes` after it.
+    /// `_passes` filters the packets to the guest, and hands those from the guest to `_sends`.
     fn packet_chains(&self, tap: &str, access: &Access, context: &Context) -> String {
         if access.is_unfiltered {
             return format!("chain {tap}_tracks {{\nnotrack\n}}\nchain {tap}_passes {{\n}}\n");
         }
-        let (chains6, sends6, receives6) = match &access.ipv6 {
+        let (ipv6_chains, ipv6_egress, ipv6_ingress) = match &access.ipv6 {
             Some(ipv6) => (
                 ipv6.packet_chains(tap),
                 format!("meta nfproto ipv6 jump {tap}_sends6\n"),
                 IPV6_INGRESS_EXEMPTIONS,
             ),
-            None => Default::default(),
+            None => (String::new(), String::new(), ""),
         };
         let network = self.network;
         let macs = self.macs();
-        // The rules for the guest's DHCP requests, and the verdict for replies from the LAN.
-        let (to_server, from_server) = if self.lan_dhcp {
-            // Accept only requests for the port's own hardware address (`chaddr`) that have no relay address
-            // (`giaddr`).
-            let chaddr = hex::encode(self.mac.octets());
-            let accept_rule = format!("udp dport 67 @th,256,32 0 @th,288,48 0x{chaddr} accept\n");
-            (
-                accept_rule + &format!("udp dport 67 counter name {tap}_dhcp_client drop"),
-                "accept",
-            )
-        } else {
-            ("udp dport 67 drop".to_owned(), "drop")
-        };
-        // Drop packets for cluster-internal ports and subnets, because nodes would mistake them for another
-        // node's traffic.
-        let resolvers = context.resolver_ports.iter().filter(|port| **port != 53);
-        let mut internal = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
-        for port in resolvers {
-            internal.extend(
-                ["tcp", "udp"]
-                    .map(|protocol| format!("ether daddr != @vms_{network} {protocol} dport {port}")),
-            );
-        }
-        internal.extend(context.shared_subnet.map(|subnet| format!("ip daddr {subnet}")));
-        internal.extend(context.shared_ipv6.map(|subnet| format!("ip6 daddr {subnet}")));
-        let internal: String = (internal.iter())
-            .map(|condition| format!("{condition} counter name {tap}_egress drop\n"))
-            .collect();
-
-        // Accept replies, then try each group. What no group accepts is marked as refused, and dropped.
-        let security_group_rules = |direction: &str, peer_field: &str| {
-            if self.groups.is_empty() {
-                return String::new();
-            }
-            let jumps = self.groups.iter().map(|id| {
-                let chain = format!("{}_{direction}", groups::name_of(id));
-                format!("jump {chain}\nether {peer_field} != @vms_{network} jump {chain}_outside\n")
-            });
-            format!(
-                "ct mark != {REFUSED_MARK} ct direction reply accept\nct mark != {REFUSED_MARK} ct state related accept\n\
-                 ct state new,established ct direction original ct mark set 0\n{}\
-                 ct state new,established ct direction original ct mark set {REFUSED_MARK}\ncounter name {tap}_{direction} drop\n",
-                jumps.collect::<String>()
-            )
-        };
+        let dhcp_request_rules = self.dhcp_request_rules(tap);
+        let dhcp_reply_verdict = if self.lan_dhcp { "accept" } else { "drop" };
+        let drop_cluster_internal = self.cluster_internal_rules(tap, context);
+        let egress_groups = self.security_group_rules(tap, "egress", "daddr");
+        let ingress_groups = self.security_group_rules(tap, "ingress", "saddr");
         format!(
-            "{chains6}chain {tap}_tracks {{\nct zone set {network}\n}}\n\
-             chain {tap}_sends {{\n{sends6}\
+            "{ipv6_chains}\
+             chain {tap}_tracks {{\n\
+             ct zone set {network}\n\
+             }}\n\
+             chain {tap}_sends {{\n\
+             {ipv6_egress}\
              ip daddr 169.254.169.254 counter name {tap}_metadata drop\n\
              udp sport 67 counter name {tap}_dhcp_server drop\n\
              udp dport 68 counter name {tap}_dhcp_server drop\n\
-             {to_server}\n{internal}{}}}\n\
+             {dhcp_request_rules}\
+             {drop_cluster_internal}\
+             {egress_groups}\
+             }}\n\
              chain {tap}_passes {{\n\
              ether saddr {macs} goto {tap}_sends\n\
-             {receives6}meta nfproto ipv4 udp sport 67 udp dport 68 {from_server}\n{}}}\n",
-            security_group_rules("egress", "daddr"),
-            security_group_rules("ingress", "saddr"),
+             {ipv6_ingress}\
+             meta nfproto ipv4 udp sport 67 udp dport 68 {dhcp_reply_verdict}\n\
+             {ingress_groups}\
+             }}\n"
+        )
+    }
+
+    /// Returns the rules for the guest's DHCP requests.
+    fn dhcp_request_rules(&self, tap: &str) -> String {
+        if !self.lan_dhcp {
+            // The agent reads the requests from the tap and answers them, so they need not reach the LAN.
+            return "udp dport 67 drop\n".to_owned();
+        }
+        // Accept only requests that have no relay address (`giaddr`, at bit 256), and that are for the port's
+        // own hardware address (`chaddr`, at bit 288).
+        let chaddr = hex::encode(self.mac.octets());
+        format!(
+            "udp dport 67 @th,256,32 0 @th,288,48 0x{chaddr} accept\n\
+             udp dport 67 counter name {tap}_dhcp_client drop\n"
+        )
+    }
+
+    /// Returns rules that drop the guest's packets for cluster-internal ports and subnets, because nodes
+    /// would mistake them for another node's traffic.
+    fn cluster_internal_rules(&self, tap: &str, context: &Context) -> String {
+        let network = self.network;
+        let mut conditions = vec![format!("udp dport {}", layout::TUNNEL_PORT)];
+        // Port 53 stays open, because all other DNS servers use it too.
+        for port in context.resolver_ports.iter().filter(|port| **port != 53) {
+            for protocol in ["tcp", "udp"] {
+                conditions.push(format!("ether daddr != @vms_{network} {protocol} dport {port}"));
+            }
+        }
+        if let Some(subnet) = context.shared_subnet {
+            conditions.push(format!("ip daddr {subnet}"));
+        }
+        if let Some(subnet) = context.shared_ipv6 {
+            conditions.push(format!("ip6 daddr {subnet}"));
+        }
+        conditions
+            .iter()
+            .map(|condition| format!("{condition} counter name {tap}_egress drop\n"))
+            .collect()
+    }
+
+    /// Returns rules that accept replies and then try each security group. A connection that no group accepts
+    /// gets [`REFUSED_MARK`], and its packet is dropped.
+    ///
+    /// `peer_field` is the field of the Ethernet header that holds the other side's address in `direction`.
+    fn security_group_rules(&self, tap: &str, direction: &str, peer_field: &str) -> String {
+        if self.groups.is_empty() {
+            return String::new();
+        }
+        let network = self.network;
+        let mut try_groups = String::new();
+        for id in &self.groups {
+            let chain = format!("{}_{direction}", groups::name_of(id));
+            try_groups += &format!("jump {chain}\n");
+            try_groups += &format!("ether {peer_field} != @vms_{network} jump {chain}_outside\n");
+        }
+        format!(
+            "ct mark != {REFUSED_MARK} ct direction reply accept\n\
+             ct mark != {REFUSED_MARK} ct state related accept\n\
+             ct state new,established ct direction original ct mark set 0\n\
+             {try_groups}\
+             ct state new,established ct direction original ct mark set {REFUSED_MARK}\n\
+             counter name {tap}_{direction} drop\n"
         )
     }
 }
@@ -266,17 +329,17 @@ pub(super) fn script(
     if ports.is_empty() {
         return removal_script(table);
     }
-    let [mut bridge_table, mut inet_table] =
+    let [mut bridge_objects, mut inet_objects] =
         REASONS.map(|(_, reasons)| counter_declarations(ports, reasons, drops));
 
     // List the MAC addresses of each network's VMs. Any other peer counts as `outside` in security groups.
-    let mut vms: BTreeMap<u16, BTreeSet<MacAddress>> = BTreeMap::new();
+    let mut vm_macs: BTreeMap<u16, BTreeSet<MacAddress>> = BTreeMap::new();
     for port in ports.values() {
-        let known = || context.vms.get(&port.network).cloned().unwrap_or_default();
-        vms.entry(port.network).or_insert_with(known).insert(port.mac);
+        let known = || context.vm_macs.get(&port.network).cloned().unwrap_or_default();
+        vm_macs.entry(port.network).or_insert_with(known).insert(port.mac);
     }
-    for (network, macs) in vms {
-        inet_table += &format!(
+    for (network, macs) in vm_macs {
+        inet_objects += &format!(
             "set vms_{network} {{ type ether_addr; elements = {{ {} }} }}\n",
             join(macs)
         );
@@ -284,67 +347,91 @@ pub(super) fn script(
     for (tap, port) in ports {
         let no_access = Access::default();
         let access = context.access.get(tap).unwrap_or(&no_access);
-        bridge_table += &port.frame_chains(tap, access);
-        inet_table += &port.packet_chains(tap, access, context);
+        bridge_objects += &port.frame_chains(tap, access);
+        inet_objects += &port.packet_chains(tap, access, context);
     }
 
-    // Build the verdict maps that send a frame to its port's chains.
-    let map_elements = |element: fn(&str, &Devices, Option<u16>) -> String| {
-        join(
-            ports
-                .iter()
-                .map(|(tap, port)| element(tap, &Devices::of(tap), port.vlan)),
-        )
-    };
-    let prerouting_elements = map_elements(|tap, devices, vlan| {
-        format!(
-            "\"{tap}\" : jump {tap}_from, \"{}\" : jump {tap}_to",
-            devices.lan_port(vlan)
-        )
-    });
-    let input_elements = map_elements(|tap, devices, vlan| {
-        format!(
-            "\"{tap}\" : jump {tap}_local, \"{}\" : drop",
-            devices.lan_port(vlan)
-        )
-    });
-    let conntrack_elements = map_elements(|tap, devices, _| {
-        format!(
-            "\"{}\" : jump {tap}_tracks, \"{}\" : drop",
-            devices.filter, devices.inner
-        )
-    });
-    let forward_elements =
-        map_elements(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
-    let filters = map_elements(|_, devices, _| format!("\"{}\"", devices.filter));
-    // Copying this device group into a packet's priority proves that these tables exist. Without that proof,
-    // `gate` drops the packet.
-    let group = gate::group_of(table);
+    // Build the verdict maps that send a frame to its port's chains, by the device on which it arrives.
+    let mut bridge_prerouting = Vec::new();
+    let mut bridge_input = Vec::new();
+    let mut inet_prerouting = Vec::new();
+    let mut inet_forward = Vec::new();
+    let mut filter_bridges = Vec::new();
+    for (tap, port) in ports {
+        let devices = Devices::of(tap);
+        let lan_port = devices.lan_port(port.vlan);
+        let filter_bridge = &devices.filter_bridge;
+        let inner_veth = &devices.inner;
+        bridge_prerouting.push(format!(
+            r#""{tap}" : jump {tap}_from, "{lan_port}" : jump {tap}_to"#
+        ));
+        bridge_input.push(format!(r#""{tap}" : jump {tap}_local, "{lan_port}" : drop"#));
+        inet_prerouting.push(format!(
+            r#""{filter_bridge}" : jump {tap}_tracks, "{inner_veth}" : drop"#
+        ));
+        inet_forward.push(format!(r#""{filter_bridge}" : jump {tap}_passes"#));
+        filter_bridges.push(format!(r#""{filter_bridge}""#));
+    }
+    let bridge_prerouting = join(bridge_prerouting);
+    let bridge_input = join(bridge_input);
+    let inet_prerouting = join(inet_prerouting);
+    let inet_forward = join(inet_forward);
+    let filter_bridges = join(filter_bridges);
+
+    // The `gate` module drops a guest's packets unless their priority equals the device group of this node's
+    // taps. Only these tables set that priority, so no packet passes while they are missing.
+    let device_group = gate::group_of(table);
+
+    // The NAT rules map each address to itself. They run first, which keeps the host's other NAT rules from
+    // changing bridged frames.
     let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
     let mut no_dnat6 = String::new();
     let mut no_snat6 = String::new();
     if has_ipv6 {
-        no_dnat6 = format!("iifname {{ {filters} }} meta nfproto ipv6 dnat ip6 to ip6 daddr\n");
-        no_snat6 = format!("oifname {{ {filters} }} meta nfproto ipv6 snat ip6 to ip6 saddr\n");
+        no_dnat6 = format!("iifname {{ {filter_bridges} }} meta nfproto ipv6 dnat ip6 to ip6 daddr\n");
+        no_snat6 = format!("oifname {{ {filter_bridges} }} meta nfproto ipv6 snat ip6 to ip6 saddr\n");
     }
-    // The NAT rules map each address to itself. They run first, which keeps the host's other NAT rules from
-    // changing bridged frames.
+
+    let remove_old_tables = removal_script(table);
+    let groups_script = &context.groups_script;
     format!(
-        "{}add table inet {table}\n{}\
-         table bridge {table} {{\n{bridge_table}\
-         chain prerouting {{\ntype filter hook prerouting priority -300;\n\
-         iifgroup {group} meta priority set {group}\niifname vmap {{ {prerouting_elements} }}\n}}\n\
-         chain input {{\ntype filter hook input priority 0;\niifname vmap {{ {input_elements} }}\n}}\n}}\n\
-         table inet {table} {{\n{inet_table}\
-         chain prerouting {{\ntype filter hook prerouting priority raw;\niifname vmap {{ {conntrack_elements} }}\n}}\n\
-         chain forward {{\ntype filter hook forward priority 0;\n\
-         iifname {{ {filters} }} meta priority set {group}\niifname vmap {{ {forward_elements} }}\n}}\n\
-         chain no_dnat {{\ntype nat hook prerouting priority -199;\n\
-         iifname {{ {filters} }} meta nfproto ipv4 dnat ip to ip daddr\n{no_dnat6}}}\n\
-         chain no_snat {{\ntype nat hook postrouting priority -199;\n\
-         oifname {{ {filters} }} meta nfproto ipv4 snat ip to ip saddr\n{no_snat6}}}\n}}\n",
-        removal_script(table),
-        context.groups
+        "{remove_old_tables}\
+         add table inet {table}\n\
+         {groups_script}\
+         table bridge {table} {{\n\
+         {bridge_objects}\
+         chain prerouting {{\n\
+           type filter hook prerouting priority -300;\n\
+           iifgroup {device_group} meta priority set {device_group}\n\
+           iifname vmap {{ {bridge_prerouting} }}\n\
+         }}\n\
+         chain input {{\n\
+           type filter hook input priority 0;\n\
+           iifname vmap {{ {bridge_input} }}\n\
+         }}\n\
+         }}\n\
+         table inet {table} {{\n\
+         {inet_objects}\
+         chain prerouting {{\n\
+           type filter hook prerouting priority raw;\n\
+           iifname vmap {{ {inet_prerouting} }}\n\
+         }}\n\
+         chain forward {{\n\
+           type filter hook forward priority 0;\n\
+           iifname {{ {filter_bridges} }} meta priority set {device_group}\n\
+           iifname vmap {{ {inet_forward} }}\n\
+         }}\n\
+         chain no_dnat {{\n\
+           type nat hook prerouting priority -199;\n\
+           iifname {{ {filter_bridges} }} meta nfproto ipv4 dnat ip to ip daddr\n\
+           {no_dnat6}\
+         }}\n\
+         chain no_snat {{\n\
+           type nat hook postrouting priority -199;\n\
+           oifname {{ {filter_bridges} }} meta nfproto ipv4 snat ip to ip saddr\n\
+           {no_snat6}\
+         }}\n\
+         }}\n"
     )
 }
 
@@ -356,14 +443,14 @@ pub(super) async fn drops(table: &str) -> Result<Drops, crate::net::NetError> {
         .map_err(|error| crate::net::NetError::Nft(format!("cannot read the counters: {error}")))?;
     let mut drops = Drops::new();
     for counter in table::objects(&listing, "counter").filter(|counter| counter["table"] == table) {
+        // A counter is named `TAP_REASON`.
         let (tap, name) = table::string_field(counter, "name")
             .split_once('_')
             .unwrap_or_default();
         let mut reasons = REASONS.iter().flat_map(|(_, reasons)| reasons.iter());
-        if let (Some(reason), Some(count)) = (
-            reasons.find(|reason| **reason == name),
-            counter["packets"].as_u64(),
-        ) {
+        if let Some(reason) = reasons.find(|reason| **reason == name)
+            && let Some(count) = counter["packets"].as_u64()
+        {
             drops.entry(tap.to_owned()).or_default().insert(reason, count);
         }
     }

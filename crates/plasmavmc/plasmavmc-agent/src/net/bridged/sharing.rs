@@ -1,4 +1,5 @@
-//! Lets the agents on one host share an uplink's bridge.
+//! Lets the agents on one host share the bridge of an uplink, which is a host interface that an agent has
+//! moved into a bridge.
 //!
 //! The agents have no directory in common, so the shared state is in the kernel: a file lock on the network
 //! namespace, and the list of the bridge's users in its interface alias.
@@ -34,7 +35,8 @@ impl Lock {
     /// changed.
     pub(in crate::net) fn try_shared() -> Option<Self> {
         let namespace = File::open("/proc/thread-self/ns/net").ok()?;
-        namespace.try_lock_shared().ok().map(|()| Self(namespace))
+        namespace.try_lock_shared().ok()?;
+        Some(Self(namespace))
     }
 
     /// Takes the exclusive lock, waiting up to [`LOCK_TIMEOUT`] for it.
@@ -75,6 +77,7 @@ pub(super) struct Users {
 }
 
 impl Users {
+    /// Reads the users from the bridge's alias. Returns `None` if the bridge is missing or lists no users.
     pub(super) async fn of(bridge: &str, _: &Lock) -> Result<Option<Self>, NetError> {
         let link = ip::link(bridge).await?;
         Ok(link.and_then(|link| Self::parse(link["ifalias"].as_str()?)))
@@ -87,7 +90,10 @@ impl Users {
     fn parse(alias: &str) -> Option<Self> {
         let (state, nodes) = alias.strip_prefix(ALIAS_PREFIX)?.split_once(':')?;
         let nodes: BTreeSet<String> = nodes.split_whitespace().map(str::to_owned).collect();
-        (!nodes.is_empty()).then_some(Self {
+        if nodes.is_empty() {
+            return None;
+        }
+        Some(Self {
             was_up: state == "(was up)",
             nodes,
         })

@@ -1,4 +1,5 @@
-//! Moves a host interface into a bridge and back out, without cutting the host off the network.
+//! Moves a host interface into a bridge and back out, without cutting the host off the network. Such an
+//! interface is called an uplink.
 //!
 //! ```text
 //! record (pending) ─> move ─> probe ─┬─ neighbors reply ─> record (done)
@@ -39,9 +40,13 @@ const COPIED_SYSCTLS: [(&str, &str); 6] = [
     ("ipv6", "accept_ra"),
     ("ipv6", "autoconf"),
 ];
-/// Shell script that runs the `ip` commands in `$1` and prints `done` or the first error. It then runs the
-/// rollback commands in `$2`, unless it reads `keep` within a minute. It inherits the uplink lock as its
-/// standard error.
+/// Shell script that makes a change, and undoes it unless the agent confirms it. Line by line:
+///
+/// 1. Ignore the signals that the agent's death may cause.
+/// 2. The uplink lock was inherited as standard error. Keep it open as descriptor 3, and discard messages.
+/// 3. Run the `ip` commands in `$1`.
+/// 4. Print `done`, or the first line of the errors.
+/// 5. Unless `keep` arrives on standard input within a minute, run the rollback commands in `$2`.
 const GUARDED_CHANGE: &str = r#"trap '' PIPE HUP TERM
 exec 3<&2 2>/dev/null
 errors=$(printf %s "$1" | ip -batch - 2>&1) && errors=done
@@ -130,17 +135,18 @@ async fn rejection_reason(interface: &str, link: &Value) -> Result<Option<String
     // Firewall rules that name the interface would not apply to the bridge, and a probe from this host cannot
     // show whether inbound connections still work.
     let rules = ip::run("nft --terse list ruleset", "").await?;
-    let mut tables = rules
-        .split("\n}\n")
-        .filter(|table| table.contains(&format!("\"{interface}\"")));
-    let name = |table: &str| table.split(" {").next().unwrap_or_default().trim().to_owned();
-    let foreign = tables.find(|table| !name(table).contains(" hearth_"));
-    Ok(foreign.map(|table| {
-        format!(
-            "the firewall's {} refers to it by name, and would not apply to the bridge",
-            name(table)
-        )
-    }))
+    let quoted_name = format!("\"{interface}\"");
+    // Each table in the listing starts with `table FAMILY NAME {`, and ends with `}` on a line of its own.
+    for table in rules.split("\n}\n") {
+        let heading = table.split(" {").next().unwrap_or_default().trim();
+        let is_our_table = heading.contains(" hearth_");
+        if !is_our_table && table.contains(&quoted_name) {
+            return Ok(Some(format!(
+                "the firewall's {heading} refers to it by name, and would not apply to the bridge"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 impl Uplinks {
@@ -166,13 +172,20 @@ impl Uplinks {
         Ok(uplinks)
     }
 
-    /// Sets or removes the entry of an interface, and stores the record.
-    fn write(&mut self, interface: &str, uplink: Option<Uplink>) -> Result<(), NetError> {
-        match uplink {
-            Some(uplink) => self.record.uplinks.insert(interface.to_owned(), uplink),
-            None => self.record.uplinks.remove(interface),
+    /// Sets the entry of an interface, and stores the record.
+    fn remember(&mut self, interface: &str, uplink: Uplink) -> Result<(), NetError> {
+        self.record.uplinks.insert(interface.to_owned(), uplink);
+        stored::write(&self.path, Some(&self.record))
+    }
+
+    /// Removes the entry of an interface, and stores the record. The file is removed with the last entry.
+    fn forget(&mut self, interface: &str) -> Result<(), NetError> {
+        self.record.uplinks.remove(interface);
+        let record = if self.record.uplinks.is_empty() {
+            None
+        } else {
+            Some(&self.record)
         };
-        let record = Some(&self.record).filter(|record| !record.uplinks.is_empty());
         stored::write(&self.path, record)
     }
 
@@ -185,10 +198,11 @@ impl Uplinks {
         uplink.is_some_and(|uplink| !uplink.pending) && ip::exists(&bridge_of(interface))
     }
 
-    /// Repairs an uplink that is no longer a port of its bridge.
+    /// Repairs an uplink that is no longer a port of its bridge. Returns whether the uplink was reset, in
+    /// which case the caller must start over with [`Self::bridge`].
     ///
-    /// Normally the interface is just put back. If the bridge is gone, or another program has reconfigured
-    /// the interface, the move is undone and `true` is returned, so that [`Self::bridge`] can start over.
+    /// Normally the interface is just put back into the bridge. The move is undone only if the bridge is
+    /// gone, or if another program has given the interface addresses or routes.
     pub(super) async fn reset_if_broken(&mut self, interface: &str) -> Result<bool, NetError> {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(false);
@@ -199,21 +213,24 @@ impl Uplinks {
         }
         let bridge = bridge_of(interface);
         let lock = Lock::acquire().await?;
-        // Check again under the lock: another agent on this host may have repaired the uplink.
-        if is_detached(ip::link(interface).await?) {
-            if ip::exists(&bridge) {
-                let (addressing, unmovable) = Addressing::of(interface).await?;
-                if addressing == Addressing::default() && unmovable.is_none() {
-                    ip::batch(&format!("link set dev {interface} master {bridge}\n")).await?;
-                    return Ok(false);
-                }
-                uplink.addressing = Addressing::of(&bridge).await?.0;
-            }
-            uplink.pending = true;
-            self.roll_back(interface, &uplink, &lock).await?;
-        } else {
-            self.write(interface, None)?;
+        // Check again under the lock. If another agent on this host has repaired the uplink meanwhile, only
+        // this agent's entry is outdated.
+        if !is_detached(ip::link(interface).await?) {
+            self.forget(interface)?;
+            return Ok(true);
         }
+
+        if ip::exists(&bridge) {
+            let (addressing, unmovable_reason) = Addressing::of(interface).await?;
+            let is_unconfigured = addressing == Addressing::default() && unmovable_reason.is_none();
+            if is_unconfigured {
+                ip::batch(&format!("link set dev {interface} master {bridge}\n")).await?;
+                return Ok(false);
+            }
+            uplink.addressing = movable_addressing(&bridge).await?;
+        }
+        uplink.pending = true;
+        self.roll_back(interface, &uplink, &lock).await?;
         Ok(true)
     }
 
@@ -229,13 +246,11 @@ impl Uplinks {
         {
             return self.share(interface, users, &lock).await;
         }
-        let (addressing, unmovable) = Addressing::of(interface).await?;
+
+        let (addressing, unmovable_reason) = Addressing::of(interface).await?;
         let name_conflict = ip::exists(&bridge).then(|| format!("a device `{bridge}` exists already"));
-        if let Some(reason) = rejection_reason(interface, &link)
-            .await?
-            .or(unmovable)
-            .or(name_conflict)
-        {
+        let rejection = rejection_reason(interface, &link).await?;
+        if let Some(reason) = rejection.or(unmovable_reason).or(name_conflict) {
             return Err(NetError::Host(format!(
                 "`{interface}` cannot be an uplink: {reason}; create a bridge in the host's network configuration, and offer it with --bridge"
             )));
@@ -250,7 +265,7 @@ impl Uplinks {
                 .is_some_and(|flags| flags.contains(&"UP".into())),
             pending: true,
         };
-        self.write(interface, Some(uplink.clone()))?;
+        self.remember(interface, uplink.clone())?;
 
         if let Err(error) = self
             .move_and_verify(interface, &link, &uplink, &before, &lock)
@@ -267,7 +282,7 @@ impl Uplinks {
             "moved the uplink's addresses and routes to its bridge"
         );
         uplink.pending = false;
-        self.write(interface, Some(uplink))
+        self.remember(interface, uplink)
     }
 
     /// Moves the interface, and keeps the move only if the neighbors that responded `before` still do.
@@ -304,17 +319,17 @@ impl Uplinks {
     async fn share(&mut self, interface: &str, mut users: Users, lock: &Lock) -> Result<(), NetError> {
         let bridge = bridge_of(interface);
         let uplink = Uplink {
-            addressing: Addressing::of(&bridge).await?.0,
+            addressing: movable_addressing(&bridge).await?,
             was_up: users.was_up,
             pending: false,
         };
         // Write the record first: after a crash, a node that is listed as a user but has no record would
         // never release the bridge.
-        self.write(interface, Some(uplink))?;
+        self.remember(interface, uplink)?;
         users.nodes.insert(self.node.clone());
         let stored = users.store(&bridge, lock).await;
         if stored.is_err() {
-            self.write(interface, None)?;
+            self.forget(interface)?;
         }
         stored
     }
@@ -333,14 +348,15 @@ impl Uplinks {
             users.nodes.remove(&self.node);
             users.store(&bridge, &lock).await?;
         }
-        if users.is_some_and(|users| !users.nodes.is_empty()) {
-            return self.write(interface, None);
+        let has_other_users = users.is_some_and(|users| !users.nodes.is_empty());
+        if has_other_users {
+            return self.forget(interface);
         }
         if self.is_bridged(interface) {
-            uplink.addressing = Addressing::of(&bridge).await?.0;
+            uplink.addressing = movable_addressing(&bridge).await?;
             uplink.pending = true;
             // A full disk must not keep the host from getting its network back.
-            if let Err(error) = self.write(interface, Some(uplink.clone())) {
+            if let Err(error) = self.remember(interface, uplink.clone()) {
                 tracing::warn!(%error, interface, "cannot record the release of an uplink");
             }
         }
@@ -352,14 +368,20 @@ impl Uplinks {
         let bridge = bridge_of(interface);
         if uplink.pending || ip::exists(&bridge) {
             // The change is empty. Waiting closes the shell's input, so it runs only the rollback.
-            let mut change = start_change("", &uplink.rollback_commands(interface), lock)?;
-            change.wait().await.map_err(io_error)?;
+            let mut shell = start_change("", &uplink.rollback_commands(interface), lock)?;
+            shell.wait().await.map_err(io_error)?;
         }
         if ip::exists(&bridge) {
             return Err(NetError::Host(format!("cannot delete the bridge `{bridge}`")));
         }
-        self.write(interface, None)
+        self.forget(interface)
     }
+}
+
+/// Returns those addresses and routes of a bridge that can be moved back to its interface.
+async fn movable_addressing(bridge: &str) -> Result<Addressing, NetError> {
+    let (addressing, _unmovable_reason) = Addressing::of(bridge).await?;
+    Ok(addressing)
 }
 
 /// Creates the bridge, and starts moving the interface there.
@@ -389,9 +411,9 @@ async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock)
 }
 
 /// Waits for the shell to report the result of the move.
-async fn finish_move(change: &mut Child) -> Result<(), NetError> {
+async fn finish_move(shell: &mut Child) -> Result<(), NetError> {
     let mut line = String::new();
-    if let Some(output) = &mut change.stdout {
+    if let Some(output) = &mut shell.stdout {
         BufReader::new(output)
             .read_line(&mut line)
             .await

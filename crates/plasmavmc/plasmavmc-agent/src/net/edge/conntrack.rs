@@ -51,12 +51,17 @@ impl Connection {
         })
     }
 
+    /// Returns the source after SNAT, or `None` if the source is not translated. Replies are sent to it.
     pub(super) fn translated_source(&self) -> Option<SocketAddr> {
-        Some(self.reply.destination).filter(|source| *source != self.original.source)
+        let source = self.reply.destination;
+        (source != self.original.source).then_some(source)
     }
 
+    /// Returns the destination after DNAT, or `None` if the destination is not translated. Replies come from
+    /// it.
     pub(super) fn translated_destination(&self) -> Option<SocketAddr> {
-        Some(self.reply.source).filter(|destination| *destination != self.original.destination)
+        let destination = self.reply.source;
+        (destination != self.original.destination).then_some(destination)
     }
 }
 
@@ -66,12 +71,12 @@ fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
     let tuple = attribute(attributes, kind)?;
     let addresses = attribute(tuple, CTA_TUPLE_IP)?;
     let transport = attribute(tuple, CTA_TUPLE_PROTO)?;
-    let socket = |ipv4: u16, ipv6: u16, port: u16| {
-        let address = match attribute(addresses, ipv4) {
+    let socket = |ipv4_kind: u16, ipv6_kind: u16, port_kind: u16| {
+        let address = match attribute(addresses, ipv4_kind) {
             Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
-            None => IpAddr::from(*attribute(addresses, ipv6)?.first_chunk::<16>()?),
+            None => IpAddr::from(*attribute(addresses, ipv6_kind)?.first_chunk::<16>()?),
         };
-        let port = attribute(transport, port).and_then(|bytes| bytes.first_chunk::<2>());
+        let port = attribute(transport, port_kind).and_then(|bytes| bytes.first_chunk::<2>());
         Some(SocketAddr::new(
             address,
             port.map_or(0, |port| u16::from_be_bytes(*port)),
@@ -98,6 +103,7 @@ pub(super) fn delete(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
     for body in selected {
         match client.change(CT_DELETE, 0, &body) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            // A connection that is not found has ended since it was listed.
             _ => {}
         }
     }

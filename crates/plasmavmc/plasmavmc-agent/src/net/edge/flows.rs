@@ -1,5 +1,5 @@
-//! Decides which tracked connections become stale when the rules change. The kernel keeps translating a
-//! connection as it translated its first packet, regardless of the current rules.
+//! Decides which tracked connections become stale when the NAT rules of external addresses change. The kernel
+//! keeps translating a connection as it translated its first packet, regardless of the current rules.
 //!
 //! Connections are deleted after the new rules are in place, because otherwise the old rules would track them
 //! again. By then the new rules may already have translated new connections, which must be preserved.
@@ -41,7 +41,8 @@ impl Filter {
         socket.ip() == self.address && self.ports.is_none_or(is_in_range)
     }
 
-    fn is_inbound(&self, Connection { original, .. }: &Connection) -> bool {
+    fn is_inbound(&self, connection: &Connection) -> bool {
+        let original = &connection.original;
         self.contains(original.protocol, original.destination)
     }
 
@@ -66,9 +67,11 @@ struct Target {
     address: IpAddr,
     /// `None`: the port is not translated.
     port: Option<u16>,
-    /// The guest's network, which is needed because private networks may use the same addresses.
+    /// The guest's network, which is needed because private networks may use the same addresses. `None` for a
+    /// load balancer's endpoint.
     network: Option<u16>,
-    /// Included so that any change to a guest's translation yields a different target.
+    /// The translation that leads to a guest. It is only compared: if the translation changes in any way, the
+    /// target counts as removed, even though another guest may have the same address.
     translation: Option<Translation>,
 }
 
@@ -93,11 +96,13 @@ impl Target {
                     .is_none_or(|network| network == layout::network_of(connection.mark))
         };
         if !self.filter.is_inbound(connection) {
+            // An outbound connection belongs to the target from which it originates.
             return self.filter.is_outbound(connection) && is_target(connection.original.source);
         }
         match connection.translated_destination() {
             Some(destination) => is_target(destination),
-            // The connection is entering the hairpin, so only its source has been translated.
+            // A connection that enters the hairpin keeps its destination, and gets the external address as
+            // its source.
             None => connection.translated_source().map(|source| source.ip()) == Some(self.filter.address),
         }
     }
@@ -106,8 +111,9 @@ impl Target {
 /// A summary of the connections that a set of rules translates.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flows {
-    /// The connections that match an entry's filter may be stale when the entry is added or removed.
-    entries: BTreeSet<(Filter, Option<Translation>)>,
+    /// One element for each address, translation and UDP backend. If a change adds or removes an element, the
+    /// connections that match its filter may be stale. The translation is only compared, to detect changes.
+    watched: BTreeSet<(Filter, Option<Translation>)>,
     targets: BTreeSet<Target>,
 }
 
@@ -115,7 +121,7 @@ impl Flows {
     pub(super) fn of(setup: &Setup) -> Self {
         let mut flows = Self::default();
         for address in &setup.addresses {
-            flows.entries.insert((Filter::new(*address, None), None));
+            flows.watched.insert((Filter::new(*address, None), None));
         }
         for translation in &setup.translations {
             flows.add(translation);
@@ -124,11 +130,11 @@ impl Flows {
     }
 
     fn add(&mut self, translation: &Translation) {
-        let filter = match translation {
+        match translation {
             Translation::OneToOne { address, to } => {
                 let filter = Filter::new(*address, None);
                 self.targets.insert(Target::guest(translation, filter, to, None));
-                filter
+                self.watched.insert((filter, Some(translation.clone())));
             }
             Translation::Forward {
                 address,
@@ -147,21 +153,29 @@ impl Flows {
                 // A range keeps its port numbers. Only a single port is translated.
                 let port = (ports.first == ports.last).then_some(*target_port);
                 self.targets.insert(Target::guest(translation, filter, to, port));
-                filter
+                self.watched.insert((filter, Some(translation.clone())));
             }
-            Translation::Handoff { address, ports, .. } => Filter::new(*address, Some(*ports)),
+            // Another node translates these packets, so there is no target here.
+            Translation::Handoff { address, ports, .. } => {
+                let filter = Filter::new(*address, Some(*ports));
+                self.watched.insert((filter, Some(translation.clone())));
+            }
             Translation::Listener {
                 address,
                 ports,
                 endpoints,
                 ..
-            } => return self.add_listener(Filter::new(*address, Some(*ports)), ports.udp, endpoints),
-        };
-        self.entries.insert((filter, Some(translation.clone())));
+            } => {
+                let filter = Filter::new(*address, Some(*ports));
+                self.add_listener(filter, ports.udp, endpoints);
+            }
+        }
     }
 
+    /// Adds a load balancer's port. Its translation is not watched, so that a change of the backends does not
+    /// affect every connection.
     fn add_listener(&mut self, filter: Filter, is_udp: bool, endpoints: &[SocketAddr]) {
-        self.entries.insert((filter, None));
+        self.watched.insert((filter, None));
         for endpoint in endpoints {
             self.targets.insert(Target {
                 filter,
@@ -174,7 +188,7 @@ impl Flows {
             // are deleted, which moves them to another backend.
             if is_udp {
                 let endpoint = Some(*endpoint);
-                self.entries.insert((Filter { endpoint, ..filter }, None));
+                self.watched.insert((Filter { endpoint, ..filter }, None));
             }
         }
     }
@@ -182,11 +196,11 @@ impl Flows {
     /// Returns a predicate for the connections that are stale once `new` has replaced these rules, or `None`
     /// if there can be none.
     pub(super) fn stale_after(&self, new: &Self) -> Option<impl Fn(&Connection) -> bool + use<>> {
-        let changed = Vec::from_iter(
-            self.entries
-                .symmetric_difference(&new.entries)
-                .map(|(filter, _)| *filter),
-        );
+        let changed: Vec<Filter> = self
+            .watched
+            .symmetric_difference(&new.watched)
+            .map(|(filter, _)| *filter)
+            .collect();
         if changed.is_empty() {
             return None;
         }
@@ -194,7 +208,7 @@ impl Flows {
         let current = new.targets.clone();
         Some(move |connection: &Connection| {
             let is_translated_by =
-                |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
+                |targets: &BTreeSet<Target>| targets.iter().any(|target| target.has_translated(connection));
             // An affected connection is stale if it leads to a removed target, or to none of the current
             // ones.
             changed.iter().any(|filter| filter.matches(connection))
@@ -244,26 +258,38 @@ mod tests {
     fn is_stale(old: &[Translation], new: &[Translation], connection: &str) -> bool {
         let [old, new] = [old, new].map(|translations| {
             Flows::of(&Setup {
-                addresses: translations.iter().map(|_| ADDRESS).collect(),
+                addresses: if translations.is_empty() {
+                    BTreeSet::new()
+                } else {
+                    BTreeSet::from([ADDRESS])
+                },
                 translations: translations.iter().cloned().collect(),
                 ..Setup::default()
             })
         });
-        let sockets = Vec::from_iter(connection.split(' ').map(|socket| socket.parse().unwrap()));
-        let tuple = |source: usize, destination: usize| Tuple {
+        let sockets: Vec<SocketAddr> = connection
+            .split(' ')
+            .map(|socket| socket.parse().unwrap())
+            .collect();
+        let [source, destination, translated_source, translated_destination] = sockets[..] else {
+            panic!("not four sockets: {connection}");
+        };
+        let tuple = |source, destination| Tuple {
             protocol: TCP,
-            source: sockets[source],
-            destination: sockets[destination],
+            source,
+            destination,
         };
         let connection = Connection {
-            original: tuple(0, 1),
-            reply: tuple(3, 2),
+            original: tuple(source, destination),
+            reply: tuple(translated_destination, translated_source),
             mark: layout::mark(1),
         };
         old.stale_after(&new)
             .is_some_and(|is_stale| is_stale(&connection))
     }
 
+    // Connections for `is_stale`. 192.0.2.9 is a client outside, and 192.0.2.1 is the node. 10.0.0.5 is the
+    // guest behind `ADDRESS`, and 10.0.0.9 is another guest.
     const UNTRANSLATED: &str = "192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000 192.0.2.100:80";
     const MASQUERADED: &str = "10.0.0.9:4000 192.0.2.100:80 192.0.2.1:4000 192.0.2.100:80";
     const HAIRPIN: &str = "10.0.0.9:4000 192.0.2.100:80 192.0.2.100:4000 192.0.2.100:80";
@@ -276,7 +302,7 @@ mod tests {
             address: ADDRESS,
             ports: HTTP,
             endpoints: vec!["10.0.0.5:80".parse().unwrap()],
-            sources: vec![],
+            allowed_sources: vec![],
         };
         for new in [[one_to_one("a", "10.0.0.5")], [forward(80)], [listener]] {
             for (connection, expected) in [
@@ -287,6 +313,7 @@ mod tests {
                 (OUTBOUND, false),
             ] {
                 assert_eq!(is_stale(&[], &new, connection), expected, "{new:?}: {connection}");
+                // Removing the rules makes every one of these connections stale.
                 assert!(is_stale(&new, &[], connection), "{new:?}: {connection}");
             }
         }
@@ -309,7 +336,8 @@ mod tests {
             for new in [one_to_one("b", "10.0.0.5"), forward(80)] {
                 assert!(is_stale(&old, &[new], connection), "{connection}");
             }
-            // After a repair or a failed change, the old rules are unknown.
+            // After a repair or a failed change, the old rules are unknown. The connection's mark still shows
+            // that it belongs to network 1, and not to the new guest's network.
             for network in [0, 2] {
                 let to = Destination {
                     network,

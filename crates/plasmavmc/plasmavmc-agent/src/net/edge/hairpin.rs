@@ -23,7 +23,8 @@ pub(super) const PREFIX: &str = crate::net::layout::HAIRPIN_PREFIX;
 /// The MAC address of both ends. They share it because a device with ARP disabled sends frames to its own MAC
 /// address.
 const MAC: [u8; 6] = [0x02, 0x48, 0x48, 0x48, 0x48, 0x48];
-/// Carries no traffic, but the loose reverse-path filter drops everything on a device without an address.
+/// The exit's address. It is never used, but the loose reverse-path filter drops every packet on a device
+/// without an address.
 const EXIT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 72, 72);
 /// The largest MTU of a guest.
 const MTU: u32 = 9000;
@@ -82,10 +83,10 @@ impl Hairpin {
             return self.remove(netlink).await;
         }
         let routed = host.routed_to(&self.entry);
-        if routed.is_empty()
+        let is_missing_or_broken = routed.is_empty()
             || host.devices.lacks_carrier(&self.exit)
-            || !host.has_address(EXIT_ADDRESS.into())
-        {
+            || !host.has_address(EXIT_ADDRESS.into());
+        if is_missing_or_broken {
             self.create(netlink).await?;
         }
         for device in [&self.entry, &self.exit] {
@@ -94,6 +95,7 @@ impl Hairpin {
         // Packets that come out of the exit have source addresses that are routed to the entry, so the strict
         // reverse-path filter would drop them. Loose mode on the device overrides a strict `all` setting.
         write_sysctl(&format!("net/ipv4/conf/{}/rp_filter", self.exit), "2")?;
+
         let entry = index(&self.entry)?;
         for address in addresses.difference(&routed) {
             let added = netlink
@@ -111,6 +113,7 @@ impl Hairpin {
         Ok(())
     }
 
+    /// Creates the pair if it is missing, and configures both ends.
     async fn create(&self, netlink: &Handle) -> Result<(), NetError> {
         if index(&self.entry).is_err() {
             let added = netlink

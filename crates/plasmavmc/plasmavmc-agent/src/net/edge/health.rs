@@ -1,5 +1,5 @@
-//! Health checks of backends. They take the same path as clients' connections, so they also fail when a
-//! backend's node does.
+//! Health checks of load balancers' backends. The checks take the same path as clients' connections, so they
+//! also fail when a backend's node does.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +27,9 @@ pub(super) type Health = BTreeMap<BackendId, Result<(), String>>;
 /// How one backend is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Probe {
+    /// The address to connect from: this node's cluster address, if the backend is on another node.
     pub(super) source: Option<IpAddr>,
+    /// The port on the backend's node that is forwarded to the backend.
     pub(super) relay: SocketAddr,
     pub(super) check: Check,
 }
@@ -47,6 +49,7 @@ impl Results {
 /// Runs one health check task for each backend.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
+    /// Dropping an entry stops its task.
     running: BTreeMap<BackendId, (Probe, DropGuard)>,
     results: Arc<Results>,
 }
@@ -61,7 +64,8 @@ impl Checker {
         self.results.lock().clone()
     }
 
-    /// Runs exactly these probes. A backend whose probe changes keeps its health until the new one has a result.
+    /// Runs exactly these probes. A backend whose probe changes keeps its health until the new probe has a
+    /// result.
     pub(super) fn set(&mut self, probes: &BTreeMap<BackendId, Probe>, tasks: &Tasks) {
         self.running
             .retain(|id, (probe, _)| probes.get(id) == Some(&*probe));
@@ -136,7 +140,8 @@ async fn monitor_backend(id: BackendId, probe: Probe, results: Arc<Results>) {
         let mut health = results.lock();
         // Keep the first failure reason, so that a varying reason does not trigger new status reports.
         let has_changed = health.get(&id).is_none_or(|known| known.is_ok() != healthy);
-        // A single result contradicts `healthy` until the check's threshold is reached.
+        // `healthy` changes only after several equal results in a row. Until then, the latest result
+        // contradicts it and must not be stored.
         let result_agrees = healthy == result.is_ok();
         if has_changed && result_agrees {
             tracing::info!(load_balancer = %balancer_address, %vm, ?result, "backend health changed");
@@ -146,7 +151,7 @@ async fn monitor_backend(id: BackendId, probe: Probe, results: Arc<Results>) {
     }
 }
 
-async fn check_once(host: IpAddr, probe: &Probe) -> io::Result<()> {
+async fn check_once(balancer_address: IpAddr, probe: &Probe) -> io::Result<()> {
     let socket = TcpSocket::new_v4()?;
     if let Some(source) = probe.source {
         socket.bind(SocketAddr::new(source, 0))?;
@@ -157,7 +162,7 @@ async fn check_once(host: IpAddr, probe: &Probe) -> io::Result<()> {
         return Ok(());
     };
     let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: hearth-health-check\r\nConnection: close\r\n\r\n"
+        "GET {path} HTTP/1.1\r\nHost: {balancer_address}\r\nUser-Agent: hearth-health-check\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
     let mut line = Vec::new();
@@ -182,8 +187,8 @@ mod tests {
 
     use super::*;
 
-    /// Simulates how long a backend is still considered healthy after it fails at `failure_time`. With `is_silent`,
-    /// checks time out instead of failing immediately.
+    /// Simulates how long a backend is still considered healthy after it fails at `failure_time`. With
+    /// `is_silent`, checks time out instead of failing immediately.
     fn detection_time(check: &Check, failure_time: Duration, is_silent: bool) -> Duration {
         let mut now = Instant::now();
         let mut schedule = Schedule::new(check, now);
@@ -201,7 +206,8 @@ mod tests {
         }
     }
 
-    /// The server's `a_dead_backend_is_removed_within_five_seconds_by_default` applies this formula to its defaults.
+    /// The server's test `a_dead_backend_is_removed_within_five_seconds_by_default` applies the same formula
+    /// to the default settings.
     #[test]
     fn failed_backend_is_detected_within_the_documented_time() {
         for (interval_s, timeout_s, failures, expected_s) in
@@ -214,6 +220,8 @@ mod tests {
                 healthy_threshold: 2,
                 unhealthy_threshold: failures,
             };
+            // In the worst case, the backend fails just after a check. Each further check starts after the
+            // interval or the previous timeout, whichever is longer, and the last check must time out too.
             let documented =
                 check.interval + check.interval.max(check.timeout) * (failures - 1) + check.timeout;
             let failure_times = (0..100).map(|tenths| Duration::from_millis(100 * tenths));

@@ -1,4 +1,4 @@
-//! External addresses on a node: floating IPs, port forwards and load balancers.
+//! The edge: a node's external addresses, which are floating IPs, port forwards and load balancers.
 //!
 //! ```text
 //! plan, active ports, health ──> Setup ──> nftables, hairpin routes, conntrack, ARP and NDP, health checks, status
@@ -65,10 +65,10 @@ struct State {
     hairpin: Hairpin,
     /// The file that stores the plan and the ports for the next agent process.
     path: PathBuf,
-    /// The node's cluster address.
+    /// The address at which other nodes reach this node; `None` if the cluster has a single host.
     cluster_address: Option<IpAddr>,
-    /// The control plane's addresses, which must never be used as external addresses.
-    hubs: BTreeSet<IpAddr>,
+    /// These must never be used as external addresses.
+    control_plane_addresses: BTreeSet<IpAddr>,
     /// The plan as the control plane sent it; `plan` is its validated form.
     raw_plan: EdgePlan,
     plan: Plan,
@@ -78,14 +78,15 @@ struct State {
     checker: Checker,
     /// The current contents of the file at `path`.
     stored: store::Contents,
-    /// The script that was applied last.
-    script: Option<String>,
-    /// The flows of the rules that were applied last. `None` after a restart until the first setup, so that
-    /// the connections from the previous agent process are preserved.
+    /// The nftables script that was applied last. `None` if the tables in the kernel are unknown.
+    applied_script: Option<String>,
+    /// What the last applied rules translate. The next setup compares its own flows with these, to find the
+    /// tracked connections that it must delete. `None` after a restart: the first setup then deletes nothing,
+    /// so the connections from the previous agent process are preserved.
     flows: Option<Flows>,
     /// Whether the host may have tables or devices for external addresses.
     in_use: bool,
-    /// The uplink interface of each address that the node serves or may have to take over.
+    /// The host interface (uplink) of each address that the node serves or may have to take over.
     uplinks: BTreeMap<IpAddr, String>,
 }
 
@@ -98,13 +99,13 @@ impl Edge {
             hairpin: Hairpin::of(node),
             path: data_dir.join(store::FILE),
             cluster_address: None,
-            hubs: BTreeSet::new(),
+            control_plane_addresses: BTreeSet::new(),
             raw_plan: EdgePlan::default(),
             plan: Plan::default(),
             ports: BTreeMap::new(),
             checker: Checker::default(),
             stored: store::Contents::default(),
-            script: None,
+            applied_script: None,
             flows: Some(Flows::default()),
             in_use: false,
             uplinks: BTreeMap::new(),
@@ -117,13 +118,14 @@ impl Edge {
     }
 
     /// Resumes from the state stored by a previous agent process, and starts the task that reacts to health
-    /// changes and answers ARP and NDP. `cluster_address` is the node's cluster address.
+    /// changes and answers ARP and NDP. `hubs` are the control plane's endpoints, as `HOST:PORT`.
     pub(super) async fn start(&self, cluster_address: Option<IpAddr>, hubs: &[String]) {
         let mut state = self.state.lock().await;
         state.cluster_address = cluster_address;
-        state.hubs = hubs
+        state.control_plane_addresses = hubs
             .iter()
-            .filter_map(|hub| Some(hub.parse::<SocketAddr>().ok()?.ip()))
+            .filter_map(|hub| hub.parse::<SocketAddr>().ok())
+            .map(|endpoint| endpoint.ip())
             .collect();
         match store::read(&state.path) {
             Ok(None) => {}
@@ -134,6 +136,7 @@ impl Edge {
             }
         }
         self.reconcile(&mut state).await;
+
         let edge = self.clone();
         let health_changed = state.checker.changed();
         let tasks = state.tasks.clone();
@@ -169,7 +172,8 @@ impl Edge {
     /// Rewrites the tables, and deletes the connections that were tracked while they were missing.
     pub(super) async fn restore_rules(&self) {
         let mut state = self.state.lock().await;
-        state.script = None;
+        state.applied_script = None;
+        // With empty flows, every address counts as new, so all of its connections are examined.
         state.flows = Some(Flows::default());
         self.reconcile(&mut state).await;
     }
@@ -193,8 +197,8 @@ impl Edge {
         self.status.subscribe()
     }
 
-    /// Serves a port's external addresses. Call it before the guest runs here: otherwise its packets would be masqueraded, and
-    /// its peers would reset their connections.
+    /// Serves a port's external addresses. Call it before the guest runs here: otherwise the guest's packets
+    /// would be masqueraded, and its peers would reset their connections.
     pub(super) async fn activate(&self, tap: &str, guest: &Guest) {
         let Ok(vm) = guest.instance.as_str().parse() else {
             return;
@@ -276,6 +280,7 @@ impl State {
     fn resume(&mut self, stored: store::Contents) {
         self.raw_plan = stored.plan.clone();
         self.ports = stored.ports.clone();
+        // Forget the ports whose tap has disappeared while no agent was running.
         self.ports
             .retain(|tap, _| nix::net::if_::if_nametoindex(tap.as_str()).is_ok());
         self.plan = Plan::parse(&self.raw_plan);
@@ -293,40 +298,42 @@ impl State {
             .addresses
             .iter()
             .any(|entry| matches!(entry.role, plan::Role::OfNode { .. }));
-        let listeners = if has_node_addresses {
+        // A port forward on the node's own address must not shadow a program of the host.
+        let listening_sockets = if has_node_addresses {
             listeners::read().map_err(NetError::io("list the host's listening ports"))?
         } else {
             Vec::new()
         };
         let inputs = Inputs {
-            listeners: &listeners,
+            listening_sockets: &listening_sockets,
             ports: &self.ports,
             host: &host,
             cluster_address: self.cluster_address,
-            hubs: &self.hubs,
+            control_plane_addresses: &self.control_plane_addresses,
             health: self.checker.health(),
         };
         let setup = Setup::of(&self.plan, &inputs);
         let script = rules::script(&self.table, &setup, &self.hairpin, self.cluster_address);
+
         // Persist before changing the host, so that the file exists whenever a crash could leave rules or
         // devices behind.
         if !self.plan.is_empty() {
             self.persist();
         }
-        if self.script.as_ref() != Some(&script) {
+        if self.applied_script.as_ref() != Some(&script) {
             // Tables that this process has not written may contain other chains, so remove them first.
-            let removal = match self.script {
+            let removal = match self.applied_script {
                 None => rules::removal_script(&self.table),
                 Some(_) => String::new(),
             };
             table::apply(&(removal + &script)).await?;
-            self.script = Some(script);
+            self.applied_script = Some(script);
         }
         self.hairpin.set(&self.netlink, &host, &setup.addresses).await?;
 
         self.delete_stale_connections(&setup).await?;
         self.checker.set(&setup.probes, &self.tasks);
-        // An empty plan is stored only now that its predecessor's rules and devices are gone.
+        // An empty plan is stored only here, after the rules and devices of the previous plan are gone.
         self.persist();
         self.in_use = !self.plan.is_empty();
         Ok(setup)
@@ -335,7 +342,9 @@ impl State {
     /// Deletes the tracked connections that the old rules translated differently from `setup`.
     async fn delete_stale_connections(&mut self, setup: &Setup) -> Result<(), NetError> {
         let flows = Flows::of(setup);
-        if let Some(is_stale) = self.flows.as_ref().and_then(|old| old.stale_after(&flows)) {
+        if let Some(old_flows) = &self.flows
+            && let Some(is_stale) = old_flows.stale_after(&flows)
+        {
             let deleted = tokio::task::spawn_blocking(move || conntrack::delete(is_stale)).await;
             deleted
                 .unwrap_or_else(|error| Err(io::Error::other(error)))
@@ -361,7 +370,7 @@ impl State {
     }
 
     fn status(&self, setup: &Setup) -> EdgeStatus {
-        let address = |address: IpAddr| {
+        let address_status = |address: IpAddr| {
             let backends = setup
                 .health
                 .iter()
@@ -389,7 +398,7 @@ impl State {
                 .plan
                 .addresses
                 .iter()
-                .map(|entry| address(entry.address))
+                .map(|entry| address_status(entry.address))
                 .collect(),
         }
     }

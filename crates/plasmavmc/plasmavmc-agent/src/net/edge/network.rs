@@ -61,9 +61,15 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Parses a route, or returns `None` unless it is a unicast route of the main table. `unspecified` is the unspecified
-/// address of the route's family.
-fn route(message: &RouteMessage, unspecified: IpAddr, names: &BTreeMap<usize, &String>) -> Option<Route> {
+/// Parses a route, or returns `None` unless it is a unicast route of the main table.
+///
+/// A default route has no destination attribute, and gets `unspecified`: `0.0.0.0` or `::`. `names` are the
+/// interfaces' names by index.
+fn parse_route(
+    message: &RouteMessage,
+    unspecified: IpAddr,
+    names: &BTreeMap<usize, &String>,
+) -> Option<Route> {
     let mut destination = unspecified;
     let mut index = None;
     let mut gateway = None;
@@ -82,9 +88,10 @@ fn route(message: &RouteMessage, unspecified: IpAddr, names: &BTreeMap<usize, &S
     if !is_main {
         return None;
     }
+    let interface: &String = names.get(&index?)?;
     Some(Route {
         destination: IpNet::new(destination, header.destination_prefix_length).ok()?,
-        interface: (*names.get(&index?)?).clone(),
+        interface: interface.clone(),
         gateway,
         metric,
     })
@@ -120,7 +127,7 @@ impl HostNetwork {
             let messages = messages
                 .iter()
                 .filter(|message| message.header.address_family == family);
-            routes.extend(messages.filter_map(|message| route(message, unspecified, &names)));
+            routes.extend(messages.filter_map(|message| parse_route(message, unspecified, &names)));
         }
         host.routes = routes;
         host.devices = Links::read().map_err(NetError::io("list the network devices"))?;
@@ -154,6 +161,8 @@ impl HostNetwork {
         Ok(host)
     }
 
+    /// Returns the route that the kernel would choose for `address` if the hairpin did not exist. The hairpin
+    /// is the veth pair into which the agent routes the node's own external addresses.
     fn route_to(&self, address: IpAddr) -> Option<&Route> {
         let routes = self
             .routes
@@ -176,12 +185,11 @@ impl HostNetwork {
 
     /// Returns the interface that routes `address`, or that would if it were up.
     pub(super) fn interface_for(&self, address: IpAddr) -> Option<&str> {
-        // An uplink without carrier may have lost its subnet. Stay with it rather than follow the default
-        // route.
-        if let Some(last) = self
-            .last_uplinks
-            .get(&address)
-            .filter(|last| self.devices.lacks_carrier(last) && !self.is_neighbor(address))
+        // If the last uplink has no carrier, it may have lost its subnet, and the default route would lead
+        // to the wrong interface. Keep that uplink, unless another interface reaches the address directly.
+        if let Some(last) = self.last_uplinks.get(&address)
+            && self.devices.lacks_carrier(last)
+            && !self.is_neighbor(address)
         {
             return Some(last);
         }
@@ -214,7 +222,8 @@ impl HostNetwork {
         host_routes.map(|net| net.addr()).collect()
     }
 
-    /// Returns the uplink on which to announce `address`, or the reason why there is none.
+    /// Returns the uplink on which to announce `address`, or the reason why there is none. `interface` is the
+    /// one that the address's IP pool names, if any; it overrides the routes.
     pub(super) fn uplink(&self, address: IpAddr, interface: Option<&str>) -> Result<Uplink, String> {
         let routed = self.interface_for(address);
         let name = interface
@@ -223,8 +232,9 @@ impl HostNetwork {
         if self.devices.lacks_carrier(name) {
             return Err(format!("`{name}` has no carrier"));
         }
+        let ethernet_address_bytes = 6;
         if let Some(&link) = self.links.get(name)
-            && link.halen() == 6
+            && link.halen() == ethernet_address_bytes
             && let Some(mac) = link.addr()
         {
             return Ok(Uplink { link, mac });

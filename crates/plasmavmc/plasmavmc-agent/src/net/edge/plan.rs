@@ -2,14 +2,16 @@
 //!
 //! A `peer` is the cluster address of another node; `None` means this node. A relay is a port on a backend's
 //! node through which a load balancer reaches that backend.
+//!
+//! The `parse_*` functions that return an `Option` return `None` for invalid input.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use hearth_types::VmId;
 use ipnet::Ipv4Net;
 use plasmavmc_client::agent::{
-    EdgeAddress, EdgeBalancer, EdgeCheck, EdgeForward, EdgeNic, EdgePlan, EdgeRelay,
+    EdgeAddress, EdgeBackend, EdgeBalancer, EdgeCheck, EdgeForward, EdgeNic, EdgePlan, EdgeRelay,
 };
 use plasmavmc_core::edge::{is_check_path, is_interface_name};
 
@@ -28,13 +30,14 @@ pub(super) type NicId = (VmId, u8);
 pub(super) struct Plan {
     pub(super) addresses: Vec<Address>,
     pub(super) relays: Vec<Relay>,
-    /// The addresses and interfaces of other nodes' load balancers.
+    /// The addresses and interfaces of other nodes' load balancers, which this node may have to take over.
     pub(super) standby: Vec<(IpAddr, Option<String>)>,
 }
 
 #[derive(Debug)]
 pub(super) struct Address {
     pub(super) address: IpAddr,
+    /// Where to announce the address. `None` selects the interface that routes it.
     pub(super) interface: Option<String>,
     pub(super) role: Role,
 }
@@ -43,12 +46,13 @@ pub(super) struct Address {
 pub(super) enum Role {
     /// A floating IP that is attached to one NIC.
     Attached(NicId),
-    /// An address whose ports are forwarded to NICs.
+    /// An address whose ports are forwarded to NICs. Several nodes may have the forwards, and `announce` is
+    /// set on one of them.
     Forwarded { forwards: Vec<Forward>, announce: bool },
     /// The address of a load balancer.
     Balanced(Balancer),
-    /// Forwarded ports of a node's own address, on this node or another. The address's other ports are not
-    /// affected.
+    /// Forwarded ports of a node's own address; `is_own` says whether that is this node. The address's other
+    /// ports are not affected.
     OfNode { forwards: Vec<Forward>, is_own: bool },
 }
 
@@ -106,17 +110,13 @@ fn parse_ports(udp: bool, first: u32, last: u32) -> Option<Ports> {
     (first <= last).then_some(Ports { udp, first, last })
 }
 
-/// Parses an optional field. Returns `Some(None)` for empty text, and `None` for invalid text.
-fn optional<T>(text: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<Option<T>> {
-    if text.is_empty() {
-        Some(None)
-    } else {
-        parse(text).map(Some)
-    }
+/// Converts an optional protobuf field, which is empty when it is not set.
+fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
-fn parse_peer(text: &str) -> Option<Option<IpAddr>> {
-    optional(text, |text| text.parse().ok())
+fn parse_peer(text: &str) -> Result<Option<IpAddr>, AddrParseError> {
+    non_empty(text).map(str::parse::<IpAddr>).transpose()
 }
 
 fn parse_nic(nic: &EdgeNic) -> Option<NicId> {
@@ -128,35 +128,40 @@ fn parse_forward(forward: &EdgeForward) -> Option<Forward> {
         ports: parse_ports(forward.udp, forward.first_port, forward.last_port)?,
         target_port: parse_port(forward.target_port)?,
         nic: parse_nic(forward.nic.as_ref()?)?,
-        peer: parse_peer(&forward.peer)?,
+        peer: parse_peer(&forward.peer).ok()?,
     })
 }
 
 fn parse_check(check: &EdgeCheck) -> Option<Check> {
-    let seconds = |seconds: u32| (seconds > 0).then(|| Duration::from_secs(seconds.into()));
+    let http_path = non_empty(&check.http_path);
+    if http_path.is_some_and(|path| !is_check_path(path)) || check.interval_s == 0 || check.timeout_s == 0 {
+        return None;
+    }
     Some(Check {
-        http_path: optional(&check.http_path, |path| {
-            is_check_path(path).then(|| path.to_owned())
-        })?,
-        interval: seconds(check.interval_s)?,
-        timeout: seconds(check.timeout_s)?,
+        http_path: http_path.map(str::to_owned),
+        interval: Duration::from_secs(check.interval_s.into()),
+        timeout: Duration::from_secs(check.timeout_s.into()),
         healthy_threshold: check.healthy_threshold,
         unhealthy_threshold: check.unhealthy_threshold,
     })
 }
 
+fn parse_backend(backend: &EdgeBackend) -> Option<Backend> {
+    let relay_ports = backend.relay_ports.iter().map(|port| u16::try_from(*port).ok());
+    Some(Backend {
+        vm: backend.vm_id.parse().ok()?,
+        peer: parse_peer(&backend.peer).ok()?,
+        relay_ports: relay_ports.collect::<Option<_>>()?,
+        check_relay_port: u16::try_from(backend.check_relay_port).ok()?,
+    })
+}
+
 fn parse_balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
-    let listeners = balancer.listeners.iter();
-    let listeners = listeners.map(|listener| parse_ports(listener.udp, listener.port, listener.port));
-    let backends = balancer.backends.iter().map(|backend| {
-        let relay_ports = backend.relay_ports.iter().map(|port| u16::try_from(*port).ok());
-        Some(Backend {
-            vm: backend.vm_id.parse().ok()?,
-            peer: parse_peer(&backend.peer)?,
-            relay_ports: relay_ports.collect::<Option<_>>()?,
-            check_relay_port: u16::try_from(backend.check_relay_port).ok()?,
-        })
-    });
+    let listeners = balancer
+        .listeners
+        .iter()
+        .map(|listener| parse_ports(listener.udp, listener.port, listener.port));
+    let backends = balancer.backends.iter().map(parse_backend);
     let sources = balancer.allowed_sources.iter().map(|text| text.parse().ok());
     Some(Balancer {
         listeners: listeners.collect::<Option<_>>()?,
@@ -171,22 +176,26 @@ fn parse_balancer(balancer: &EdgeBalancer) -> Option<Balancer> {
 
 fn parse_address(raw: &EdgeAddress) -> Option<Address> {
     let address: IpAddr = raw.address.parse().ok()?;
-    let role = match (&raw.attached, &raw.balancer) {
-        (Some(attached), _) => Role::Attached(parse_nic(attached)?),
+    let role = if let Some(nic) = &raw.attached {
+        Role::Attached(parse_nic(nic)?)
+    } else if address.is_ipv6() {
         // Load balancers and port forwards support only IPv4.
-        _ if address.is_ipv6() => return None,
-        (None, Some(raw)) => Role::Balanced(parse_balancer(raw)?),
-
-        (None, None) => Role::Forwarded {
+        return None;
+    } else if let Some(balancer) = &raw.balancer {
+        Role::Balanced(parse_balancer(balancer)?)
+    } else {
+        Role::Forwarded {
             forwards: raw.forwards.iter().map(parse_forward).collect::<Option<_>>()?,
             announce: raw.announce_forwards,
-        },
+        }
     };
+    let interface = non_empty(&raw.interface);
+    if interface.is_some_and(|name| !is_interface_name(name)) {
+        return None;
+    }
     Some(Address {
         address,
-        interface: optional(&raw.interface, |name| {
-            is_interface_name(name).then(|| name.to_owned())
-        })?,
+        interface: interface.map(str::to_owned),
         role,
     })
 }
@@ -207,7 +216,7 @@ fn parse_node_address(raw: &EdgeAddress) -> Option<Address> {
 fn parse_relay(relay: &EdgeRelay) -> Option<Relay> {
     Some(Relay {
         balancer: relay.balancer.parse().ok()?,
-        peer: parse_peer(&relay.peer)?,
+        peer: parse_peer(&relay.peer).ok()?,
         port: parse_ports(relay.udp, relay.port, relay.port)?,
         vm: relay.vm_id.parse().ok()?,
         target_port: parse_port(relay.target_port)?,

@@ -2,8 +2,8 @@
 //! discovery (RFC 4861).
 //!
 //! The agent responds instead of the kernel, so a node whose agent is dead cannot hold on to an address that
-//! has moved. A node that has lost its lease keeps responding, because the control plane may merely be down.
-//! It stops when another node announces the address.
+//! has moved. A node that has lost its liveness lease keeps responding, because the control plane may merely
+//! be down. It stops when another node announces the address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,25 +44,28 @@ const INITIAL_ANNOUNCE_DELAYS: [Duration; 4] = [
     Duration::from_secs(2),
 ];
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the other host must be silent before a node that holds its lease resumes responding for an
-/// address.
+/// How long after another host's last announcement of an address this node takes the address back, provided
+/// that it holds its lease.
 const CONFLICT_BACKOFF: Duration = Duration::from_secs(25);
-/// Classic BPF that passes only neighbor solicitations and advertisements.
+/// The number of bytes that are read of each frame; enough for ARP and neighbor discovery.
+const MAX_FRAME_BYTES: usize = 128;
+/// Classic BPF that passes only neighbor solicitations and advertisements. The arguments are the opcode, the
+/// instructions to skip if true and if false, and the operand.
 const NDP_FILTER: [SockFilter; 7] = [
-    SockFilter::new(0x30, 0, 0, 20), // load the next header
-    SockFilter::new(0x15, 0, 4, ICMPV6 as u32),
-    SockFilter::new(0x30, 0, 0, 54), // load the ICMPv6 type
-    SockFilter::new(0x15, 1, 0, SOLICITATION as u32),
-    SockFilter::new(0x15, 0, 1, ADVERTISEMENT as u32),
-    SockFilter::new(0x06, 0, 0, 128), // pass 128 bytes
-    SockFilter::new(0x06, 0, 0, 0),   // drop
+    SockFilter::new(0x30, 0, 0, 20),                     // load the next header
+    SockFilter::new(0x15, 0, 4, ICMPV6 as u32),          // drop unless equal
+    SockFilter::new(0x30, 0, 0, 54),                     // load the ICMPv6 type
+    SockFilter::new(0x15, 1, 0, SOLICITATION as u32),    // pass if equal
+    SockFilter::new(0x15, 0, 1, ADVERTISEMENT as u32),   // drop unless equal
+    SockFilter::new(0x06, 0, 0, MAX_FRAME_BYTES as u32), // pass
+    SockFilter::new(0x06, 0, 0, 0),                      // drop
 ];
 
 /// The addresses that the responder serves, and whether this node's claim to them is confirmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Claims {
     pub(super) addresses: BTreeMap<IpAddr, Uplink>,
-    /// Whether the node holds its lease in Chainfire.
+    /// Whether the node holds its liveness lease in the cluster's store.
     pub(super) has_lease: bool,
     /// Whether the addresses come from the control plane, rather than from the file of a previous agent
     /// process.
@@ -71,7 +74,7 @@ pub(super) struct Claims {
 
 /// The announcement state of one address.
 #[derive(Debug)]
-struct Claim {
+struct ServedAddress {
     uplink: Uplink,
     /// How many announcements have been due so far; selects the next delay.
     announcements: usize,
@@ -96,6 +99,7 @@ enum Message {
     Reply(Station),
 }
 
+/// Reads the field at `offset`, which counts from the start of the Ethernet header.
 fn bytes<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
     frame.get(offset..)?.first_chunk().copied()
 }
@@ -147,17 +151,19 @@ fn parse_neighbor_discovery(frame: &[u8]) -> Option<Message> {
     }
 }
 
-/// Builds the frame that maps `address` to `mac`: a reply to the host `to`, or an announcement to all hosts.
-fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
-    match (address, to) {
-        (IpAddr::V4(claimed), Some((to_mac, IpAddr::V4(to)))) => {
-            arp_reply((mac, claimed), (to_mac, to), to_mac)
-        }
-        (IpAddr::V4(claimed), _) => arp_reply((mac, claimed), (mac, claimed), BROADCAST_MAC),
-        (IpAddr::V6(claimed), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
-            advertisement(mac, claimed, to_mac, to)
-        }
-        (IpAddr::V6(claimed), _) => advertisement(mac, claimed, ALL_NODES_MAC, ALL_NODES),
+/// Builds the frame that maps `address` to `mac`. It is a reply to `requester`, or an announcement to all
+/// hosts if there is no requester.
+fn reply(mac: [u8; 6], address: IpAddr, requester: Option<Station>) -> Vec<u8> {
+    match address {
+        IpAddr::V4(claimed) => match requester {
+            Some((to_mac, IpAddr::V4(to))) => arp_reply((mac, claimed), (to_mac, to), to_mac),
+            _ => arp_reply((mac, claimed), (mac, claimed), BROADCAST_MAC),
+        },
+        IpAddr::V6(claimed) => match requester {
+            // Duplicate address detection asks from `::`, and must be answered by multicast.
+            Some((to_mac, IpAddr::V6(to))) if !to.is_unspecified() => advertisement(mac, claimed, to_mac, to),
+            _ => advertisement(mac, claimed, ALL_NODES_MAC, ALL_NODES),
+        },
     }
 }
 
@@ -176,12 +182,17 @@ fn arp_reply(sender: ([u8; 6], Ipv4Addr), target: ([u8; 6], Ipv4Addr), to: [u8; 
 }
 
 fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr) -> Vec<u8> {
-    // Set the override flag, and also the solicited flag unless the destination is multicast.
-    let flags = if to.is_multicast() { 0x20 } else { 0x60 };
+    const OVERRIDE: u8 = 0x20;
+    const SOLICITED: u8 = 0x40;
+    let flags = if to.is_multicast() {
+        OVERRIDE
+    } else {
+        OVERRIDE | SOLICITED
+    };
     let addresses = [claimed.octets(), to.octets()].concat();
     // Flags, the target address, and option 2 (the target's MAC address) with a length of one 8-byte unit.
     let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &[2, 1], &mac].concat();
-    // The checksum covers the IPv6 pseudo-header: both addresses, the length (32) and the protocol.
+    // The checksum covers both addresses, the message's length (32) and the protocol, and then the message.
     let checksum_input = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
     let checksum = internet_checksum(&checksum_input);
     // Ethernet header, then IPv6: version, payload length, next header and hop limit.
@@ -207,6 +218,7 @@ fn internet_checksum(bytes: &[u8]) -> u16 {
 }
 
 fn packet_socket(ethertype: [u8; 2]) -> io::Result<AsyncFd<Socket>> {
+    // The protocol argument is the EtherType in network byte order.
     let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ethertype)));
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
     if ethertype == IPV6 {
@@ -218,19 +230,22 @@ fn packet_socket(ethertype: [u8; 2]) -> io::Result<AsyncFd<Socket>> {
 
 /// Waits for the next message. Also returns the index of the interface on which it arrived.
 async fn receive(socket: &AsyncFd<Socket>) -> io::Result<(usize, Message)> {
-    let mut buffer = [0; 128];
+    let mut buffer = [0; MAX_FRAME_BYTES];
     loop {
         let read =
             |socket: &Socket| recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::from);
         let (length, link) = socket.async_io(Interest::READABLE, read).await?;
-        let link = link.filter(|link| link.pkttype() != PACKET_OTHERHOST);
-        if let (Some(link), Some(message)) = (link, buffer.get(..length).and_then(parse)) {
+        if let Some(link) = link
+            && link.pkttype() != PACKET_OTHERHOST
+            && let Some(message) = buffer.get(..length).and_then(parse)
+        {
             return Ok((link.ifindex(), message));
         }
     }
 }
 
 fn join_solicited_node_group(address: Ipv6Addr, uplink: &Uplink) -> io::Result<Socket> {
+    // The group ends in the low 24 bits of the address.
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits() | (address.to_bits() & 0xff_ffff);
     let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
     let index = u32::try_from(uplink.link.ifindex()).map_err(io::Error::other)?;
@@ -238,7 +253,7 @@ fn join_solicited_node_group(address: Ipv6Addr, uplink: &Uplink) -> io::Result<S
     Ok(socket)
 }
 
-impl Claim {
+impl ServedAddress {
     fn new(address: IpAddr, uplink: Uplink) -> Self {
         let membership = match address {
             IpAddr::V4(_) => None,
@@ -257,8 +272,8 @@ impl Claim {
         }
     }
 
-    fn send(&self, socket: &AsyncFd<Socket>, address: IpAddr, to: Option<Station>) {
-        let frame = reply(self.uplink.mac, address, to);
+    fn send(&self, socket: &AsyncFd<Socket>, address: IpAddr, requester: Option<Station>) {
+        let frame = reply(self.uplink.mac, address, requester);
         if let Err(error) = sendto(socket.as_raw_fd(), &frame, &self.uplink.link, MsgFlags::empty()) {
             tracing::debug!(%error, %address, "cannot announce an external address");
         }
@@ -267,17 +282,17 @@ impl Claim {
     /// Announces the address unless another host has recently claimed it, and schedules the next
     /// announcement.
     fn announce(&mut self, socket: &AsyncFd<Socket>, address: IpAddr) {
-        self.last_conflict = self
+        if self
             .last_conflict
-            .filter(|seen_at| seen_at.elapsed() < CONFLICT_BACKOFF);
+            .is_some_and(|seen_at| seen_at.elapsed() >= CONFLICT_BACKOFF)
+        {
+            self.last_conflict = None;
+        }
         if self.last_conflict.is_none() {
             self.send(socket, address, None);
         }
-        self.due = Instant::now()
-            + INITIAL_ANNOUNCE_DELAYS
-                .get(self.announcements)
-                .copied()
-                .unwrap_or(ANNOUNCE_INTERVAL);
+        let delay = INITIAL_ANNOUNCE_DELAYS.get(self.announcements).copied();
+        self.due = Instant::now() + delay.unwrap_or(ANNOUNCE_INTERVAL);
         self.announcements += 1;
     }
 }
@@ -296,28 +311,31 @@ pub(super) async fn run(mut claims: watch::Receiver<Claims>) {
     }
 }
 
+/// Announces and answers for the claimed addresses, and returns once there are none.
 async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
     let arp = packet_socket(ARP)?;
     let ndp = packet_socket(IPV6)?;
-    let mut active = BTreeMap::<IpAddr, Claim>::new();
-    // Only a node with its lease and a current plan announces addresses. Otherwise it just answers requests,
-    // and yields to any other host that announces the address.
+    let mut active = BTreeMap::<IpAddr, ServedAddress>::new();
+    // The node is confirmed if it has its lease and its addresses come from the control plane. Only then does
+    // it announce them. Otherwise it just answers requests, and yields to any host that announces an address.
     let mut is_confirmed = false;
+    // Make the first iteration load the current claims.
     claims.mark_changed();
     loop {
         let due = if is_confirmed {
-            active.values().map(|claim| claim.due).min()
+            active.values().map(|served| served.due).min()
         } else {
             None
         };
+        // The first two branches do their work and continue. The others yield a message.
         let (interface, message) = tokio::select! {
             changed = claims.changed() => {
                 changed.map_err(io::Error::other)?;
                 let desired = claims.borrow_and_update().clone();
                 is_confirmed = desired.has_lease && desired.is_current;
-                active.retain(|address, claim| desired.addresses.get(address) == Some(&claim.uplink));
+                active.retain(|address, served| desired.addresses.get(address) == Some(&served.uplink));
                 for (address, uplink) in desired.addresses {
-                    active.entry(address).or_insert_with(|| Claim::new(address, uplink));
+                    active.entry(address).or_insert_with(|| ServedAddress::new(address, uplink));
                 }
                 if active.is_empty() {
                     return Ok(());
@@ -325,8 +343,8 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
                 continue;
             }
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                for (address, claim) in active.iter_mut().filter(|(_, claim)| claim.due <= Instant::now()) {
-                    claim.announce(&arp, *address);
+                for (address, served) in active.iter_mut().filter(|(_, served)| served.due <= Instant::now()) {
+                    served.announce(&arp, *address);
                 }
                 continue;
             }
@@ -335,20 +353,24 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
         };
 
         // Ignore messages about addresses that this node does not serve on that interface.
-        let (Message::Request { target: address, .. } | Message::Reply((_, address))) = message;
-        let Some(claim) = active
-            .get_mut(&address)
-            .filter(|claim| claim.uplink.link.ifindex() == interface)
-        else {
+        let address = match message {
+            Message::Request { target, .. } => target,
+            Message::Reply((_, claimed)) => claimed,
+        };
+        let Some(served) = active.get_mut(&address) else {
             continue;
         };
-        let has_yielded = claim.last_conflict.is_some();
+        if served.uplink.link.ifindex() != interface {
+            continue;
+        }
+
+        let has_yielded = served.last_conflict.is_some();
         match message {
             // A packet socket can send any frame, so the ARP socket also sends the IPv6 replies.
-            Message::Request { from, .. } if !has_yielded => claim.send(&arp, address, Some(from)),
+            Message::Request { from, .. } if !has_yielded => served.send(&arp, address, Some(from)),
             // Another host claims the address. A confirmed node ignores that, unless it has already yielded.
-            Message::Reply((mac, _)) if mac != claim.uplink.mac && (!is_confirmed || has_yielded) => {
-                claim.last_conflict = Some(Instant::now());
+            Message::Reply((mac, _)) if mac != served.uplink.mac && (!is_confirmed || has_yielded) => {
+                served.last_conflict = Some(Instant::now());
                 if !has_yielded {
                     tracing::warn!(%address, "another host has taken over an external address");
                 }

@@ -1,4 +1,4 @@
-//! The nftables tables of external addresses.
+//! The nftables tables of external addresses: floating IPs, port forwards and load balancers.
 //!
 //! Destinations are translated before the guests' table filters a packet, and sources after it, so security
 //! groups see the client's address. A floating IP preserves port numbers, so every node translates a
@@ -6,7 +6,8 @@
 //! from whichever side sends first.
 //!
 //! In the rules, `hv*` matches guests' taps and `hx*` the tunnels to other nodes. The hairpin is the veth
-//! pair through which the node and its guests reach the node's own external addresses.
+//! pair through which the node and its guests reach the node's own external addresses. A relay is a port on a
+//! backend's node through which a load balancer reaches that backend.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -21,10 +22,12 @@ use crate::net::layout::SHARED_NETWORK;
 use crate::net::{layout, table};
 
 const FAMILIES: [&str; 3] = ["inet", "ip", "arp"];
-/// Selects a private network's routing table for a translated packet, from the mark of its connection.
+/// Selects a private network's routing table for a translated packet, from the mark of its connection. The
+/// marks of private networks start with 0x4848.
 const ROUTE_BY_NETWORK: &str =
     "ct status dnat ct direction original ct mark and 0xffff0000 == 0x48480000 meta mark set ct mark";
 const SKIP_GUEST_PACKETS: &str = "iifname \"hv*\" return";
+const SKIP_REPLIES: &str = "ct direction reply return";
 
 pub(super) fn table_name(node: &str) -> String {
     format!("{}.edge", table::name_of(node))
@@ -69,8 +72,8 @@ impl Ports {
 }
 
 impl Destination {
-    /// Returns the statement that sets the mark which selects a private network's routing table. `mark_kind` is `ct`
-    /// or `meta`.
+    /// Returns the statement that sets the mark which selects a private network's routing table, followed by
+    /// a space. `mark_kind` is `ct` to mark the connection, or `meta` to mark the packet.
     fn mark_statement(&self, mark_kind: &str) -> String {
         match self.network {
             SHARED_NETWORK => String::new(),
@@ -94,24 +97,25 @@ impl Destination {
 #[derive(Default)]
 struct Chains {
     /// Rules that drop packets before they are translated.
-    screen: Vec<String>,
+    early_drops: Vec<String>,
     /// Rules that pass packets on to the node that runs their guest.
     handoff: Vec<String>,
     /// Rules that copy ICMP errors to other nodes if they belong to no connection here, such as those of path
     /// MTU discovery.
     handoff_errors: BTreeSet<String>,
-    /// DNAT rules.
-    destinations: Vec<String>,
+    dnat: Vec<String>,
     /// DNAT rules for the node's connections to its own address, which bypass the hairpin.
-    local_destinations: Vec<String>,
+    local_dnat: Vec<String>,
     /// Stateless translations, in each direction, of TCP packets that conntrack considers invalid.
     invalid_in: Vec<String>,
     invalid_out: Vec<String>,
-    /// SNAT rules.
-    sources: Vec<String>,
-    /// Evaluated after `sources`, so that a guest's own floating IP takes precedence.
-    node_sources: BTreeSet<String>,
-    forward: BTreeSet<String>,
+    /// SNAT rules that give a guest's packets their external address.
+    guest_snat: Vec<String>,
+    /// SNAT rules to the node's cluster address. They follow `guest_snat`, so that a guest's own floating IP
+    /// takes precedence.
+    node_snat: BTreeSet<String>,
+    /// Rules that mark a load balancer's packets, so that the host forwards them.
+    mark_balanced: BTreeSet<String>,
 }
 
 impl Chains {
@@ -131,31 +135,14 @@ impl Chains {
                 target_port,
             } => self.add_forward(*address, *ports, to, *target_port, setup),
             Translation::Handoff { address, ports, peer } => {
-                let selector = format!("ip daddr {address} {}", ports.matching("dport"));
-                // `dup` lowers the TTL without checking it, and two nodes may briefly disagree about where a
-                // guest is.
-                self.handoff
-                    .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
-                // Only the node that receives the errors first copies them. Otherwise the nodes would copy
-                // them back and forth.
-                if setup.announced.contains_key(address) || setup.node_addresses.contains(address) {
-                    let errors = "ct state invalid icmp type destination-unreachable ip ttl > 1";
-                    self.handoff_errors
-                        .insert(format!("ip daddr {address} {errors} dup to {peer}"));
-                }
-                let entry = &hairpin.entry;
-                if let Some(cluster_address) = cluster_address {
-                    self.node_sources.insert(format!(
-                        "oifname \"{entry}\" {selector} snat ip to {cluster_address}"
-                    ));
-                }
+                self.add_handoff(*address, *ports, *peer, setup, hairpin, cluster_address);
             }
             Translation::Listener {
                 address,
                 ports,
                 endpoints,
-                sources,
-            } => self.add_listener(*address, *ports, endpoints, sources, cluster_address),
+                allowed_sources,
+            } => self.add_listener(*address, *ports, endpoints, allowed_sources, cluster_address),
             Translation::Relay {
                 address,
                 peer,
@@ -170,11 +157,41 @@ impl Chains {
                 };
                 let selector = ports.matching("dport");
                 let target = ports.nat_target(to.address.addr(), *target_port);
-                self.destinations.push(format!(
+                self.dnat.push(format!(
                     "{from} ip daddr {address} {selector} {}dnat ip to {target}",
                     to.mark_statement("ct")
                 ));
             }
+        }
+    }
+
+    /// Adds the rules that pass a port's packets unchanged to `peer`, the node that runs the guest.
+    fn add_handoff(
+        &mut self,
+        address: IpAddr,
+        ports: Ports,
+        peer: IpAddr,
+        setup: &Setup,
+        hairpin: &Hairpin,
+        cluster_address: Option<IpAddr>,
+    ) {
+        let selector = format!("ip daddr {address} {}", ports.matching("dport"));
+        // Two nodes may briefly disagree about where a guest is, and pass a packet back and forth. `dup`
+        // lowers the TTL but does not check it, so the rule does.
+        self.handoff
+            .push(format!("{selector} ip ttl > 1 dup to {peer} drop"));
+        // Only the node that receives ICMP errors from outside copies them, so that they do not loop either.
+        if setup.announced.contains_key(&address) || setup.node_addresses.contains(&address) {
+            let errors = "ct state invalid icmp type destination-unreachable ip ttl > 1";
+            self.handoff_errors
+                .insert(format!("ip daddr {address} {errors} dup to {peer}"));
+        }
+        // A connection from this node or its guests gets a source to which the peer can reply.
+        let entry = &hairpin.entry;
+        if let Some(cluster_address) = cluster_address {
+            self.node_snat.insert(format!(
+                "oifname \"{entry}\" {selector} snat ip to {cluster_address}"
+            ));
         }
     }
 
@@ -188,28 +205,28 @@ impl Chains {
     ) {
         let selector = ports.matching("dport");
         let target = ports.nat_target(to.address.addr(), target_port);
-        self.destinations.push(format!(
+        self.dnat.push(format!(
             "ip daddr {address} {selector} {}dnat ip to {target}",
             to.mark_statement("ct")
         ));
         if setup.node_addresses.contains(&address) {
             let marks = to.mark_statement("ct") + &to.mark_statement("meta");
-            self.local_destinations.push(format!(
+            self.local_dnat.push(format!(
                 "ip daddr {address} {selector} {marks}dnat ip to {target}"
             ));
         }
-        // After a migration the guest may send first, so its packets of existing connections need an
-        // explicit source translation.
-        let last = target_port.saturating_add(ports.last - ports.first);
-        let from = Ports {
+
+        // After a migration, this node does not track the guest's existing connections. If the guest sends
+        // first, its packets need a source translation of their own. New connections (SYN) are excluded.
+        let guest_ports = Ports {
             first: target_port,
-            last,
+            last: target_port.saturating_add(ports.last - ports.first),
             ..ports
-        }
-        .matching("sport");
+        };
+        let from = guest_ports.matching("sport");
         let not_syn = if ports.udp { "" } else { "tcp flags & syn == 0 " };
         let source = ports.nat_target(address, ports.first);
-        self.sources
+        self.guest_snat
             .push(format!("{} {from} {not_syn}snat ip to {source}", to.outbound()));
     }
 
@@ -219,29 +236,29 @@ impl Chains {
         address: IpAddr,
         ports: Ports,
         endpoints: &[SocketAddr],
-        sources: &[Ipv4Net],
+        allowed_sources: &[Ipv4Net],
         cluster_address: Option<IpAddr>,
     ) {
         let selector = format!("ip daddr {address} {}", ports.matching("dport"));
-        if !sources.is_empty() {
-            self.screen
-                .push(format!("{selector} ip saddr != {} drop", set(sources)));
+        if !allowed_sources.is_empty() {
+            self.early_drops
+                .push(format!("{selector} ip saddr != {} drop", set(allowed_sources)));
         }
         if !endpoints.is_empty() {
             let choices = endpoints.iter().enumerate();
             let choices = set(choices.map(|(index, to)| format!("{index} : {} . {}", to.ip(), to.port())));
             let count = endpoints.len();
-            self.destinations.push(format!(
+            self.dnat.push(format!(
                 "{selector} dnat ip to numgen inc mod {count} map {choices}"
             ));
         }
         let balanced = format!("ct status dnat ct original ip daddr {address}");
-        self.forward
+        self.mark_balanced
             .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
         // A backend on another node must reply through this node, so the source is translated too.
         let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
         if let Some(cluster_address) = cluster_address {
-            self.node_sources
+            self.node_snat
                 .insert(format!("{to_peers} snat ip to {cluster_address}"));
         }
     }
@@ -250,11 +267,11 @@ impl Chains {
         let ip = family(address);
         let guest = to.address.addr();
         let outbound = to.outbound();
-        self.destinations.push(format!(
+        self.dnat.push(format!(
             "{ip} daddr {address} {}dnat {ip} to {guest}",
             to.mark_statement("ct")
         ));
-        self.sources.push(format!("{outbound} snat {ip} to {address}"));
+        self.guest_snat.push(format!("{outbound} snat {ip} to {address}"));
         // Conntrack picks up an existing connection only from an ACK. A FIN or RST that arrives first is
         // invalid, so it is translated statelessly.
         self.invalid_in.push(format!(
@@ -264,25 +281,28 @@ impl Chains {
         self.invalid_out
             .push(format!("{outbound} {ip} saddr set {address} accept"));
         if address.is_ipv6() {
-            self.screen.push(format!(
+            self.early_drops.push(format!(
                 "ip6 daddr {address} icmpv6 type nd-neighbor-solicit drop"
             ));
         }
     }
 }
 
-/// Formats a chain. With an empty `hook`, the chain is reached only by jumps.
-fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> String {
-    let header = if hook.is_empty() {
-        String::new()
-    } else {
-        format!("type {hook}; policy accept;\n")
-    };
-    let rules: Vec<String> = rules.into_iter().collect();
-    format!("chain {name} {{\n{header}{}\n}}\n", rules.join("\n"))
+/// Formats a chain that is reached only by jumps.
+fn regular_chain(name: &str, rules: &[String]) -> String {
+    format!("chain {name} {{\n{}\n}}\n", rules.join("\n"))
 }
 
-/// Returns the script that replaces the rules in one transaction. `cluster_address` is the node's cluster address.
+/// Formats a chain that is attached to a netfilter hook.
+fn base_chain(name: &str, hook: &str, rules: &[String]) -> String {
+    format!(
+        "chain {name} {{\ntype {hook}; policy accept;\n{}\n}}\n",
+        rules.join("\n")
+    )
+}
+
+/// Returns the script that replaces the rules in one transaction. `cluster_address` is the address at which
+/// other nodes reach this node.
 pub(super) fn script(
     table: &str,
     setup: &Setup,
@@ -301,121 +321,113 @@ pub(super) fn script(
             cluster_address.filter(IpAddr::is_ipv4),
         );
     }
+
+    let mut handoff = vec![SKIP_GUEST_PACKETS.to_owned(), SKIP_REPLIES.to_owned()];
+    handoff.extend(std::mem::take(&mut chains.handoff_errors));
+    handoff.append(&mut chains.handoff);
+
+    // Drop ARP requests for these addresses: with proxy ARP, the kernel would answer them because they are
+    // routed into the hairpin.
     let ipv4: Vec<&IpAddr> = setup
         .addresses
         .iter()
         .filter(|address| address.is_ipv4())
         .collect();
-    // Drop ARP requests for these addresses: with proxy ARP, the kernel would answer them because they are
-    // routed into the hairpin.
-    let drop_arp_requests =
-        (!ipv4.is_empty()).then(|| format!("arp operation request arp daddr ip {} drop", set(ipv4)));
-    let handoff = [
-        SKIP_GUEST_PACKETS.to_owned(),
-        "ct direction reply return".to_owned(),
-    ]
-    .into_iter();
-    let handoff = handoff
-        .chain(std::mem::take(&mut chains.handoff_errors))
-        .chain(std::mem::take(&mut chains.handoff));
+    let mut silence = Vec::new();
+    if !ipv4.is_empty() {
+        silence.push(format!("arp operation request arp daddr ip {} drop", set(ipv4)));
+    }
+
     // One table body for each of `FAMILIES`, in that order.
     let bodies = [
         inet_chains(chains, setup, hairpin),
-        chain("handoff", "filter hook prerouting priority mangle + 5", handoff),
-        chain("silence", "filter hook input priority -5", drop_arp_requests),
+        base_chain("handoff", "filter hook prerouting priority mangle + 5", &handoff),
+        base_chain("silence", "filter hook input priority -5", &silence),
     ];
-    let tables = FAMILIES.iter().zip(bodies).map(|(family, body)| {
-        format!(
-            "add table {family} {table}\nflush table {family} {table}\ntable {family} {table} {{\n{body}}}\n"
-        )
-    });
-    tables.collect::<Vec<_>>().concat()
+    let mut text = String::new();
+    for (family, body) in FAMILIES.iter().zip(bodies) {
+        text += &format!("add table {family} {table}\nflush table {family} {table}\n");
+        text += &format!("table {family} {table} {{\n{body}}}\n");
+    }
+    text
 }
 
 fn inet_chains(chains: Chains, setup: &Setup, hairpin: &Hairpin) -> String {
-    let lines = |lines: &[&str]| {
-        lines
-            .iter()
-            .map(|line| (*line).to_owned())
-            .collect::<Vec<_>>()
-            .into_iter()
-    };
     let Hairpin { entry, exit } = hairpin;
-    let addresses = || setup.addresses.iter().map(|address| (family(*address), address));
-    let screen = lines(&[SKIP_GUEST_PACKETS, "ct direction reply return"]).chain(chains.screen);
 
-    // Drop packets for an external address that no rule has translated.
+    let mut screen = vec![SKIP_GUEST_PACKETS.to_owned(), SKIP_REPLIES.to_owned()];
+    screen.extend(chains.early_drops);
+
+    let mut dnat = vec![SKIP_GUEST_PACKETS.to_owned()];
+    dnat.extend(chains.dnat);
+
+    // After DNAT, drop the packets for an external address that no rule has translated.
+    let mut incoming = vec![
+        SKIP_GUEST_PACKETS.to_owned(),
+        ROUTE_BY_NETWORK.to_owned(),
+        "ct status dnat return".to_owned(),
+        "ct state invalid meta l4proto tcp jump invalid_in".to_owned(),
+    ];
     let (ipv4, ipv6): (Vec<IpAddr>, Vec<IpAddr>) =
         setup.addresses.iter().partition(|address| address.is_ipv4());
-    let untranslated = [("ip", ipv4), ("ip6", ipv6)]
-        .into_iter()
-        .filter(|(_, family_addresses)| !family_addresses.is_empty());
-    let incoming = lines(&[
-        SKIP_GUEST_PACKETS,
-        ROUTE_BY_NETWORK,
-        "ct status dnat return",
-        "ct state invalid meta l4proto tcp jump invalid_in",
-    ]);
-    let incoming = incoming.chain(
-        untranslated.map(|(ip, family_addresses)| format!("{ip} daddr {} drop", set(family_addresses))),
-    );
+    for (ip, addresses) in [("ip", ipv4), ("ip6", ipv6)] {
+        if !addresses.is_empty() {
+            incoming.push(format!("{ip} daddr {} drop", set(addresses)));
+        }
+    }
 
-    // Only load balancers may connect to relay ports.
-    let relays = setup
-        .relays
-        .iter()
-        .map(|relay| format!("{} . {}", relay.ip(), relay.port()));
-    let drop_guests_to_relays = (!setup.relays.is_empty()).then(|| {
-        format!(
+    // Only load balancers may connect to relay ports, so drop the guests' packets to them.
+    let mut forward = Vec::new();
+    if !setup.relays.is_empty() {
+        let relays = setup
+            .relays
+            .iter()
+            .map(|relay| format!("{} . {}", relay.ip(), relay.port()));
+        forward.push(format!(
             "iifname \"hv*\" ct direction original meta l4proto {{ tcp, udp }} ip daddr . th dport {} drop",
             set(relays)
-        )
-    });
+        ));
+    }
+    forward.extend(chains.mark_balanced);
 
     // A packet that enters the hairpin gets the external address as its source, unless an earlier rule
     // applies.
-    let hairpin_snat = addresses()
-        .map(|(ip, address)| format!("oifname \"{entry}\" {ip} daddr {address} snat {ip} to {address}"));
-    let sources = chains
-        .sources
-        .into_iter()
-        .chain(chains.node_sources)
-        .chain(hairpin_snat);
+    let mut snat = chains.guest_snat;
+    snat.extend(chains.node_snat);
+    for address in &setup.addresses {
+        let ip = family(*address);
+        snat.push(format!(
+            "oifname \"{entry}\" {ip} daddr {address} snat {ip} to {address}"
+        ));
+    }
+
+    // A packet that leaves the hairpin counts as coming from outside, so it loses its network's mark.
+    let clear_mark = [format!("iifname \"{exit}\" meta mark set 0")];
+    let local_routes = [ROUTE_BY_NETWORK.to_owned()];
+    let outgoing = ["ct state invalid meta l4proto tcp jump invalid_out".to_owned()];
     [
-        chain("invalid_in", "", chains.invalid_in),
-        chain("invalid_out", "", chains.invalid_out),
-        chain(
-            "hairpin",
-            "filter hook prerouting priority raw - 5",
-            [format!("iifname \"{exit}\" meta mark set 0")],
-        ),
-        chain("screen", "filter hook prerouting priority mangle + 5", screen),
-        chain(
-            "destinations",
-            "nat hook prerouting priority dstnat - 5",
-            lines(&[SKIP_GUEST_PACKETS]).chain(chains.destinations),
-        ),
-        chain(
+        regular_chain("invalid_in", &chains.invalid_in),
+        regular_chain("invalid_out", &chains.invalid_out),
+        base_chain("hairpin", "filter hook prerouting priority raw - 5", &clear_mark),
+        base_chain("screen", "filter hook prerouting priority mangle + 5", &screen),
+        base_chain("destinations", "nat hook prerouting priority dstnat - 5", &dnat),
+        base_chain(
             "local_destinations",
             "nat hook output priority -105",
-            chains.local_destinations,
+            &chains.local_dnat,
         ),
-        chain(
-            "local_routes",
-            "filter hook output priority -110",
-            lines(&[ROUTE_BY_NETWORK]),
+        base_chain("local_routes", "filter hook output priority -110", &local_routes),
+        base_chain(
+            "incoming",
+            "filter hook prerouting priority dstnat + 5",
+            &incoming,
         ),
-        chain("incoming", "filter hook prerouting priority dstnat + 5", incoming),
-        chain(
-            "balanced",
-            "filter hook forward priority -5",
-            drop_guests_to_relays.into_iter().chain(chains.forward),
-        ),
-        chain("sources", "nat hook postrouting priority srcnat - 5", sources),
-        chain(
+        base_chain("balanced", "filter hook forward priority -5", &forward),
+        base_chain("sources", "nat hook postrouting priority srcnat - 5", &snat),
+        base_chain(
             "outgoing",
             "filter hook postrouting priority srcnat + 5",
-            lines(&["ct state invalid meta l4proto tcp jump invalid_out"]),
+            &outgoing,
         ),
     ]
     .concat()

@@ -1,7 +1,8 @@
 //! Computes the desired kernel state from the plan, the node's active ports and the backends' health.
 //!
 //! The plan lists the node's external addresses: floating IPs, port forwards and load balancers. A relay is a
-//! port on a backend's node through which a load balancer reaches that backend.
+//! port on a backend's node through which a load balancer reaches that backend. A peer is another node's
+//! cluster address. The hairpin is the veth pair through which a node reaches its own external addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,13 +12,13 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use super::health::{BackendId, Health, Probe};
-use super::listeners::Listener;
+use super::listeners::ListeningSocket;
 use super::network::{HostNetwork, Uplink};
 use super::plan::{Address, Balancer, Forward, NicId, Plan, Ports, Relay, Role};
 
 const IPV6_CLUSTER_ERROR: &str = "the nodes' cluster addresses must be IPv4";
 
-/// A port whose guest is on this node.
+/// A NIC whose guest is on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ActivePort {
     pub(super) vm: VmId,
@@ -28,7 +29,7 @@ pub(super) struct ActivePort {
     pub(super) network: u16,
 }
 
-/// A port's address in one family.
+/// A NIC's address in one family.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Destination {
     pub(super) tap: String,
@@ -61,7 +62,7 @@ pub(super) enum Translation {
         address: IpAddr,
         ports: Ports,
         endpoints: Vec<SocketAddr>,
-        sources: Vec<Ipv4Net>,
+        allowed_sources: Vec<Ipv4Net>,
     },
     /// Forwards a relay port of `address` to a backend on this node. It accepts traffic from `peer`, or from
     /// the hairpin if `peer` is `None`.
@@ -80,11 +81,14 @@ pub(super) struct Setup {
     /// The addresses that this node translates.
     pub(super) addresses: BTreeSet<IpAddr>,
     pub(super) translations: BTreeSet<Translation>,
-    /// The relays that accept this node's connections, and that must therefore be blocked for its guests.
+    /// The relays of this node's load balancers. They accept every connection from this node, so the node
+    /// must keep its own guests from reaching them.
     pub(super) relays: BTreeSet<SocketAddr>,
+    /// The addresses for which the node answers ARP or neighbor discovery.
     pub(super) announced: BTreeMap<IpAddr, Uplink>,
     pub(super) probes: BTreeMap<BackendId, Probe>,
     pub(super) health: Health,
+    /// Why an address does not work, or works only in part.
     pub(super) problems: BTreeMap<IpAddr, String>,
     /// The node's own addresses that have port forwards.
     pub(super) node_addresses: BTreeSet<IpAddr>,
@@ -99,11 +103,11 @@ pub(super) struct Inputs<'a> {
     /// The active ports, by tap.
     pub(super) ports: &'a BTreeMap<String, ActivePort>,
     pub(super) host: &'a HostNetwork,
-    pub(super) listeners: &'a [Listener],
+    /// The sockets of the host's own programs.
+    pub(super) listening_sockets: &'a [ListeningSocket],
     /// This node's cluster address, if the cluster has several hosts.
     pub(super) cluster_address: Option<IpAddr>,
-    /// The control plane's addresses.
-    pub(super) hubs: &'a BTreeSet<IpAddr>,
+    pub(super) control_plane_addresses: &'a BTreeSet<IpAddr>,
     pub(super) health: Health,
 }
 
@@ -122,10 +126,10 @@ impl Inputs<'_> {
         })
     }
 
-    /// Returns this node's cluster address, if both it and `peer` are IPv4.
+    /// Returns the address from which this node talks to `peer`: its cluster address, if both are IPv4.
     fn source_for(&self, peer: IpAddr) -> Option<IpAddr> {
-        self.cluster_address
-            .filter(|address| address.is_ipv4() && peer.is_ipv4())
+        let address = self.cluster_address?;
+        (address.is_ipv4() && peer.is_ipv4()).then_some(address)
     }
 }
 
@@ -154,36 +158,41 @@ impl Setup {
         }
     }
 
-    /// Adds the port forwards of a node's own address. `is_own` says that the plan assigns it to this node.
+    /// Adds the port forwards of a node's own address. `is_planned_here` says that the plan assigns the
+    /// address to this node.
     fn add_node_forwards(
         &mut self,
         address: IpAddr,
         forwards: &[Forward],
-        is_own: bool,
+        is_planned_here: bool,
         inputs: &Inputs<'_>,
     ) {
-        let is_local = inputs.host.has_address(address);
-        if is_own && !is_local {
+        let host_has_address = inputs.host.has_address(address);
+        if is_planned_here && !host_has_address {
             self.problems.insert(
                 address,
                 "no interface of the pool's node has this address".to_owned(),
             );
             return;
         }
-        if is_local {
+        if host_has_address {
             self.node_addresses.insert(address);
         }
         for forward in forwards {
-            let mut listeners = inputs.listeners.iter();
-            if is_local
-                && let Some(conflict) = listeners.find(|listener| listener.receives(address, forward.ports))
+            let mut sockets = inputs.listening_sockets.iter();
+            if host_has_address
+                && let Some(conflict) = sockets.find(|socket| socket.receives(address, forward.ports))
             {
                 let port = conflict.socket.port();
                 self.problems.insert(
                     address,
                     format!("port {port} is not forwarded, because a program of the node listens on it"),
                 );
-            } else if is_own || inputs.destination(forward.nic, address).is_some() {
+                continue;
+            }
+            // The node with the address needs every forward. Other nodes need only those to their own guests.
+            let is_guest_here = inputs.destination(forward.nic, address).is_some();
+            if is_planned_here || is_guest_here {
                 self.add_forward(address, forward, inputs);
             }
         }
@@ -191,17 +200,21 @@ impl Setup {
 
     fn add(&mut self, entry: &Address, inputs: &Inputs<'_>) {
         let address = entry.address;
-        let is_taken = inputs.host.depends_on(address) || inputs.hubs.contains(&address);
+        // Only the ports of a node's own address may be forwarded. Taking it whole would cut the node off.
+        let is_taken = inputs.host.depends_on(address) || inputs.control_plane_addresses.contains(&address);
         if is_taken && !matches!(entry.role, Role::OfNode { .. }) {
             let problem = "it is the address of a node or of its router; remove it from the pool";
             self.problems.insert(address, problem.to_owned());
             return;
         }
-        let announce = match &entry.role {
+
+        let should_announce = match &entry.role {
             Role::OfNode { forwards, is_own } => {
-                return self.add_node_forwards(address, forwards, *is_own, inputs);
+                self.add_node_forwards(address, forwards, *is_own, inputs);
+                return;
             }
             Role::Attached(nic) => {
+                // A floating IP is served only on the node that runs its guest.
                 let Some(to) = inputs.destination(*nic, address) else {
                     return;
                 };
@@ -219,9 +232,10 @@ impl Setup {
                 true
             }
         };
+
         self.addresses.insert(address);
         self.check_uplink(address, entry.interface.as_deref(), inputs.host);
-        if announce {
+        if should_announce {
             match inputs.host.uplink(address, entry.interface.as_deref()) {
                 Ok(uplink) => {
                     self.announced.insert(address, uplink);
@@ -234,6 +248,7 @@ impl Setup {
         }
     }
 
+    /// Forwards ports to the guest if it runs on this node, and otherwise hands them off to its node.
     fn add_forward(&mut self, address: IpAddr, forward: &Forward, inputs: &Inputs<'_>) {
         let ports = forward.ports;
         let target_port = forward.target_port;
@@ -256,13 +271,15 @@ impl Setup {
     }
 
     fn add_balancer(&mut self, address: IpAddr, balancer: &Balancer, inputs: &Inputs<'_>) {
+        // The relay address and relay ports of each healthy backend.
         let mut healthy = Vec::new();
         for backend in &balancer.backends {
             let id = (address, backend.vm);
             // A relay listens on its node's cluster address or, on this node, on the load balancer's address.
-            let host = backend.peer.unwrap_or(address);
+            let relay_address = backend.peer.unwrap_or(address);
             let source = backend.peer.and_then(|peer| inputs.source_for(peer));
-            if backend.peer.is_some() && source.is_none() {
+            let is_unreachable = backend.peer.is_some() && source.is_none();
+            if is_unreachable {
                 self.health.insert(id, Err(IPV6_CLUSTER_ERROR.to_owned()));
                 continue;
             }
@@ -271,39 +288,47 @@ impl Setup {
             self.relays.extend(
                 ports
                     .filter(|port| **port > 0)
-                    .map(|port| SocketAddr::new(host, *port)),
+                    .map(|port| SocketAddr::new(relay_address, *port)),
             );
-            // `None` until the first check has a result. Without a check, every backend counts as healthy.
+            // The health is `None` until the first check has a result. Without a check, every backend counts
+            // as healthy.
             let health = match balancer.check.clone() {
                 Some(check) => {
-                    let relay = SocketAddr::new(host, backend.check_relay_port);
+                    let relay = SocketAddr::new(relay_address, backend.check_relay_port);
                     self.probes.insert(id, Probe { source, relay, check });
                     inputs.health.get(&id).cloned()
                 }
                 None => Some(Ok(())),
             };
             if health == Some(Ok(())) {
-                healthy.push((host, &backend.relay_ports));
+                healthy.push((relay_address, &backend.relay_ports));
             }
             if let Some(health) = health {
                 self.health.insert(id, health);
             }
         }
+
+        // A backend has one relay port for each of the load balancer's listeners, in the same order.
         for (index, ports) in balancer.listeners.iter().enumerate() {
-            let endpoints = healthy.iter().filter_map(|(host, relay_ports)| {
-                let port = relay_ports.get(index).filter(|port| **port > 0)?;
-                Some(SocketAddr::new(*host, *port))
-            });
+            let mut endpoints = Vec::new();
+            for (relay_address, relay_ports) in &healthy {
+                if let Some(&port) = relay_ports.get(index)
+                    && port > 0
+                {
+                    endpoints.push(SocketAddr::new(*relay_address, port));
+                }
+            }
             self.translations.insert(Translation::Listener {
                 address,
                 ports: *ports,
-                endpoints: endpoints.collect(),
-                sources: balancer.allowed_sources.clone(),
+                endpoints,
+                allowed_sources: balancer.allowed_sources.clone(),
             });
         }
     }
 
     fn add_relay(&mut self, relay: &Relay, inputs: &Inputs<'_>) {
+        // A relay for another node's load balancer listens on this node's cluster address.
         let address = match relay.peer {
             Some(peer) => inputs.source_for(peer),
             None => Some(relay.balancer.into()),

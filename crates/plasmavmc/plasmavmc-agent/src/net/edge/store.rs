@@ -1,5 +1,5 @@
-//! Stores the plan and the active ports, so that a restarted agent preserves connections and does not need
-//! the control plane.
+//! Stores the node's plan of external addresses and the ports (NICs) of its guests, so that a restarted agent
+//! preserves connections and does not need the control plane.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The routing rule that drops guests' packets which the firewall has not checked. All agents on a host share
-//! it.
+//! The routing rule that drops guests' packets which the firewall has not checked. Such packets still carry
+//! [`GATE_MARK`]. All agents on a host share the rule.
 //!
 //! To protect the host itself too, the rule must precede the kernel's rule for the `local` table, which has
 //! priority 0. Rules of equal priority apply in the order of their creation, so the `local` rule is added
@@ -16,9 +16,11 @@ use crate::net::kernel::{
 use crate::net::layout::GATE_MARK;
 use crate::net::netlink::{CREATE, Client, EXCLUSIVE, encode};
 
+// The actions `FR_ACT_TO_TBL` and `FR_ACT_BLACKHOLE`.
 const TO_TABLE: u8 = 1;
 const BLACKHOLE: u8 = 6;
 
+/// Encodes a rule with priority 0 and the protocol `kernel`.
 fn message(family: u8, table: u8, action: u8) -> Vec<u8> {
     // `struct fib_rule_hdr` of `linux/fib_rules.h`.
     let header = vec![family, 0, 0, 0, table, 0, 0, action, 0, 0, 0, 0];
@@ -34,7 +36,7 @@ fn blackhole(family: u8) -> Vec<u8> {
     let mark = GATE_MARK.to_ne_bytes();
     let mask = 0xffff_0000_u32.to_ne_bytes();
     [
-        message(family, 0, BLACKHOLE),
+        message(family, libc::RT_TABLE_UNSPEC, BLACKHOLE),
         encode(FRA_FWMARK, &mark),
         encode(FRA_FWMASK, &mask),
     ]
@@ -73,7 +75,9 @@ pub(super) fn add() -> io::Result<()> {
             let added = client.change(libc::RTM_NEWRULE, CREATE | EXCLUSIVE, &blackhole(family));
             ignore_error(io::ErrorKind::AlreadyExists, added)?;
         }
-        if existing.iter().take_while(|rule| !is_ours(rule)).any(is_local) {
+        // If the rule was missing, it has just been added last, so every existing rule precedes it.
+        let mut preceding = existing.iter().take_while(|rule| !is_ours(rule));
+        if preceding.any(is_local) {
             // Each deletion follows an addition, so the host always has a `local` rule, even if agents run
             // this concurrently or crash.
             let local = message(family, libc::RT_TABLE_LOCAL, TO_TABLE);

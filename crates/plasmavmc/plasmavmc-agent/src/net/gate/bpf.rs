@@ -1,7 +1,8 @@
 //! The gate's three eBPF programs, and the map from which they read the firewall's generation (`bpf(2)`, RFC
 //! 9669). The gate drops guest traffic that the current firewall has not checked; see the parent module.
 //!
-//! A *stamp* is the generation number that the firewall writes into the priority of a packet it has checked.
+//! The firewall's *generation* is a number that increases with each of its changes. A *stamp* is the
+//! generation that the firewall writes into the priority of a packet it has checked.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -21,7 +22,19 @@ const OBJ_GET_INFO_BY_FD: u32 = 15;
 const MAP_TYPE_ARRAY: u32 = 2;
 const PROG_TYPE_SCHED_CLS: u32 = 3;
 
-/// The start of `union bpf_attr` for the commands above: two numbers, and two pointers or pairs of numbers.
+/// The size of the map's keys and values.
+const U32_BYTES: u32 = 4;
+const FILTER_NAME_PREFIX: &str = "hearth-gate-";
+
+/// The start of `union bpf_attr`. The meaning of the fields depends on the command:
+///
+/// | command | 32-bit fields | 64-bit fields |
+/// |---|---|---|
+/// | `MAP_CREATE` | map type, key size | value size and number of entries, in one word |
+/// | `MAP_LOOKUP_ELEM`, `MAP_UPDATE_ELEM` | descriptor | pointers to the key and the value |
+/// | `PROG_LOAD` | program type, instruction count | pointers to the instructions and the license |
+/// | `MAP_GET_FD_BY_ID` | id | |
+/// | `OBJ_GET_INFO_BY_FD` | descriptor, buffer length | pointer to the buffer |
 #[repr(C)]
 struct Attributes([u32; 2], [u64; 2]);
 
@@ -70,15 +83,18 @@ impl Map {
         } else {
             (4 << 32) | 1
         };
+        let attributes = Attributes([MAP_TYPE_ARRAY, U32_BYTES], [size_and_entries, 0]);
         // SAFETY: there are no pointers, and the command returns a descriptor.
-        Self::checked(unsafe { open(MAP_CREATE, Attributes([MAP_TYPE_ARRAY, 4], [size_and_entries, 0])) }?)
+        let fd = unsafe { open(MAP_CREATE, attributes) }?;
+        Self::checked(fd)
     }
 
     /// Opens the map of the filter that has this [name](Self::filter_name).
     pub(super) fn of_filter(name: &str) -> Option<Self> {
-        let id = name.strip_prefix("hearth-gate-")?.parse().ok()?;
+        let id = name.strip_prefix(FILTER_NAME_PREFIX)?.parse().ok()?;
         // SAFETY: there are no pointers, and the command returns a descriptor.
-        Self::checked(unsafe { open(MAP_GET_FD_BY_ID, Attributes([id, 0], [0, 0])) }.ok()?).ok()
+        let fd = unsafe { open(MAP_GET_FD_BY_ID, Attributes([id, 0], [0, 0])) }.ok()?;
+        Self::checked(fd).ok()
     }
 
     /// Wraps a descriptor after verifying that it is an array map with four-byte keys and values.
@@ -93,13 +109,15 @@ impl Map {
         }?;
         // `struct bpf_map_info` starts with the type, the id, the key size and the value size.
         match [0, 4, 8, 12].map(|offset| u32_at(&info, offset)) {
-            [Some(MAP_TYPE_ARRAY), Some(id), Some(4), Some(4)] => Ok(Self { fd, id }),
+            [Some(MAP_TYPE_ARRAY), Some(id), Some(U32_BYTES), Some(U32_BYTES)] => Ok(Self { fd, id }),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
+    /// Returns the name for the tc filters. It contains the map's id, so that the next agent can find the
+    /// map.
     pub(super) fn filter_name(&self) -> String {
-        format!("hearth-gate-{}", self.id)
+        format!("{FILTER_NAME_PREFIX}{}", self.id)
     }
 
     /// Runs a lookup or an update of the only entry. A lookup overwrites `value`.
@@ -147,8 +165,34 @@ const fn op(opcode: u8, destination: u8, source: u8, offset: i16, immediate: u32
     }
 }
 
+/// Encodes an operation on a register and a constant.
+const fn with_constant(opcode: u8, register: u8, constant: u32) -> Instruction {
+    op(opcode, register, 0, 0, constant)
+}
+
+/// Loads a field of the packet into [`SCRATCH`].
+const fn load_field(offset: i16) -> Instruction {
+    op(LOAD, SCRATCH, PACKET, offset, 0)
+}
+
+/// Skips `count` instructions if comparing [`SCRATCH`] with `constant` meets the condition.
+const fn skip(count: i16, condition: u8, constant: u32) -> Instruction {
+    op(condition, SCRATCH, 0, count, constant)
+}
+
+// Registers. The kernel passes a pointer to the packet's `struct __sk_buff` in register 1.
+const RESULT: u8 = 0;
+const PACKET: u8 = 1;
+const SCRATCH: u8 = 2;
+const GENERATION: u8 = 3;
+
+// Offsets in `struct __sk_buff`.
+const MARK: i16 = 8;
+const PROTOCOL: i16 = 16;
+const PRIORITY: i16 = 32;
+
+// Opcodes.
 const LOAD_WIDE: u8 = 0x18;
-const PSEUDO_MAP_VALUE: u8 = 2;
 const LOAD: u8 = 0x61;
 const STORE: u8 = 0x63;
 const SET: u8 = 0xb7;
@@ -156,17 +200,20 @@ const OR: u8 = 0x44;
 const AND: u8 = 0x54;
 const XOR: u8 = 0xa4;
 const SUBTRACT: u8 = 0x1c;
-const SKIP_IF_EQUAL: u8 = 0x15;
-const SKIP_IF_ABOVE: u8 = 0x25;
+const IF_EQUAL: u8 = 0x15;
+const IF_ABOVE: u8 = 0x25;
 const EXIT: Instruction = op(0x95, 0, 0, 0, 0);
-/// `TC_ACT_UNSPEC`: the next filter or the default class takes the packet.
-const PASS: [Instruction; 2] = [op(SET, 0, 0, 0, u32::MAX), EXIT];
-/// `TC_ACT_SHOT`.
-const DROP: [Instruction; 2] = [op(SET, 0, 0, 0, 2), EXIT];
-/// Offsets in `struct __sk_buff`, to which register 1 points.
-const MARK: i16 = 8;
-const PROTOCOL: i16 = 16;
-const PRIORITY: i16 = 32;
+
+/// As the source of [`LOAD_WIDE`], loads the address of a map's value.
+const PSEUDO_MAP_VALUE: u8 = 2;
+const ETHERTYPE_ARP: u16 = 0x0806;
+/// The bits of a mark or stamp that hold the generation. The other bits are those of [`GATE_MARK`].
+const GENERATION_MASK: u32 = 0xffff;
+
+/// Returns `TC_ACT_UNSPEC`: the next filter or the default class takes the packet.
+const PASS: [Instruction; 2] = [with_constant(SET, RESULT, u32::MAX), EXIT];
+/// Returns `TC_ACT_SHOT`.
+const DROP: [Instruction; 2] = [with_constant(SET, RESULT, 2), EXIT];
 
 fn load(parts: &[&[Instruction]]) -> io::Result<OwnedFd> {
     let code = parts.concat();
@@ -190,38 +237,44 @@ pub(super) struct Programs {
 
 impl Programs {
     pub(super) fn load(map: Map) -> io::Result<Self> {
-        // r3 = map[0]. The wide load of the value's address takes two instructions.
-        let generation_to_r3 = [
-            op(LOAD_WIDE, 3, PSEUDO_MAP_VALUE, 0, descriptor(&map.fd)),
+        // GENERATION = map[0]. The wide load of the value's address takes two instructions.
+        let load_generation = [
+            op(LOAD_WIDE, GENERATION, PSEUDO_MAP_VALUE, 0, descriptor(&map.fd)),
             op(0, 0, 0, 0, 0),
-            op(LOAD, 3, 3, 0, 0),
+            op(LOAD, GENERATION, GENERATION, 0, 0),
         ];
-        // skb->mark = GATE_MARK | r3
-        let mark = [op(OR, 3, 0, 0, GATE_MARK), op(STORE, 1, 3, MARK, 0)];
-        // Skips the next two instructions unless the high half of skb->mark is that of GATE_MARK.
-        let is_marked = [
-            op(LOAD, 2, 1, MARK, 0),
-            op(XOR, 2, 0, 0, GATE_MARK),
-            op(SKIP_IF_ABOVE, 2, 0, 2, 0xffff),
+        // packet.mark = GATE_MARK | GENERATION
+        let set_mark = [
+            with_constant(OR, GENERATION, GATE_MARK),
+            op(STORE, PACKET, GENERATION, MARK, 0),
         ];
-        // Passes ARP and the agent's frames. For any other packet, skb->priority must be GATE_MARK with r3 or
-        // r3 + 1 in its low half.
-        let is_stamped = [
-            op(LOAD, 2, 1, PROTOCOL, 0),
-            op(SKIP_IF_EQUAL, 2, 0, 8, 0x0806_u16.to_be().into()), // pass
-            op(LOAD, 2, 1, MARK, 0),
-            op(SKIP_IF_EQUAL, 2, 0, 6, AGENT_MARK), // pass
-            op(LOAD, 2, 1, PRIORITY, 0),
-            op(XOR, 2, 0, 0, GATE_MARK),
-            op(SKIP_IF_ABOVE, 2, 0, 5, 0xffff), // drop
-            op(SUBTRACT, 2, 3, 0, 0),
-            op(AND, 2, 0, 0, 0xffff),
-            op(SKIP_IF_ABOVE, 2, 0, 2, 1), // drop
+        // Followed by DROP and PASS. The XOR clears the high half of the mark only if it is that of
+        // GATE_MARK.
+        let check_mark = [
+            load_field(MARK),
+            with_constant(XOR, SCRATCH, GATE_MARK),
+            skip(2, IF_ABOVE, GENERATION_MASK), // to PASS
+        ];
+        // Followed by PASS and DROP.
+        let check_stamp = [
+            // ARP and the agent's own frames need no stamp.
+            load_field(PROTOCOL),
+            skip(8, IF_EQUAL, ETHERTYPE_ARP.to_be().into()), // to PASS
+            load_field(MARK),
+            skip(6, IF_EQUAL, AGENT_MARK), // to PASS
+            // The high half of the priority must be that of GATE_MARK.
+            load_field(PRIORITY),
+            with_constant(XOR, SCRATCH, GATE_MARK),
+            skip(5, IF_ABOVE, GENERATION_MASK), // to DROP
+            // The low half must be GENERATION or GENERATION + 1.
+            op(SUBTRACT, SCRATCH, GENERATION, 0, 0),
+            with_constant(AND, SCRATCH, GENERATION_MASK),
+            skip(2, IF_ABOVE, 1), // to DROP
         ];
         Ok(Self {
-            mark: load(&[&generation_to_r3, &mark, &PASS])?,
-            drop_marked: load(&[&is_marked, &DROP, &PASS])?,
-            require_stamp: load(&[&generation_to_r3, &is_stamped, &PASS, &DROP])?,
+            mark: load(&[&load_generation, &set_mark, &PASS])?,
+            drop_marked: load(&[&check_mark, &DROP, &PASS])?,
+            require_stamp: load(&[&load_generation, &check_stamp, &PASS, &DROP])?,
             map,
         })
     }
@@ -233,6 +286,8 @@ impl Programs {
         const TCA_BPF_FLAGS: u16 = 8;
         const DIRECT_ACTION: u32 = 1;
         const ETH_P_ALL: u16 = 3;
+        // A tap's ingress sees packets from the guest, and its root qdisc those to the guest. Egress is the
+        // hook of the veth through which a bridged guest's packets leave.
         let program = match hook {
             Hook::Ingress => &self.mark,
             Hook::Egress => &self.drop_marked,

@@ -12,6 +12,10 @@
 //! ruleset that is loaded from a saved copy therefore passes nothing. The stamp is stored in the packet's
 //! priority, because the mark is needed to select the routing table for ICMP errors.
 //!
+//! The gate's nftables rules are in tables of their own, which could outlive the firewall's tables. The
+//! firewall therefore gives a *proof of presence*: it sets each packet's priority to the tap's device group.
+//! The gate clears the mark, or writes the stamp, only on packets with that proof.
+//!
 //! The choice of qdiscs matters for downgrades. An older agent that supports rate limits deletes a tap's root
 //! and ingress qdiscs, which removes these filters too; it would not delete a `clsact` qdisc. An even older
 //! agent touches neither the filters nor the gate's own tables.
@@ -52,15 +56,18 @@ pub(super) struct Gate {
     programs: Result<Programs, String>,
     /// The generation of the gate's tables.
     generation: u16,
-    /// The ports that the tables admit, or `None` if a previous agent process wrote the tables.
+    /// The ports that the tables admit. `None` if they are unknown, because a previous agent process wrote
+    /// the tables.
     ports: Option<Ports>,
-    /// The families in which the table exists.
+    /// The nftables families in which the gate's table exists.
     families: BTreeSet<String>,
 }
 
 /// Returns the device group of the node that owns this table.
 pub(super) fn group_of(table: &str) -> u32 {
-    let [a, b, c] = ip::digest(table.split_once('.').map_or(table, |(base, _)| base));
+    // A node's tables are named `BASE` or `BASE.SUFFIX`, and all of them yield the same group.
+    let base = table.split_once('.').map_or(table, |(base, _)| base);
+    let [a, b, c] = ip::digest(base);
     u32::from_be_bytes([GROUP_PREFIX, a, b, c])
 }
 
@@ -68,15 +75,17 @@ pub(super) fn group_of(table: &str) -> u32 {
 /// packet's priority to the device group.
 pub(super) fn proof_of_presence(table: &str) -> String {
     let group = group_of(table);
-    let chains =
-        [("prerouting", -470, "iifgroup"), ("postrouting", 450, "oifgroup")].map(|(hook, priority, key)| {
-            let chain = format!("inet {table} at_{hook}");
-            format!(
-                "add chain {chain} {{ type filter hook {hook} priority {priority}; }}\nflush chain {chain}\n\
-             add rule {chain} {key} {group} meta priority set {group}\n"
-            )
-        });
-    chains.concat()
+    let mut script = String::new();
+    for (hook, priority, group_field) in [("prerouting", -470, "iifgroup"), ("postrouting", 450, "oifgroup")]
+    {
+        let chain = format!("inet {table} at_{hook}");
+        script += &format!(
+            "add chain {chain} {{ type filter hook {hook} priority {priority}; }}\n\
+             flush chain {chain}\n\
+             add rule {chain} {group_field} {group} meta priority set {group}\n"
+        );
+    }
+    script
 }
 
 fn is_agent_group(group: u32) -> bool {
@@ -89,10 +98,11 @@ fn links() -> Result<Links, NetError> {
 
 /// Returns the taps of a node, whether or not it has rules for them.
 pub(super) fn taps_of(node: &str) -> Result<Vec<String>, NetError> {
-    let node_taps = links()?
-        .0
+    let group = group_of(&table::name_of(node));
+    let Links(devices) = links()?;
+    let node_taps = devices
         .into_iter()
-        .filter(|(name, link)| name.starts_with(TAP_PREFIX) && link.group == group_of(&table::name_of(node)));
+        .filter(|(name, link)| name.starts_with(TAP_PREFIX) && link.group == group);
     Ok(node_taps.map(|(name, _)| name).collect())
 }
 
@@ -104,14 +114,18 @@ pub(super) fn release() -> Result<(), NetError> {
     blackhole::remove().map_err(NetError::io("delete the routing rule for unchecked packets"))
 }
 
+/// Opens the generation map that the gate's filter on this tap uses, if the tap has such a filter.
+fn map_of_tap(tap: &str) -> Option<Map> {
+    let index = if_nametoindex(tap).ok()?;
+    let filter_names = kernel::filters(index, Hook::Root).ok()?;
+    filter_names.iter().find_map(|name| Map::of_filter(name))
+}
+
 impl Gate {
-    /// Takes over the gate of a previous agent process, or creates a new one. The second value is false if
-    /// the ruleset was replaced while no agent was running.
+    /// Takes over the gate of a previous agent process, or creates a new one. Also returns whether the
+    /// firewall is current, which is false if the ruleset was replaced while no agent was running.
     pub(super) async fn resume(node: &str) -> Result<(Self, bool), NetError> {
-        let existing_map = taps_of(node)?.into_iter().find_map(|tap| {
-            let names = kernel::filters(if_nametoindex(tap.as_str()).ok()?, Hook::Root).ok()?;
-            names.iter().find_map(|name| Map::of_filter(name))
-        });
+        let existing_map = taps_of(node)?.iter().find_map(|tap| map_of_tap(tap));
         let map_generation = existing_map.as_ref().and_then(|map| map.get().ok());
         let programs = match existing_map {
             Some(map) => Programs::load(map),
@@ -126,6 +140,7 @@ impl Gate {
             families: BTreeSet::new(),
         };
         let Some(map_generation) = map_generation else {
+            // The gate is new, so there is no earlier ruleset to compare with.
             return Ok((gate, true));
         };
 
@@ -143,8 +158,8 @@ impl Gate {
         Ok((gate, current.is_some()))
     }
 
-    /// Reads the generations that the gate's table records in the names of empty chains. There are several if
-    /// a saved ruleset was loaded on top of it.
+    /// Reads the generation that the gate's table records in the name of an empty chain. There are several
+    /// generations if a saved ruleset was loaded on top of the table.
     async fn read_table_generations(&self) -> Result<Vec<u16>, NetError> {
         let listing = table::run(&["-t", "list", "table", "inet", &self.table], "").await?;
         let listing = String::from_utf8_lossy(&listing.stdout);
@@ -156,7 +171,8 @@ impl Gate {
 
     /// Tests the filters on an unused tap, and disables the gate if the kernel rejects them.
     pub(super) async fn probe_filter_support(&mut self, tap: &str) {
-        if let Err(error) = self.attach_filters(tap, None).await {
+        let veth = None;
+        if let Err(error) = self.attach_filters(tap, veth).await {
             self.programs = Err(format!("cannot attach a tc filter: {error}"));
         }
     }
@@ -171,12 +187,14 @@ impl Gate {
         is_agent_group(group) && group != self.group
     }
 
-    /// Records in which families the gate's table exists, given a list of the host's tables.
+    /// Records in which families the gate's table exists, given the family and name of each table on the
+    /// host.
     pub(super) fn find_tables(&mut self, tables: &[(String, String)]) {
         let gate_tables = tables.iter().filter(|(_, name)| *name == self.table);
         self.families = gate_tables.map(|(family, _)| family.clone()).collect();
     }
 
+    /// Whether the gate works on this host and may have ports. Unknown ports count as ports.
     fn is_used(&self) -> bool {
         self.programs.is_ok() && self.ports != Some(Ports::default())
     }
@@ -192,25 +210,25 @@ impl Gate {
         }
         // Deleting the current generation's chain fails the whole transaction if another program has replaced
         // the ruleset.
-        let guard = if self.is_used() {
-            format!(
+        let mut precondition = String::new();
+        if self.is_used() {
+            precondition = format!(
                 "delete chain inet {} generation_{}\n",
                 self.table, self.generation
-            )
-        } else {
-            String::new()
-        };
+            );
+        }
         let generation_step = 1;
-        self.write(guard, ports, generation_step).await?;
+        self.write(precondition, ports, generation_step).await?;
         self.publish_generation()
     }
 
-    /// Writes tables that pass nothing until [`Self::advance`] is called: they are two generations ahead of
-    /// the map. If the ruleset is flushed in between, `advance` fails and the gate stays closed.
+    /// Writes tables that pass nothing until [`Self::advance`] is called. They are two generations ahead of
+    /// the map, and the checks tolerate a difference of only one. If the ruleset is flushed in between,
+    /// `advance` fails and the gate stays closed.
     pub(super) async fn close(&mut self, ports: Ports) -> Result<(), NetError> {
-        let no_guard = String::new();
+        let no_precondition = String::new();
         let generation_step = 2;
-        self.write(no_guard, ports, generation_step).await
+        self.write(no_precondition, ports, generation_step).await
     }
 
     /// Stores the tables' generation in the map, so that the tc filters use it.
@@ -250,63 +268,89 @@ impl Gate {
         self.generation = generation;
         self.ports = Some(ports);
         self.families = families;
-        // Give up the routing rule only when this call has removed the gate's last table.
-        if self.is_used() || script.is_empty() {
-            self.ensure_blackhole_rule()
-        } else {
+
+        // Release the routing rule only when this call has removed the gate's last table.
+        let has_removed_last_table = !self.is_used() && !script.is_empty();
+        if has_removed_last_table {
             release()
+        } else {
+            self.ensure_blackhole_rule()
         }
     }
 
-    /// Returns the gate's table for one family.
+    /// Returns the gate's table for one family. It has these chains:
+    ///
+    /// - `outdated` drops a guest's packet whose mark is from another generation.
+    /// - `checked` clears the mark of a packet from an admitted tap.
+    /// - `stamp` stamps a packet to an admitted tap.
+    /// - `outdated_stamp` erases a stamp from another generation.
     ///
     /// Loading a saved ruleset without a flush appends its rules to these. That fails closed too, because no
     /// mark or stamp passes the checks of both generations.
     fn table_text(&self, family: &str, taps: &BTreeSet<String>, generation: u16) -> String {
         let Self { table, group, .. } = self;
-        let [previous, current] =
-            [generation.wrapping_sub(1), generation].map(|number| GATE_MARK | u32::from(number));
-        let marked = format!("meta mark and 0xffff0000 == {GATE_MARK} iifgroup {group}");
+        let current = GATE_MARK | u32::from(generation);
+        // The map is updated after the tables, so packets may still be marked with the previous generation.
+        let previous = GATE_MARK | u32::from(generation.wrapping_sub(1));
+        let is_marked = format!("meta mark and 0xffff0000 == {GATE_MARK} iifgroup {group}");
         let hook = if family == "arp" { "input" } else { "prerouting" };
-        let names = Vec::from_iter(taps.iter().map(|tap| format!("\"{tap}\""))).join(", ");
+        let quoted_taps: Vec<String> = taps.iter().map(|tap| format!("\"{tap}\"")).collect();
         let elements = if taps.is_empty() {
             String::new()
         } else {
-            format!("elements = {{ {names} }}")
+            format!("elements = {{ {} }}", quoted_taps.join(", "))
         };
+
+        // On a bridged port, `checked` must run after the anti-spoofing rules, whose priority is -300.
+        let checked_priority = if family == "bridge" { -290 } else { -460 };
         // Packets of taps in the set `strict` need the proof of presence. `hand_over` empties that set.
-        let require_proof = |key: &str| format!("{key} @strict meta priority != {group} return\n");
-        // The priority puts this chain after a bridged port's anti-spoofing rules. The port's security groups
-        // see only IP, so only IP packets can carry the proof on the way out.
-        let (priority, require_proof_in, require_proof_out) = match family {
+        let require_proof = |selector: &str| format!("{selector} @strict meta priority != {group} return\n");
+        let (require_proof_in, require_proof_out) = match family {
+            // On the way to a bridged guest, only IP packets pass the rules that give the proof.
             "bridge" => (
-                -290,
                 require_proof("iifname"),
                 require_proof("ether type { ip, ip6 } oifname"),
             ),
-            "inet" => (-460, require_proof("iifname"), require_proof("oifname")),
+            "inet" => (require_proof("iifname"), require_proof("oifname")),
             // `arp`, whose packets carry no proof.
-            _ => (-460, String::new(), String::new()),
+            _ => (String::new(), String::new()),
         };
+
         let mut text = format!(
-            "table {family} {table} {{\nset ports {{ type ifname; {elements} }}\nset strict {{ type ifname; {elements} }}\n\
-             chain generation_{generation} {{\n}}\n\
-             chain outdated {{\ntype filter hook {hook} priority -480;\n{marked} meta mark != {previous} meta mark != {current} drop\n}}\n\
-             chain checked {{\ntype filter hook {hook} priority {priority};\n\
-             {require_proof_in}{marked} iifname @ports meta mark set 0 meta priority set 0\n}}\n"
+            "table {family} {table} {{\n\
+             set ports {{ type ifname; {elements} }}\n\
+             set strict {{ type ifname; {elements} }}\n\
+             chain generation_{generation} {{\n\
+             }}\n\
+             chain outdated {{\n\
+               type filter hook {hook} priority -480;\n\
+               {is_marked} meta mark != {previous} meta mark != {current} drop\n\
+             }}\n\
+             chain checked {{\n\
+               type filter hook {hook} priority {checked_priority};\n\
+               {require_proof_in}\
+               {is_marked} iifname @ports meta mark set 0 meta priority set 0\n\
+             }}\n"
         );
+        // ARP packets to a guest need no stamp.
         if family != "arp" {
             text += &format!(
-                "chain stamp {{\ntype filter hook postrouting priority 460;\n\
-                 {require_proof_out}oifgroup {group} oifname @ports meta priority set {current:#x}\n}}\n\
-                 chain outdated_stamp {{\ntype filter hook postrouting priority 461;\n\
-                 oifgroup {group} meta priority != {current:#x} meta priority set 0\n}}\n"
+                "chain stamp {{\n\
+                   type filter hook postrouting priority 460;\n\
+                   {require_proof_out}\
+                   oifgroup {group} oifname @ports meta priority set {current:#x}\n\
+                 }}\n\
+                 chain outdated_stamp {{\n\
+                   type filter hook postrouting priority 461;\n\
+                   oifgroup {group} meta priority != {current:#x} meta priority set 0\n\
+                 }}\n"
             );
         }
         text + "}\n"
     }
 
-    /// Stops requiring the [`proof_of_presence`], because the next agent may be too old to write it.
+    /// Prepares for the next agent process: stops requiring the [`proof_of_presence`], because that agent may
+    /// be too old to write it.
     pub(super) async fn hand_over(&self) -> Result<(), NetError> {
         if !self.is_used() {
             return Ok(());
@@ -338,8 +382,12 @@ impl Gate {
         if let Some(veth) = veth {
             script += &format!("qdisc add dev {veth} clsact\n");
         }
+        // Errors are ignored, because the qdiscs may exist already.
         ip::try_all("tc", &script).await;
-        hooks(tap, veth).try_for_each(|(device, hook)| programs.attach(if_nametoindex(device)?, hook))
+        for (device, hook) in hooks(tap, veth) {
+            programs.attach(if_nametoindex(device)?, hook)?;
+        }
+        Ok(())
     }
 
     /// Returns the kernel state that [`Self::attach`] establishes.

@@ -1,4 +1,7 @@
 //! Test fixture with two nodes, their guests and a LAN client. Each is a network namespace with real sockets.
+//!
+//! The nodes share two links: the LAN (192.0.2.0/24), on which the client is also their router, and the
+//! cluster link (198.51.100.0/24).
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -40,6 +43,8 @@ pub(super) struct Namespace {
 }
 
 impl Namespace {
+    /// Creates the namespace on a thread of its own. The runtime's worker starts from that thread, and so
+    /// runs inside the namespace.
     fn new() -> nix::Result<Self> {
         let create = || -> nix::Result<Self> {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -110,6 +115,7 @@ impl Namespace {
 
 pub(super) fn read_line(stream: &TcpStream) -> Option<String> {
     let mut line = String::new();
+    // Buffer only one byte, so that nothing after the line is consumed.
     BufReader::with_capacity(1, stream).read_line(&mut line).ok()?;
     Some(line.strip_suffix('\n')?.to_owned())
 }
@@ -134,6 +140,7 @@ pub(super) struct Vm {
     pub(super) http_status: Arc<AtomicU16>,
     /// The guest's end of the last connection to port 80.
     pub(super) accepted: Arc<Mutex<Option<TcpStream>>>,
+    /// The tap behind the guest's `eth0`.
     nic: File,
     /// The node's tap to which the guest's frames are copied.
     host_tap: Arc<Mutex<Option<File>>>,
@@ -167,7 +174,8 @@ fn greet(name: &str, mut stream: &TcpStream, peer: SocketAddr) {
 }
 
 impl Vm {
-    /// All private networks have the same subnet. `number` is the last byte of the address.
+    /// Starts a guest whose address is 10.77.0.`number` in the shared network, and 10.0.0.`number` in every
+    /// private network.
     pub(super) fn new(name: &'static str, network: u16, number: u8) -> Self {
         Self::start(name, network, number, None)
     }
@@ -190,6 +198,7 @@ impl Vm {
             ipv6: ipv6.map(|address| address.parse().unwrap()),
             prefix,
             network,
+            // The VM's id is a UUID that ends in the network and the number.
             ..guest(&format!("00000000-0000-7000-8000-{network:06}{number:06}"))
         };
         let namespace = Namespace::new().unwrap();
@@ -201,15 +210,22 @@ impl Vm {
             accepted: Arc::default(),
             host_tap: Arc::default(),
         };
+
         let mac = vm.guest.mac_text();
         let address = vm.guest.address;
         let gateway = vm.guest.gateway;
-        let ipv6 = ipv6.map(|address| format!("ip address add {address}/64 dev eth0 nodad"));
+        let add_ipv6_address = match ipv6 {
+            Some(address) => format!("ip address add {address}/64 dev eth0 nodad"),
+            None => String::new(),
+        };
         vm.namespace.sh(&format!(
-            "ip link set lo up; ip link set eth0 address {mac} up; ip address add {address}/{prefix} dev eth0
-             ip route add default via {gateway}; {}",
-            ipv6.unwrap_or_default()
+            "ip link set lo up
+             ip link set eth0 address {mac} up
+             ip address add {address}/{prefix} dev eth0
+             ip route add default via {gateway}
+             {add_ipv6_address}"
         ));
+
         let host_tap = vm.host_tap.clone();
         copy_frames(vm.nic.try_clone().unwrap(), move |frame| {
             if let Some(tap) = host_tap.lock().unwrap().as_mut() {
@@ -231,6 +247,7 @@ impl Vm {
         *self.host_tap.lock().unwrap() = None;
     }
 
+    /// Copies frames between the guest's NIC and its tap on `node`, as a hypervisor would.
     fn plug(&self, node: &Node) {
         let tap = node
             .namespace
@@ -263,6 +280,7 @@ fn start_services(name: &'static str, accepted: Arc<Mutex<Option<TcpStream>>>, s
         greet(name, &stream, peer);
     });
     serve("0.0.0.0:8080", move |mut stream, _| {
+        // Skip the request, up to its empty line.
         while read_line(&stream).is_some_and(|line| line != "\r") {}
         let _ = stream
             .write_all(format!("HTTP/1.1 {} Status\r\n\r\n", status.load(Ordering::Relaxed)).as_bytes());
@@ -284,6 +302,7 @@ pub(super) struct Node {
     directory: TempDir,
 }
 
+/// Returns the security groups of the tests. All of them allow any egress.
 fn groups() -> Firewall {
     let group = |id: &str, ingress| SecurityGroup {
         id: id.to_owned(),
@@ -291,16 +310,21 @@ fn groups() -> Firewall {
         egress: vec![FirewallRule::default()],
         ..SecurityGroup::default()
     };
-    let from = |network: &str, outside| FirewallRule {
-        network: network.to_owned(),
-        outside,
+    // An `outside` rule admits peers that are not guests. Its `network` is the guests' shared network.
+    let from_outside = FirewallRule {
+        network: "10.77.0.0/16".to_owned(),
+        outside: true,
+        ..FirewallRule::default()
+    };
+    let from_client = FirewallRule {
+        network: format!("{CLIENT}/32"),
         ..FirewallRule::default()
     };
     Firewall {
         groups: vec![
-            group("outside", from("10.77.0.0/16", true)),
+            group("outside", from_outside),
             group("all", FirewallRule::default()),
-            group("client", from("192.0.2.254/32", false)),
+            group("client", from_client),
         ],
         full: true,
         ..Firewall::default()
@@ -310,6 +334,7 @@ fn groups() -> Firewall {
 fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Routed, Tasks) {
     namespace.block_on(async {
         let tasks = Tasks::new();
+        // The tests make no DNS queries, so no resolver listens on this port.
         let resolver = loopback("127.0.0.1:9".parse().unwrap());
         let routed = Routed::open(&format!("node{number}"), directory.path(), resolver, &tasks)
             .await
@@ -320,7 +345,8 @@ fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Route
             guests_prefix: 16,
         };
         routed.join(&lan).await.unwrap();
-        routed.edge.start(Some(lan.address), &[]).await;
+        let no_hubs: &[String] = &[];
+        routed.edge.start(Some(lan.address), no_hubs).await;
         routed.edge.set_lease(true);
         routed.update_firewall(groups()).await.unwrap();
         (routed, tasks)
@@ -330,6 +356,7 @@ fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Route
 impl Node {
     fn new(lan: &Namespace, number: u8) -> Self {
         let namespace = Namespace::new().unwrap();
+        // Connect the node to both bridges. `ip` refers to the node's namespace by this process's descriptor.
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.file.as_raw_fd());
         for (bridge, device) in [("lan", "eth0"), ("cluster", "eth1")] {
             lan.sh(&format!(
@@ -422,10 +449,13 @@ pub(super) fn cluster() -> Option<(Namespace, Node, Node)> {
         test_env::unsupported("network namespaces need root");
         return None;
     };
-    // A fixed MAC address, because a bridge would otherwise change it with its ports.
+    // The LAN bridge has a fixed MAC address, because a bridge would otherwise change it with its ports.
     lan.sh(&format!(
-        "ip link add lan address 02:00:00:00:00:fe up type bridge; ip link add cluster up type bridge; ip link set lo up
-         ip address add {CLIENT}/24 dev lan; ip address add 2001:db8::254/64 dev lan nodad"
+        "ip link add lan address 02:00:00:00:00:fe up type bridge
+         ip link add cluster up type bridge
+         ip link set lo up
+         ip address add {CLIENT}/24 dev lan
+         ip address add 2001:db8::254/64 dev lan nodad"
     ));
     lan.enter(|| serve("[::]:80", |stream, peer| greet("client", &stream, peer)));
     let node1 = Node::new(&lan, 1);

@@ -2,7 +2,8 @@
 //!
 //! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. A guest's
 //! number is the last byte of its address. A *greeting* is a server's name and the client address that it
-//! sees. A *finding* is a problem that `hearth status` shows. `count_now` runs one repair pass.
+//! sees. A *finding* is a problem that `hearth status` shows. `WEB` is port 80 of the external address
+//! `ADDRESS`. A guest called `near` runs on node 1, and one called `far` on node 2.
 
 use std::net::TcpListener;
 use std::time::Instant;
@@ -15,17 +16,36 @@ use crate::net::routed::tap_name;
 
 /// Script that prints the kernel state which the agent sets up, without the values that differ between runs.
 const DUMP_STATE: &str = r#"
-    { ip -o link | cut -d' ' -f2-7 | sed 's/NO-CARRIER,//'; ip -o address show scope global | cut -d: -f2-
-      ip -4 route show table all; ip -6 route show table all | grep fd00; ip -6 neighbor show proxy
-      bridge fdb | grep ^00:00; tc qdisc | cut -d' ' -f2,5
-      for tap in $(ip -o link | grep -o 'hv[0-9a-f]\{12\}'); do tc filter show dev $tap; tc filter show dev $tap ingress; done
-      cd /proc/sys/net; grep . ipv4/conf/[eh]*/forwarding ipv4/conf/*/proxy_arp ipv?/fwmark_reflect ipv6/conf/all/forwarding
+    {
+      # Devices and addresses.
+      ip -o link | cut -d' ' -f2-7 | sed 's/NO-CARRIER,//'
+      ip -o address show scope global | cut -d: -f2-
+      # Routes, proxied neighbors, and the tunnels' default destinations.
+      ip -4 route show table all
+      ip -6 route show table all | grep fd00
+      ip -6 neighbor show proxy
+      bridge fdb | grep ^00:00
+      # Qdiscs, and the filters of the guests' taps.
+      tc qdisc | cut -d' ' -f2,5
+      for tap in $(ip -o link | grep -o 'hv[0-9a-f]\{12\}'); do
+        tc filter show dev $tap
+        tc filter show dev $tap ingress
+      done
+      # Sysctls, each with its file name.
+      cd /proc/sys/net
+      grep . ipv4/conf/[eh]*/forwarding ipv4/conf/*/proxy_arp ipv?/fwmark_reflect ipv6/conf/all/forwarding
+      # The firewall, without set elements and without its generation number (in marks that start with 4847).
       nft -s list ruleset | grep -v '4847\|generation_\|elements\|^\s*"'
-    } | sed 's/index [0-9]*//' | sort; ip rule; ip -6 rule"#;
+    } | sed 's/index [0-9]*//' | sort
+    # Routing rules are not sorted, because their order matters.
+    ip rule
+    ip -6 rule"#;
 
 /// Commands that break the host's network, each of which causes a kernel event. `TAP` is replaced with the
 /// tap of a guest on a private network.
 const FAULTS: &[&str] = &[
+    // Devices. `hx1` is the tunnel of network 1, and `hl...b` is the veth through which the node reaches its
+    // own external addresses.
     "ip link set eth1 down; ip link set eth1 up",
     "ip link set TAP down",
     "ip link set TAP down; ip link set TAP up",
@@ -33,11 +53,15 @@ const FAULTS: &[&str] = &[
     "ip address flush dev TAP",
     "ip link delete hx1",
     "ip link set $(ip -o link | grep -o -m1 'hl........b') down",
+    // Routing. 0x48480001 is the table of network 1, and 0x48470000 marks packets that the firewall has not
+    // checked.
     "ip route delete 10.77.0.0/16; ip rule delete table 0x48480001; ip -6 rule delete table 0x48480001",
     "ip route flush table 0x48480001; ip -6 route flush table 0x48480001",
     "ip rule delete fwmark 0x48470000/0xffff0000",
+    // Sysctls and traffic control.
     "cd /proc/sys/net; echo 0 | tee ipv?/fwmark_reflect ipv4/conf/*/proxy_arp ipv4/conf/[eh]*/forwarding ipv6/conf/all/forwarding",
     "tc qdisc delete dev TAP root; tc qdisc delete dev TAP ingress",
+    // The firewall.
     "nft flush ruleset",
     "nft insert rule inet hearth_node1 TAP_receives accept",
     "nft 'add chain inet hearth_node1.edge more { type filter hook forward priority 0; policy drop; }'",
@@ -45,6 +69,8 @@ const FAULTS: &[&str] = &[
     "nft add table inet hearth_node1.bridged",
 ];
 
+/// Connects the nodes' private networks through tunnels. With `tunnel_shared`, the shared network uses one
+/// too.
 fn set_overlay(nodes: [&Node; 2], tunnel_shared: bool) {
     let peers = [1, 2].map(|number| OverlayPeer {
         node: format!("node{number}"),
@@ -66,6 +92,11 @@ fn set_overlay(nodes: [&Node; 2], tunnel_shared: bool) {
     }
 }
 
+/// Runs one periodic repair pass, which `count_now` does before it reads the drop counters.
+fn run_repair_pass(node: &Node) {
+    node.namespace.block_on(node.routed.count_now());
+}
+
 /// Returns the networks in which a node's probe gets a reply from the other node.
 fn reachable_networks(node: &Node) -> Vec<u16> {
     let probes = node.namespace.block_on(node.routed.probe_networks());
@@ -85,9 +116,11 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     let shared = Vm::new("shared", SHARED_NETWORK, 5);
     let far_private = Vm::new("far", PRIVATE_NETWORK, 6);
     let far_shared = Vm::new("far", SHARED_NETWORK, 6);
+    // A rate limit adds qdiscs, which must be repaired too.
     private.guest.options.ingress_bits_per_second = 100_000_000;
     let tunnel_shared = false;
     set_overlay([&node1, &node2], tunnel_shared);
+    // Without polling, only kernel events can trigger the repairs.
     node1.namespace.block_on(node1.routed.disable_polling());
     for (node, vm) in [
         (&node1, &private),
@@ -111,9 +144,10 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     let tap = tap_name(&private.guest.id);
     let check_repairs = |faults: &[&str]| {
         check_connectivity();
-        node1.namespace.block_on(node1.routed.count_now());
+        run_repair_pass(&node1);
         let before = node1.namespace.sh(DUMP_STATE);
         for fault in faults {
+            // Keep the agent from repairing the fault before the test has seen its effect.
             let reconciler_guard = node1.namespace.block_on(node1.routed.exclude_reconciler());
             node1.namespace.sh(&fault.replace("TAP", &tap));
             assert_ne!(node1.namespace.sh(DUMP_STATE), before, "{fault}");
@@ -124,8 +158,11 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
                 let _reconciler_guard = node1.namespace.block_on(node1.routed.exclude_reconciler());
                 let now = node1.namespace.sh(DUMP_STATE);
                 wait::require(now == before, || {
-                    let [now, before] = [&now, &before].map(|state| BTreeSet::from_iter(state.lines()));
-                    format!("{:#?} instead of {:#?}", &now - &before, &before - &now)
+                    let now_lines: BTreeSet<&str> = now.lines().collect();
+                    let before_lines: BTreeSet<&str> = before.lines().collect();
+                    let unexpected = &now_lines - &before_lines;
+                    let missing = &before_lines - &now_lines;
+                    format!("{unexpected:#?} instead of {missing:#?}")
                 })
             });
             println!("repaired within {:?}: {fault}", started.elapsed());
@@ -136,9 +173,12 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     };
 
     check_repairs(FAULTS);
+
+    // A tunnel for the shared network adds the device `hx0` and a routing rule with priority 999.
     let tunnel_shared = true;
     set_overlay([&node1, &node2], tunnel_shared);
     check_repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
+
     check_blocked_tunnel_is_detected(&node1, &node2, &private);
     check_lost_carrier_is_reported(&lan, &node1);
     check_deleted_tap_is_reported(&node1, &private, &tap);
@@ -146,6 +186,7 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
 
 /// The probes of both nodes detect a firewall that drops tunnel packets.
 fn check_blocked_tunnel_is_detected(node1: &Node, node2: &Node, private: &Vm) {
+    // 14789 is the tunnels' UDP port.
     node2
         .namespace
         .sh("nft 'table ip wall { chain c { type filter hook input priority 0; udp dport 14789 drop; }; }'");
@@ -157,13 +198,18 @@ fn check_blocked_tunnel_is_detected(node1: &Node, node2: &Node, private: &Vm) {
 /// An uplink without carrier is reported, even after it has lost its address.
 fn check_lost_carrier_is_reported(lan: &Namespace, node1: &Node) {
     let unreachable = || node1.routed.edge.status().borrow().unreachable.clone();
+    // `lan1` is the LAN's end of the cable to node 1.
     lan.sh("ip link set lan1 down");
     node1.wait_for_findings(&["uplink-down", "address-unreachable"]);
+
+    // Remove the address, as a network manager would, and leave a default route through the cluster link.
     node1
         .namespace
         .sh("ip -4 address flush dev eth0; ip route replace default via 198.51.100.2");
-    node1.namespace.block_on(node1.routed.count_now());
+    run_repair_pass(node1);
     assert_eq!(unreachable(), [ADDRESS]);
+
+    // The findings disappear when the address and the carrier return.
     node1.namespace.sh("ip address add 192.0.2.1/24 dev eth0");
     lan.sh("ip link set lan1 up");
     node1.wait_for_findings(&[]);
@@ -182,13 +228,19 @@ fn check_deleted_tap_is_reported(node1: &Node, private: &Vm, tap: &str) {
 }
 
 /// Checks that a Docker-style firewall, which accepts only traffic of taps, is reported because the load
-/// balancer cannot reach the other node's backend.
+/// balancer cannot reach the other node's backend. Expects that `node` balances `WEB` over `near` and `far`.
 pub(super) fn check_docker_firewall_is_reported(lan: &Namespace, node: &Node) {
-    node.namespace.sh("iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER
-        iptables -I DOCKER-USER -i hv+ -j ACCEPT; iptables -I DOCKER-USER -o hv+ -j ACCEPT; iptables -P FORWARD DROP");
+    node.namespace.sh("iptables -N DOCKER-USER
+        iptables -A FORWARD -j DOCKER-USER
+        iptables -I DOCKER-USER -i hv+ -j ACCEPT
+        iptables -I DOCKER-USER -o hv+ -j ACCEPT
+        iptables -P FORWARD DROP");
+    // The two backends take turns, so one of two connections goes to `far`.
     for _ in 0..2 {
         assert_ne!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
+
+    // The finding's remedy is a command, which makes `far` reachable again.
     let forward_drop = node
         .findings()
         .into_iter()
@@ -201,7 +253,7 @@ pub(super) fn check_docker_firewall_is_reported(lan: &Namespace, node: &Node) {
 }
 
 /// Moves the node's LAN address to a bridge that passes frames to the firewall, routes to the other node
-/// through it, and checks that this is reported.
+/// through it, and checks that this is reported. Expects that `node` balances `WEB` over `near` and `far`.
 pub(super) fn check_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
     if !std::path::Path::new("/proc/sys/net/bridge").exists() {
         return test_env::unsupported("bridged networks need the kernel module br_netfilter");
@@ -212,10 +264,14 @@ pub(super) fn check_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
          ip address flush dev eth0; ip link set eth0 master br0; ip address add 192.0.2.1/24 dev br0
          ip route add default via {CLIENT}; ip route add 198.51.100.2 via 192.0.2.2"
     ));
+
+    // Only the backend on this node is still reachable.
     lan.wait_for_greeting(WEB, &format!("near {ADDRESS}"));
     for _ in 0..2 {
         assert_ne!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
+
+    // The finding's remedy is a command, which makes `far` reachable again.
     node.wait_for_findings(&["address-unreachable"]);
     node.namespace
         .sh(node.findings()[0].remedy.strip_prefix("run: ").unwrap());
@@ -231,6 +287,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     let near = Vm::new("near", PRIVATE_NETWORK, 5);
     let far = Vm::new("far", SHARED_NETWORK, 6);
     let closed = Vm::new("closed", SHARED_NETWORK, 7);
+    // `closed` accepts only the LAN client. Node 1 itself listens on port 2222.
     node1.run_in_group(&near, "outside");
     node1.run_in_group(&closed, "client");
     node2.run_in_group(&far, "outside");
@@ -255,11 +312,12 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
             ..Default::default()
         }));
     };
-    let announced = true;
-    let unannounced = false;
+    // Both nodes get forwards of node 1's address. The flag tells a node whether the address is its own.
+    let own_address = true;
+    let other_nodes_address = false;
     set_forwards(
         &node1,
-        announced,
+        own_address,
         vec![
             forward(&near, 80, SAME_NODE),
             forward(&far, 81, "198.51.100.2"),
@@ -267,7 +325,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
             forward(&near, 2222, SAME_NODE),
         ],
     );
-    set_forwards(&node2, unannounced, vec![forward(&far, 81, SAME_NODE)]);
+    set_forwards(&node2, other_nodes_address, vec![forward(&far, 81, SAME_NODE)]);
     check_forwards_work(&lan, &node1, &node2, &near);
 
     // A port on which the node itself listens is not forwarded.
@@ -283,6 +341,8 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     // Closing the socket causes no kernel event, so only the periodic pass notices it.
     drop(own_service);
     lan.wait_for_greeting("192.0.2.1:2222", &format!("near {CLIENT}"));
+
+    // Without the plan, nothing is forwarded.
     node1.set_plan(&[], &[]);
     assert_eq!(lan.greeting("192.0.2.1:80"), None);
 }
@@ -297,14 +357,20 @@ fn check_forwards_work(lan: &Namespace, node1: &Node, node2: &Node, near: &Vm) {
             .namespace
             .wait_for_greeting("192.0.2.1:80", "near 192.0.2.1")
     ));
+
+    // The security group of `closed` refuses both nodes.
     for client in [node1, node2] {
         assert_eq!(client.namespace.greeting("192.0.2.1:82"), None);
     }
+
+    // Outbound connections from the node and its guest still work.
     node1
         .namespace
         .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
     near.namespace
         .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+
+    // nft can load its own listing of the rules again.
     node1
         .namespace
         .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");

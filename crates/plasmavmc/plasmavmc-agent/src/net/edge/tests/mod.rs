@@ -1,7 +1,12 @@
 //! Tests of external addresses against a real kernel.
 //!
 //! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. A guest's
-//! number is the last byte of its address. A *greeting* is a server's name and the client address that it sees.
+//! number is the last byte of its address. A *greeting* is a server's name and the client address that it
+//! sees. Guests greet on TCP port 80, answer with their name on UDP port 53, and serve HTTP on port 8080.
+//!
+//! A *plan* tells a node its external addresses and relays. A *relay* is a port on a backend's node through
+//! which a load balancer reaches that backend. Guests run in the security group `outside`, which admits every
+//! peer that is not a guest, or in `client`, which admits only the client.
 
 mod fixture;
 mod host;
@@ -19,6 +24,7 @@ use fixture::{
     query_guest_name, read_line,
 };
 
+/// The external address of the tests, and its port 80.
 const ADDRESS: &str = "192.0.2.100";
 const WEB: &str = "192.0.2.100:80";
 
@@ -37,6 +43,7 @@ fn nic(vm: &Vm) -> Option<EdgeNic> {
     })
 }
 
+/// Returns a floating IP that is attached to the VM.
 fn attached(address: &str, vm: &Vm) -> EdgeAddress {
     EdgeAddress {
         address: address.to_owned(),
@@ -85,8 +92,10 @@ fn connections_of_a_floating_ip_survive_migrations_and_a_restart_of_the_agent() 
 
         // An empty plan leaves nothing on the host.
         node1.set_plan(&[], &[]);
-        let sorted = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
-        assert_eq!(sorted(&node1.host_state()), sorted(&before));
+        let line_set = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
+        assert_eq!(line_set(&node1.host_state()), line_set(&before));
+
+        // A restarted agent keeps open connections, and answers ARP again without a new plan.
         node1.set_plan(&[attached(ADDRESS, &vm)], &[]);
         let inbound = lan.wait_for_greeting(WEB, &format!("web {CLIENT}"));
         node1.restart_agent();
@@ -111,6 +120,8 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
     node1.run_in_group(&second, "outside");
     node1.run_in_group(&shared, "outside");
     node2.run_in_group(&far, "outside");
+
+    // Only the client passes the security group of `first`.
     node1.set_plan(&[attached(ADDRESS, &first)], &[]);
     lan.wait_for_greeting(WEB, &format!("first {CLIENT}"));
     for other in [&node2.namespace, &second.namespace] {
@@ -119,6 +130,7 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
     let flow = lan.udp("192.0.2.100:53");
     assert_eq!(query_guest_name(&flow).as_deref(), Some("first"));
 
+    // An open UDP flow follows the address to another guest.
     node1.set_plan(
         &[attached(ADDRESS, &second), attached("192.0.2.101", &shared)],
         &[],
@@ -129,6 +141,9 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
     node1.routed.edge.state.blocking_lock().flows = Some(super::Flows::default());
     node1.set_plan(&[attached(ADDRESS, &first)], &[]);
     assert_eq!(query_guest_name(&flow).as_deref(), Some("first"));
+
+    // Every kind of client reaches the address. A guest on another node appears as that node, and a guest
+    // with a floating IP as that IP. Other clients on this node appear as the address itself.
     node1.set_plan(
         &[attached(ADDRESS, &second), attached("192.0.2.101", &shared)],
         &[],
@@ -166,12 +181,15 @@ fn an_ipv6_floating_ip_is_announced_and_survives_a_migration() {
     for node in [&node1, &node2] {
         node.set_plan(&[attached("2001:db8::100", &vm)], &[]);
     }
+
+    // The address works from the LAN, as the guest's source, and from the node itself.
     let inbound = lan.wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::254");
     vm.namespace
         .wait_for_greeting("[2001:db8::254]:80", "client 2001:db8::100");
     node1
         .namespace
         .wait_for_greeting("[2001:db8::100]:80", "web 2001:db8::100");
+
     vm.migrate(&node1, &node2);
     assert!(echoes(&inbound));
 }
@@ -186,11 +204,15 @@ fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
     node1.run_in_group(&old, "outside");
     node2.run_in_group(&new, "outside");
     node1.set_plan(&[attached(ADDRESS, &old)], &[]);
+
+    // Without its lease, the old node still answers ARP requests.
     node1.routed.edge.set_lease(false);
     lan.sh("ip neighbor flush all");
     lan.wait_for_greeting(WEB, &format!("old {CLIENT}"));
+    // The new node's announcement takes the address over.
     node2.set_plan(&[attached(ADDRESS, &new)], &[]);
     lan.wait_for_greeting(WEB, &format!("new {CLIENT}"));
+
     // Once the new owner has dropped the address, any response would come from the old owner.
     node2.set_plan(&[], &[]);
     eventually("the old node stops responding", || {
@@ -216,6 +238,7 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
         nic: nic(vm),
         peer: peer.to_owned(),
     };
+    // Each node's plan names the node of each guest. The range of UDP ports includes the guests' port 53.
     let address_with_peers = |near_peer: &str, far_peer: &str| EdgeAddress {
         address: ADDRESS.to_owned(),
         forwards: vec![
@@ -238,6 +261,9 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     };
     node1.set_plan(&[announced], &[]);
     node2.set_plan(&[address_with_peers("198.51.100.1", SAME_NODE)], &[]);
+
+    // The client keeps its address. A guest that connects to a guest on the other node appears as its own
+    // node.
     lan.wait_for_greeting("192.0.2.100:8001", &format!("near {CLIENT}"));
     near.namespace
         .wait_for_greeting("192.0.2.100:8002", "far 198.51.100.1");
@@ -247,6 +273,7 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
         query_guest_name(&lan.udp("192.0.2.100:53")).as_deref(),
         Some("far")
     );
+    // Port 80 is not forwarded.
     assert_eq!(lan.greeting(WEB), None);
 
     // A forwarded connection survives migrations.
@@ -257,6 +284,7 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     assert!(echoes(&stream));
 }
 
+/// Returns a backend's relays, from the port `base` on. `peer` is the node of the load balancer.
 fn relays(vm: &Vm, base: u32, peer: &str) -> [EdgeRelay; 3] {
     let tcp_relay = |port, target_port| EdgeRelay {
         balancer: ADDRESS.to_owned(),
@@ -332,7 +360,8 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     node1.run_in_group(&near, "outside");
     node2.run_in_group(&far, "outside");
 
-    // Every client reaches both backends.
+    // Every client reaches both backends. `near` sees the load balancer's address as the source, and `far`
+    // the cluster address of node 1.
     node2.set_plan(&[], &relays(&far, FAR_RELAY_BASE, "198.51.100.1"));
     set_balancer_plan(&node1, &near, &far, "192.0.2.0/24");
     wait_for_health(&node1, [HEALTHY, HEALTHY]);
@@ -347,20 +376,26 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.wait_for_greeting(WEB, backend));
     node1.namespace.block_on(node1.routed.edge.restore_rules());
     assert!(balanced.iter().all(echoes));
+
+    // Each of these checks cuts `far` off, and then repairs the host.
     host::check_docker_firewall_is_reported(&lan, &node1);
     host::check_filtering_bridge_is_reported(&lan, &node1);
     wait_for_health(&node1, [HEALTHY, HEALTHY]);
 
     // Only the load balancer may connect to the relays.
-    assert_eq!(lan.greeting("192.0.2.100:61000"), None);
-    for relay in ["192.0.2.100:61000", "198.51.100.2:61010"] {
+    let near_relay = format!("{ADDRESS}:{NEAR_RELAY_BASE}");
+    let far_relay = format!("198.51.100.2:{FAR_RELAY_BASE}");
+    assert_eq!(lan.greeting(&near_relay), None);
+    for relay in [&near_relay, &far_relay] {
         assert_eq!(near.namespace.greeting(relay), None);
     }
     check_failing_backends_and_refused_clients(&lan, &node1, &near, &far);
 }
 
+/// Expects that node 1 balances `ADDRESS` over `near` and `far`, and that both are healthy.
 fn check_failing_backends_and_refused_clients(lan: &Namespace, node1: &Node, near: &Vm, far: &Vm) {
     // When a backend becomes unhealthy, its UDP flows move, and its TCP connections may finish.
+    // The backends take turns, so one of the first few flows goes to `far`.
     let mut flows = std::iter::repeat_with(|| lan.udp("192.0.2.100:53")).take(8);
     let flow = flows
         .find(|flow| query_guest_name(flow).as_deref() == Some("far"))
@@ -385,6 +420,8 @@ fn check_failing_backends_and_refused_clients(lan: &Namespace, node1: &Node, nea
     // A client outside the allowed sources is refused.
     set_balancer_plan(node1, near, far, "203.0.113.0/24");
     assert_eq!(lan.greeting(WEB), None);
+
+    // Without any healthy backend, the node reports a problem.
     far.freeze();
     node1.wait_for_findings(&["balancer-unhealthy"]);
 }
