@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 use crate::agent::{UsageCounters, UsageHistory};
 use crate::rest::{ClientError, PlasmaClient};
 
-/// The length of the recorded history.
+/// How far back the recorded history reaches: 30 days.
 pub const MAX_HISTORY_S: u64 = 30 * 86_400;
 
 /// The definition of one metric.
@@ -63,7 +63,7 @@ pub const METRICS: [Metric; 12] = [
     gauge("storage_size_bytes", "Size of the data directory's file system"),
 ];
 
-/// Returns the values of `counters` in the order of [`METRICS`].
+/// Returns the values of `counters` in the order of [`METRICS`]. A value that was not measured is `None`.
 #[must_use]
 pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
     let mut values = [
@@ -81,12 +81,14 @@ pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
         counters.storage_total_bytes,
     ]
     .map(|value| value.map(|value| value as f64));
-    // CPU time is reported in milliseconds, but exposed in seconds.
+    // The first metric is the CPU time, which is reported in milliseconds but exposed in seconds.
     values[0] = values[0].map(|cpu_ms| cpu_ms / 1000.0);
     values
 }
 
 /// Encodes the counters of nodes and VMs as `hearth_node_*` and `hearth_vm_*`.
+///
+/// Each entry holds the name of the reporting node, and the counters of that node or of one of its VMs.
 #[derive(Debug, Default)]
 pub struct Exposition(Vec<(String, UsageCounters)>);
 
@@ -100,15 +102,21 @@ impl Exposition {
 
 impl Collector for Exposition {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        for (prefix, is_node) in [("hearth_node", true), ("hearth_vm", false)] {
+        for (prefix, is_node_metric) in [("hearth_node", true), ("hearth_vm", false)] {
             for (index, metric) in METRICS.iter().enumerate() {
-                let subjects = self.0.iter().filter(|(_, usage)| is_node_usage(usage) == is_node);
-                let mut samples = subjects
-                    .filter_map(|(node, usage)| Some((node, usage, values(usage)[index]?)))
-                    .peekable();
-                if samples.peek().is_none() {
+                // A metric has one sample for each node or VM that has measured it.
+                let mut samples = Vec::new();
+                for (node, usage) in &self.0 {
+                    if is_node_usage(usage) == is_node_metric
+                        && let Some(value) = values(usage)[index]
+                    {
+                        samples.push((node, usage, value));
+                    }
+                }
+                if samples.is_empty() {
                     continue;
                 }
+
                 let kind = if metric.is_counter {
                     MetricType::Counter
                 } else {
@@ -197,7 +205,8 @@ pub struct MetricPoint {
 impl From<UsageHistory> for MetricHistory {
     fn from(history: UsageHistory) -> Self {
         let points = history.points.into_iter().map(|point| {
-            // Returns the value of `METRICS[index]`, rounded to three decimals.
+            // Returns the value of `METRICS[index]`, rounded to three decimals, or `None` if the value is
+            // missing or not finite. The fields below are in the order of `METRICS`.
             let value = |index: usize| {
                 let value = point.values.get(index).filter(|value| value.is_finite())?;
                 Some((f64::from(*value) * 1000.0).round() / 1000.0)

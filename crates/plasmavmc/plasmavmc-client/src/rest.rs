@@ -105,8 +105,8 @@ impl ClientError {
     /// Returns the `reason` code of the server's error response, such as `etag_mismatch`. Older servers send
     /// none.
     ///
-    /// This type cannot gain a field without breaking callers, so the code is looked up by request id among
-    /// the last 1024 error responses that this process received.
+    /// The reason is not stored in the error, because a new field would break callers. Instead, the process
+    /// remembers the reasons of its last 1024 error responses, and this method looks one up by request id.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match self {
@@ -185,14 +185,16 @@ impl PlasmaClient {
                 "the URL `{url}` does not begin with https://, which PlasmaVMC requires"
             )));
         }
-        // WebSockets need HTTP/1.1.
+        // Without ALPN, connections use HTTP/1.1, which WebSockets need.
         let mut config = rustls::ClientConfig::clone(&tls);
         config.alpn_protocols.clear();
         let server = Server {
             name: "PlasmaVMC",
             hint: "`hearth status` shows whether it is running",
         };
-        let rest = RestClient::new(server, base_url, config.clone(), None, CALL_TIMEOUT)
+        // Tokens expire, so `send` adds a current token to each request.
+        let fixed_token = None;
+        let rest = RestClient::new(server, base_url, config.clone(), fixed_token, CALL_TIMEOUT)
             .map_err(|error| ClientError::Setup(format!("cannot set up the HTTP client: {error}")))?;
         Ok(Self {
             rest: rest

@@ -65,22 +65,22 @@ impl PlasmaClient {
         self.import_public_image(&import, progress).await
     }
 
-    /// Streams the file of `upload` to `path`, computing its SHA-256 first if the caller gave none.
+    /// Uploads the local file of `import` to `url_path`. If `import` has no SHA-256, it is computed first.
     pub(crate) async fn put_image<T: DeserializeOwned + Serialize>(
         &self,
-        path: &str,
-        upload: &ImageImport,
+        url_path: &str,
+        import: &ImageImport,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<T, ClientError> {
         let file_error = |source| ClientError::File {
-            path: upload.path.clone(),
+            path: import.path.clone(),
             source,
         };
-        let sha256 = match &upload.sha256 {
+        let sha256 = match &import.sha256 {
             Some(digest) => digest.to_ascii_lowercase(),
-            None => digest_of::<Sha256>(&upload.path).await.map_err(file_error)?,
+            None => digest_of::<Sha256>(&import.path).await.map_err(file_error)?,
         };
-        let file = tokio::fs::File::open(&upload.path).await.map_err(file_error)?;
+        let file = tokio::fs::File::open(&import.path).await.map_err(file_error)?;
         let total = file.metadata().await.map_err(file_error)?.len();
         let mut sent = 0;
         let body = ReaderStream::with_capacity(file, CHUNK_BYTES).inspect(move |chunk| {
@@ -88,12 +88,12 @@ impl PlasmaClient {
             progress(sent, total);
         });
         let query = ImageImportQuery {
-            format: upload.format,
+            format: import.format,
             sha256,
         };
         let request = self
             .rest
-            .streaming_request(Method::PUT, path)
+            .streaming_request(Method::PUT, url_path)
             .query(&query)
             .header(reqwest::header::CONTENT_LENGTH, total)
             .header(reqwest::header::CONTENT_TYPE, "application/octet-stream")

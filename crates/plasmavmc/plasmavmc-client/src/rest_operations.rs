@@ -6,13 +6,14 @@ use reqwest::Method;
 use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
 use crate::types::{Operation, OperationList, PageQuery};
 
+/// Returns the path of an operation of `project`, or of a cluster operation if `project` is `None`.
 fn operation_path(project: Option<&Name>, id: &str) -> String {
     // The id becomes a URL path segment, so replace any character that could change the path.
     let id = id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
-    let project = project
-        .map(|project| format!("/projects/{project}"))
-        .unwrap_or_default();
-    format!("/v1{project}/operations/{id}")
+    match project {
+        Some(project) => format!("/v1/projects/{project}/operations/{id}"),
+        None => format!("/v1/operations/{id}"),
+    }
 }
 
 impl PlasmaClient {
@@ -70,11 +71,11 @@ impl PlasmaClient {
         let mut operations = Vec::new();
         let mut page_token: Option<PageToken> = None;
         loop {
-            let page = PageQuery {
+            let query = PageQuery {
                 page_size: Some(PAGE_SIZE),
                 page_token,
             };
-            let request = self.rest.request(Method::GET, path).query(&page);
+            let request = self.rest.request(Method::GET, path).query(&query);
             let page: OperationList = self.call("listing operations", request).await?;
             operations.extend(page.items);
             page_token = page.next_page_token;

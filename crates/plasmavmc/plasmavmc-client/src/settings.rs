@@ -8,6 +8,7 @@ use std::ops::{Deref, DerefMut};
 
 use hearth_types::{Name, PageToken};
 use reqwest::Method;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -233,24 +234,31 @@ impl TryFrom<Map<String, Value>> for VmConfig {
     type Error = serde_json::Error;
 
     fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
-        let settings = fields.remove("settings").map(serde_json::from_value);
-        let cdroms = fields.remove("cdroms").map(serde_json::from_value);
-        let data_disks = fields.remove("data_disks").map(serde_json::from_value);
-        let nics = fields.remove("nics").map(serde_json::from_value);
+        // Take out the additional fields. The remaining fields must form a `VmCreate`, which rejects unknown
+        // fields.
+        let settings = fields.remove("settings");
+        let cdroms = fields.remove("cdroms");
+        let data_disks = fields.remove("data_disks");
+        let nics = fields.remove("nics");
+        let description = fields.remove("description");
+        let pool = fields.remove("pool");
         Ok(Self {
-            nics: nics.transpose()?.unwrap_or_default(),
-            settings: settings.transpose()?.unwrap_or_default(),
-            cdroms: cdroms.transpose()?.unwrap_or_default(),
-            data_disks: data_disks.transpose()?,
-            description: fields
-                .remove("description")
-                .map(serde_json::from_value)
-                .transpose()?
-                .unwrap_or_default(),
-            pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
-            ..serde_json::from_value::<VmCreate>(Value::Object(fields))?.into()
+            nics: parse_if_present(nics)?.unwrap_or_default(),
+            settings: parse_if_present(settings)?.unwrap_or_default(),
+            cdroms: parse_if_present(cdroms)?.unwrap_or_default(),
+            data_disks: parse_if_present(data_disks)?,
+            description: parse_if_present(description)?.unwrap_or_default(),
+            // Unlike the other fields, `pool` may also be `null`.
+            pool: serde_json::from_value(pool.unwrap_or(Value::Null))?,
+            vm: serde_json::from_value(Value::Object(fields))?,
+            default_vcpus: false,
+            default_memory: false,
         })
     }
+}
+
+fn parse_if_present<T: DeserializeOwned>(field: Option<Value>) -> Result<Option<T>, serde_json::Error> {
+    field.map(serde_json::from_value).transpose()
 }
 
 impl Deref for VmConfig {

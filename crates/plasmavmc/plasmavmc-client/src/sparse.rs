@@ -4,7 +4,8 @@
 //! "HSPARSE1"  size:u64   ( offset:u64 length:u32 data )*   size:u64 0:u32   SHA-256 of all that precedes
 //! ```
 //!
-//! Numbers are big-endian. Extents are in ascending order, do not overlap, and are 1 byte to 4 MiB long.
+//! Numbers are big-endian. Extents are in ascending order, do not overlap, and are 1 byte to 4 MiB long. The
+//! *terminator* after the last extent looks like an empty extent whose offset is the volume size.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sha2::{Digest, Sha256};
@@ -49,12 +50,12 @@ impl Encoder {
     /// Encodes `data` at `offset` and returns the next bytes of the stream, which may be empty. `offset` must
     /// not be before the end of the previous extent.
     pub fn extent(&mut self, offset: u64, data: &[u8]) -> Bytes {
-        let offsets = (offset..).step_by(BLOCK_BYTES);
-        for (offset, block) in offsets
-            .zip(data.chunks(BLOCK_BYTES))
-            .filter(|(_, block)| !is_zero(block))
-        {
-            self.output.put_u64(offset);
+        let block_offsets = (offset..).step_by(BLOCK_BYTES);
+        for (block_offset, block) in block_offsets.zip(data.chunks(BLOCK_BYTES)) {
+            if is_zero(block) {
+                continue;
+            }
+            self.output.put_u64(block_offset);
             self.output.put_uint(block.len() as u64, size_of::<u32>());
             self.output.put_slice(block);
         }
@@ -97,6 +98,7 @@ pub struct InvalidStream(&'static str);
 #[derive(Debug, Default)]
 pub struct Decoder {
     input: BytesMut,
+    /// The volume size. `None` until the stream's header has been parsed.
     size_bytes: Option<u64>,
     /// End offset of the last decoded extent.
     position: u64,
@@ -151,9 +153,8 @@ impl Decoder {
             return Ok(None);
         }
 
-        let data = self
-            .take(EXTENT_HEADER_BYTES + length)
-            .split_off(EXTENT_HEADER_BYTES);
+        let mut extent = self.take(EXTENT_HEADER_BYTES + length);
+        let data = extent.split_off(EXTENT_HEADER_BYTES);
         self.position = end;
         if !is_terminator {
             return Ok(Some((offset, data)));
@@ -165,7 +166,7 @@ impl Decoder {
             ));
         }
         self.checksum_verified = true;
-        // Recurse once to reject trailing bytes.
+        // The stream has ended, so this call returns `Ok(None)`, or an error if more bytes follow.
         self.extent()
     }
 
@@ -205,6 +206,7 @@ impl Decoder {
 mod tests {
     use super::*;
 
+    /// Decodes `stream` in pieces that are smaller than any header. Returns the volume size and the extents.
     fn decode(stream: &[u8]) -> Result<(u64, Vec<(u64, Bytes)>), InvalidStream> {
         let mut decoder = Decoder::default();
         let mut extents = Vec::new();
@@ -219,13 +221,20 @@ mod tests {
 
     #[test]
     fn omits_zero_blocks_and_detects_corruption_and_truncation() {
-        let mut encoder = Encoder::new(1 << 40);
+        let volume_bytes = 1 << 40;
+        let mut encoder = Encoder::new(volume_bytes);
         let padded = [&[0; BLOCK_BYTES][..], b"two"].concat();
         let parts = [encoder.extent(0, b"one"), encoder.extent(1 << 30, &padded)];
         let stream = [&parts.concat()[..], &encoder.finish()].concat();
+        // The header (16), two extents (12 + 3 each), the terminator (12) and the checksum (32).
         assert_eq!(stream.len(), 90);
-        let extents = vec![(0, Bytes::from("one")), ((1 << 30) + 65536, Bytes::from("two"))];
-        assert_eq!(decode(&stream), Ok((1 << 40, extents)));
+        // The zero block is omitted, so the second extent starts one block later.
+        let extents = vec![
+            (0, Bytes::from("one")),
+            ((1 << 30) + BLOCK_BYTES as u64, Bytes::from("two")),
+        ];
+        assert_eq!(decode(&stream), Ok((volume_bytes, extents)));
+
         for index in 0..stream.len() {
             let mut damaged = stream.clone();
             damaged[index] ^= 1;

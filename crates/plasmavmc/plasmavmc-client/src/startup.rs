@@ -5,14 +5,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::settings::VmSettings;
 
-#[expect(deprecated, reason = "former names stay at their paths")]
+#[expect(
+    deprecated,
+    reason = "callers may still import the former name from this module"
+)]
 pub use crate::deprecated::WAITING;
 
 /// Agent feature flag for `start_order`, `start_delay_s` and `shutdown_timeout_s`.
 pub const FEATURE: &str = "start_order";
-/// Prefix of the state reason of a VM that is waiting in the start order.
+/// Prefix of the `state_reason` of a VM that must wait until the VMs before it in the start order have
+/// started.
 pub const WAITING_REASON_PREFIX: &str = "waiting for its turn in the start order";
-/// Prefix of the node session keys in Chainfire. Each key is attached to its agent's lease.
+/// Prefix of the nodes' session keys in Chainfire, the cluster's key-value store. A node's agent attaches its
+/// key to a lease, so the key disappears when the agent is gone.
 pub const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 
 /// The fields of a session key's value that other components may read.
@@ -41,8 +46,8 @@ pub struct StopReport {
     pub were_off: Vec<String>,
     /// VMs that could not be stopped and may still be running.
     pub failed: Vec<String>,
-    /// HA VMs with a local root disk. Filled only if the agent could not announce the shutdown to the control
-    /// plane, which therefore may not wait for the node to return.
+    /// High-availability VMs with a local root disk. The list is empty unless the agent failed to announce
+    /// the shutdown. The control plane may then restart these VMs elsewhere instead of waiting for the node.
     pub unannounced: Vec<String>,
 }
 

@@ -14,8 +14,8 @@ use crate::types::{PageQuery, Volume, VolumeCreate};
 
 /// Agent feature flag for storage pools, disk moves and replication.
 pub const FEATURE: &str = "disk_moves";
-/// Agent feature flag of releases whose servers preserve the deletion protection of volumes and the
-/// descriptions of VMs.
+/// Agent feature flag for the deletion protection of volumes and the descriptions of VMs. The agent uses
+/// neither. The flag shows that the node runs a release whose server keeps these fields in its records.
 pub const PROTECTION_FEATURE: &str = "volume_protection";
 /// Name of the pool in a node's data directory.
 pub const DEFAULT_POOL: &str = "default";
@@ -51,11 +51,13 @@ impl TryFrom<Map<String, Value>> for VolumeConfig {
     type Error = serde_json::Error;
 
     fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
+        // Take out the additional fields. The remaining fields must form a `VolumeCreate`, which rejects
+        // unknown fields.
+        let pool = fields.remove("pool").unwrap_or(Value::Null);
+        let deletion_protection = fields.remove("deletion_protection").unwrap_or(Value::Bool(false));
         Ok(Self {
-            pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
-            deletion_protection: fields
-                .remove("deletion_protection")
-                .map_or(Ok(false), serde_json::from_value)?,
+            pool: serde_json::from_value(pool)?,
+            deletion_protection: serde_json::from_value(deletion_protection)?,
             volume: serde_json::from_value(Value::Object(fields))?,
         })
     }

@@ -1,5 +1,10 @@
-//! Forward-compatibility rules for responses from newer servers: fallbacks for unknown enum values, and the
-//! requests that send part of a response back to the server.
+//! Rules that let this client work with a newer server, whose responses may have unknown fields and enum
+//! values.
+//!
+//! An unknown enum value is replaced with a fallback, and an unknown field is dropped. A caller that reads a
+//! resource, modifies it and sends it back would thus overwrite what it could not see. A [`WriteBack`] names
+//! the parts of such a request and response as JSON pointers, so that the client can put the unknown data
+//! back.
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 
@@ -7,7 +12,7 @@ const BRIDGED_NETWORK: &str = "/v1/bridged-networks/{network}";
 const BACKUP_SCHEDULE: &str = "/v1/projects/{project}/backup-schedules/{schedule}";
 const LOAD_BALANCER: &str = "/v1/projects/{project}/load-balancers/{load_balancer}";
 
-/// Declares that `request_part` of a rule change contains rules read from the security group.
+/// Declares that `request_part` of a change to a security group holds rules that were read from that group.
 const fn security_rules(request_part: &'static str) -> WriteBack {
     WriteBack {
         write_path: "/v1/projects/{project}/security-groups/{group}/rules",
@@ -22,10 +27,12 @@ const fn security_rules(request_part: &'static str) -> WriteBack {
 /// document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    // An unknown enum value is read as the first of these that the enum has.
-    // A trash item with an unknown reason is read as `superseded`, so that `trash purge --all` does not
-    // delete it.
+    // An unknown enum value is read as the first of these values that the enum has.
+    // `superseded` is the fallback for the reason of a trash item. `trash purge --all` skips superseded
+    // items, so it never deletes an item whose reason it does not understand.
     fallback_values: &["unknown", "down", "other", "on", "superseded"],
+    // `body`: the whole request body is the given part of the response.
+    // `field`: the request and the response both have the given field.
     write_backs: &[
         WriteBack::body(BRIDGED_NETWORK, "/config"),
         WriteBack::field(BRIDGED_NETWORK, "/grants"),

@@ -341,7 +341,9 @@ impl Vm {
             Power::On => VmState::Running,
             Power::Off => VmState::Stopped,
         };
-        let pause_matches = self.paused == (self.desired_paused && desired_state == VmState::Running);
+        // Only a running VM can be paused.
+        let should_be_paused = self.desired_paused && desired_state == VmState::Running;
+        let pause_matches = self.paused == should_be_paused;
         self.observed_generation >= self.generation && self.state == desired_state && pause_matches
     }
 }

@@ -75,7 +75,8 @@ impl VmSettings {
     pub fn patched(&self, patch: &Map<String, Value>) -> Result<Self, serde_json::Error> {
         let mut fields = self.to_map();
         merge(&mut fields, patch);
-        // Merging drops keys whose value is `null`, so check those separately to catch misspelled names.
+        // Merging drops keys whose value is `null`, so the final parse would miss a misspelled name there.
+        // Parse each dropped key alone. A known setting may reject `null` too, so other errors are ignored.
         for name in patch.keys().filter(|name| !fields.contains_key(*name)) {
             let single_field = Value::Object(Map::from_iter([(name.clone(), Value::Null)]));
             if let Err(error) = serde_json::from_value::<Self>(single_field)
@@ -91,9 +92,10 @@ impl VmSettings {
 /// Applies a JSON merge patch to `target` (RFC 7396, section 2).
 fn merge(target: &mut Map<String, Value>, patch: &Map<String, Value>) {
     for (name, change) in patch {
-        let merged = match (target.remove(name), change) {
-            (_, Value::Null) => continue,
-            (old, Value::Object(inner)) => {
+        let old = target.remove(name);
+        let merged = match change {
+            Value::Null => continue,
+            Value::Object(inner) => {
                 let mut fields = match old {
                     Some(Value::Object(fields)) => fields,
                     _ => Map::new(),
@@ -194,6 +196,8 @@ mod tests {
                 .unwrap()
                 .is_default()
         );
+
+        // `delete_protection` is a misspelling.
         for value in [json!(null), json!(false)] {
             let error = patch(&protected, json!({"delete_protection": value})).unwrap_err();
             assert!(error.to_string().contains("`delete_protection`"), "{error}");

@@ -1,4 +1,6 @@
 //! REST types and client calls for importing and exporting whole VMs.
+//!
+//! A *VM stream* is the format in which a whole VM travels between the CLI and a server.
 
 use std::io;
 
@@ -142,10 +144,13 @@ impl VmExport<'_> {
             if let Some(extent) = self.decoder.extent().map_err(stream_error)? {
                 return Ok(Some(extent));
             }
-            match self.response.chunk().await {
-                Ok(Some(bytes)) => self.decoder.push(&bytes),
-                _ => return self.decoder.finish().map(|_| None).map_err(stream_error),
-            }
+            let Ok(Some(bytes)) = self.response.chunk().await else {
+                // The response has ended or the connection broke. Either way, the decoder knows whether the
+                // stream is complete.
+                self.decoder.finish().map_err(stream_error)?;
+                return Ok(None);
+            };
+            self.decoder.push(&bytes);
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The mock's machine state, and the simulated guest on its serial console.
+//! The machine state of the Firecracker mock, and the simulated guest on its serial console.
+//!
+//! Each error string becomes the `fault_message` of an API response, so the wording imitates Firecracker's.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -13,6 +15,11 @@ use crate::wire::{
 const MAX_VCPUS: u8 = 32;
 /// Maximum length of the kernel command line on x86-64.
 const MAX_BOOT_ARGS_BYTES: usize = 2048;
+/// Linux's limit on the length of a network interface name.
+const MAX_INTERFACE_NAME_BYTES: usize = 15;
+/// The smallest MTU that IPv4 allows.
+const MIN_MTU: u16 = 68;
+/// A running guest prints one numbered line, a *tick*, per interval.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of ticks that the guest takes to shut down after Ctrl+Alt+Del.
 const SHUTDOWN_TICKS: u32 = 2;
@@ -42,7 +49,7 @@ pub(crate) struct Machine {
     pub(crate) state: State,
     pub(crate) vcpus: u8,
     pub(crate) memory_mib: usize,
-    boot: Option<BootSource>,
+    boot_source: Option<BootSource>,
     /// Whether each drive is the root device, by drive id.
     drives: BTreeMap<String, bool>,
     /// The guest MAC address of each NIC, by interface id.
@@ -60,7 +67,7 @@ impl Machine {
             state: State::NotStarted,
             vcpus: 1,
             memory_mib: 128,
-            boot: None,
+            boot_source: None,
             drives: BTreeMap::new(),
             nics: BTreeMap::new(),
             log: None,
@@ -167,13 +174,13 @@ impl Machine {
         if source
             .boot_args
             .as_ref()
-            .is_some_and(|a| a.len() >= MAX_BOOT_ARGS_BYTES || !a.is_ascii())
+            .is_some_and(|args| args.len() >= MAX_BOOT_ARGS_BYTES || !args.is_ascii())
         {
             return Err(
                 "Boot source error: The kernel command line is invalid: too large or not ASCII".to_owned(),
             );
         }
-        self.boot = Some(source);
+        self.boot_source = Some(source);
         Ok(())
     }
 
@@ -183,6 +190,8 @@ impl Machine {
                 "Drive config error: Unable to create the virtio block device: {reason}"
             ))
         };
+        // Only file-backed drives are supported. They need a path and `is_read_only`, and must not name a
+        // vhost-user socket.
         let (Some(path), None) = (&drive.path_on_host, &drive.socket) else {
             return reject("invalid combination of fields");
         };
@@ -195,7 +204,7 @@ impl Machine {
         let has_other_root = self
             .drives
             .iter()
-            .any(|(id, root)| *root && *id != drive.drive_id);
+            .any(|(id, is_root)| *is_root && *id != drive.drive_id);
         if drive.is_root_device && has_other_root {
             return Err("Drive config error: A root block device already exists!".to_owned());
         }
@@ -205,10 +214,10 @@ impl Machine {
 
     pub(crate) fn set_nic(&mut self, nic: NetworkInterface) -> Result<(), String> {
         let reject = |reason: String| Err(format!("Network config error: {reason}"));
-        if nic.host_dev_name.is_empty() || nic.host_dev_name.len() > 15 {
+        if nic.host_dev_name.is_empty() || nic.host_dev_name.len() > MAX_INTERFACE_NAME_BYTES {
             return reject("Could not create the network device: Invalid interface name".to_owned());
         }
-        if nic.mtu.is_some_and(|mtu| mtu < 68) {
+        if nic.mtu.is_some_and(|mtu| mtu < MIN_MTU) {
             return reject("Could not create the network device: invalid MTU".to_owned());
         }
         if let Some(mac) = &nic.guest_mac {
@@ -219,9 +228,11 @@ impl Machine {
                     "An error occurred when deserializing the json body of a request: invalid MAC `{mac}`."
                 ));
             }
-            let uses_same_mac =
-                |(id, m): (&String, &Option<String>)| *id != nic.iface_id && m.as_ref() == Some(mac);
-            if self.nics.iter().any(uses_same_mac) {
+            let is_used_by_other_nic = self
+                .nics
+                .iter()
+                .any(|(id, used_mac)| *id != nic.iface_id && used_mac.as_ref() == Some(mac));
+            if is_used_by_other_nic {
                 return reject(format!("The MAC address is already in use: {mac}"));
             }
         }
@@ -229,6 +240,8 @@ impl Machine {
         Ok(())
     }
 
+    /// Validates the configuration of the metadata service (MMDS). The mock serves no metadata, so it stores
+    /// nothing.
     pub(crate) fn set_mmds(&mut self, config: MmdsConfig) -> Result<(), String> {
         if config.network_interfaces.is_empty() {
             return Err("MMMDS config error: The list of network interface IDs that allow forwarding MMDS requests is \
@@ -238,20 +251,23 @@ impl Machine {
         if let Some(unknown) = config
             .network_interfaces
             .iter()
-            .find(|n| !self.nics.contains_key(*n))
+            .find(|id| !self.nics.contains_key(*id))
         {
             return Err(format!(
                 "MMMDS config error: the interface `{unknown}` is not known"
             ));
         }
-        if config.ipv4_address.is_some_and(|a| !a.is_link_local()) {
+        if config
+            .ipv4_address
+            .is_some_and(|address| !address.is_link_local())
+        {
             return Err("MMMDS config error: The MMDS IPv4 address is not link local.".to_owned());
         }
         Ok(())
     }
 
     pub(crate) fn boot(&mut self) -> Result<(), String> {
-        if self.boot.is_none() {
+        if self.boot_source.is_none() {
             return Err("Start microvm error: Cannot start microvm without kernel configuration.".to_owned());
         }
         self.state = State::Running;
@@ -266,11 +282,12 @@ impl Machine {
         };
     }
 
+    /// Starts the guest's shutdown, unless it has already started or the guest was booted to ignore the keys.
     pub(crate) fn ctrl_alt_del(&mut self) {
         let args = self
-            .boot
+            .boot_source
             .as_ref()
-            .and_then(|b| b.boot_args.as_deref())
+            .and_then(|source| source.boot_args.as_deref())
             .unwrap_or_default();
         if !args.split(' ').any(|arg| arg == IGNORE_SHUTDOWN_ARG) {
             self.shutdown_ticks_left.get_or_insert(SHUTDOWN_TICKS);

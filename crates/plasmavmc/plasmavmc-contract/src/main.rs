@@ -87,17 +87,19 @@ async fn main() -> ExitCode {
         }
     };
     let machine = Arc::new(Mutex::new(Machine::new(options.id)));
-    let mut connections = JoinSet::new();
-    connections.spawn(machine::run_guest(machine.clone()));
+    // The set holds the guest's task and one task per connection.
+    let mut tasks = JoinSet::new();
+    tasks.spawn(machine::run_guest(machine.clone()));
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 let Ok((stream, _)) = accepted else { return ExitCode::FAILURE };
-                if connections.len() < MAX_CONNECTIONS {
-                    connections.spawn(serve(stream, machine.clone()));
+                if tasks.len() < MAX_CONNECTIONS {
+                    tasks.spawn(serve(stream, machine.clone()));
                 }
             }
-            Some(_) = connections.join_next() => {}
+            // Remove finished tasks, so that they no longer count against the limit.
+            Some(_) = tasks.join_next() => {}
         }
     }
 }

@@ -80,13 +80,15 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<ApiResponse, St
         Some((resource, id)) => (resource, Some(id)),
         None => (path.trim_start_matches('/'), None),
     };
-    // Like Firecracker, parse the body before checking the machine's state.
+    // Like Firecracker, parse the body before checking the machine's state. The arms that return early handle
+    // requests that are also allowed after the boot. The other arms yield a change to apply below.
     let apply: ConfigChange = match (resource, id) {
         ("actions", None) => return run_action(machine, parse_body::<Action>(body)?.action_type),
         ("machine-config", None) => deferred(parse_body::<MachineConfig>(body)?, Machine::set_machine_config),
         ("boot-source", None) => deferred(parse_body::<BootSource>(body)?, Machine::set_boot),
         ("logger", None) => deferred(parse_body::<Logger>(body)?, Machine::set_logger),
         ("metrics", None) => deferred(parse_body::<Metrics>(body)?, Machine::set_metrics),
+        // The entropy device is only validated; the mock keeps no state for it.
         ("entropy", None) => deferred(parse_body::<Entropy>(body)?, |_, _| Ok(())),
         ("drives", id) => {
             let id = validate_id(id)?;
@@ -113,7 +115,7 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<ApiResponse, St
             if !contents.is_object() {
                 return Err("The MMDS data store must be a JSON object.".to_owned());
             }
-            return Ok(ApiResponse::no_content()); // allowed at any time
+            return Ok(ApiResponse::no_content());
         }
         _ => return Err(invalid_route_error(&Method::PUT, path)),
     };
@@ -137,7 +139,9 @@ fn run_action(machine: &mut Machine, action: ActionType) -> Result<ApiResponse, 
     match action {
         ActionType::InstanceStart if has_started => return Err(POST_BOOT_ERROR.to_owned()),
         ActionType::InstanceStart => machine.boot()?,
-        _ if !has_started => return Err(PRE_BOOT_ERROR.to_owned()),
+        ActionType::FlushMetrics | ActionType::SendCtrlAltDel if !has_started => {
+            return Err(PRE_BOOT_ERROR.to_owned());
+        }
         ActionType::FlushMetrics => machine.flush_metrics()?,
         ActionType::SendCtrlAltDel => machine.ctrl_alt_del(),
     }

@@ -1,5 +1,8 @@
 //! Runs the contract suite against every hypervisor backend: QEMU, the Firecracker mock, the real Firecracker
 //! if `HEARTH_FIRECRACKER` is set, and the in-memory fake.
+//!
+//! "Imitation" occurs in two names: `firecracker-imitation` is the binary of the Firecracker mock, and
+//! `imitation` is the backend name of the in-memory fake.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -22,6 +25,7 @@ use crate::{boot_sector, tiny, toy};
 fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
     MachineSpec {
         id: MachineId::try_from(format!("{name}-{}", std::process::id())).unwrap(),
+        // Arbitrary values. The suite checks that the backend returns them unchanged.
         epoch: 3,
         generation: 7,
         name: name.to_owned(),
@@ -65,7 +69,7 @@ async fn qemu_satisfies_contract() {
     // The suite boots the guest several times but never logs in, so a boot sector suffices outside full test
     // runs.
     if test_env::is_full() {
-        run_qemu_suite("contract-qemu", |_, _| None).await;
+        run_qemu_suite("contract-qemu", Boot::Firmware).await;
     } else {
         run_qemu_suite_with_boot_sector().await;
     }
@@ -92,8 +96,8 @@ async fn run_qemu_suite_with_boot_sector() {
         ready_marker: boot_sector::BOOT_MARKER,
         console_exchange: None,
         tick_marker: None,
-        // The guest never writes to its overlay, so its next start reads the new boot sector from the base
-        // image.
+        // The machine's disk is a copy-on-write overlay of `image`. The guest never writes to that disk, so
+        // it reads the replaced boot sector at its next start.
         disable_power_button: Box::new(move || boot_sector::write_unresponsive_guest(&image)),
         crash: Box::new(kill_process),
     };
@@ -109,27 +113,37 @@ fn tcg_accelerator() -> Accelerator {
 
 #[tokio::test]
 async fn microvm_satisfies_contract() {
-    run_qemu_suite("contract-microvm", |image, dir| {
-        // Copy the kernel and initrd out of the image's FAT partition, which starts at 1 MiB.
-        let unpack = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
-        let unpack_status = Command::new("sh")
-            .args(["-c", unpack])
-            .arg(image)
-            .current_dir(dir)
-            .status();
-        assert!(unpack_status.unwrap().success());
-        Some(DirectBoot {
-            kernel: dir.join("kernel"),
-            initrd: Some(dir.join("initrd")),
-            args: "console=ttyS0 quiet mitigations=off no_timer_check".to_owned(),
-        })
-    })
-    .await;
+    run_qemu_suite("contract-microvm", Boot::Microvm).await;
 }
 
-/// Runs the suite with a small Linux guest. `boot` gets the image and a scratch directory, and returns the
-/// kernel for a microvm, or `None` to boot the image through the firmware.
-async fn run_qemu_suite(name: &str, boot: fn(&Path, &Path) -> Option<DirectBoot>) {
+/// How QEMU boots the Linux guest.
+#[derive(Clone, Copy)]
+enum Boot {
+    /// From the disk image, through the firmware.
+    Firmware,
+    /// As a microvm, into which QEMU loads the kernel directly.
+    Microvm,
+}
+
+/// Copies the kernel and initrd out of `image` into `dir`.
+fn extract_kernel(image: &Path, dir: &Path) -> DirectBoot {
+    // Convert the image (`$0`) to the file `raw`, then copy from its FAT partition, which starts at 1 MiB.
+    let unpack = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
+    let unpack_status = Command::new("sh")
+        .args(["-c", unpack])
+        .arg(image)
+        .current_dir(dir)
+        .status();
+    assert!(unpack_status.unwrap().success());
+    DirectBoot {
+        kernel: dir.join("kernel"),
+        initrd: Some(dir.join("initrd")),
+        args: "console=ttyS0 quiet mitigations=off no_timer_check".to_owned(),
+    }
+}
+
+/// Runs the suite with `tiny`, the project's small Linux guest.
+async fn run_qemu_suite(name: &str, boot: Boot) {
     let image = match tiny::image() {
         Ok(image) => image,
         Err(reason) => return println!("SKIPPED: {reason}"),
@@ -137,11 +151,16 @@ async fn run_qemu_suite(name: &str, boot: fn(&Path, &Path) -> Option<DirectBoot>
     let dir = tempfile::tempdir().unwrap();
     let root = long_root(dir.path());
     let backend_root = root.clone();
-    let boot = boot(&image, dir.path());
+    let direct_boot = match boot {
+        Boot::Firmware => None,
+        Boot::Microvm => Some(extract_kernel(&image, dir.path())),
+    };
     let fixture = BackendFixture {
         open: Box::new(move || {
-            Arc::new(match &boot {
-                Some(boot) => KvmBackend::microvm(&backend_root, tcg_accelerator(), boot.clone()).unwrap(),
+            Arc::new(match &direct_boot {
+                Some(direct_boot) => {
+                    KvmBackend::microvm(&backend_root, tcg_accelerator(), direct_boot.clone()).unwrap()
+                }
                 None => KvmBackend::new(&backend_root, tcg_accelerator()).unwrap(),
             })
         }),
@@ -183,7 +202,8 @@ async fn in_memory_backend_satisfies_contract() {
 
 #[tokio::test]
 async fn firecracker_satisfies_contract_against_mock() {
-    run_mock_firecracker_suite("contract-firecracker", None).await;
+    let jailer = None;
+    run_mock_firecracker_suite("contract-firecracker", jailer).await;
 }
 
 #[tokio::test]
@@ -191,11 +211,9 @@ async fn jailed_firecracker_satisfies_contract() {
     if !nix::unistd::geteuid().is_root() {
         return test_env::unsupported("a jailer needs root");
     }
-    run_mock_firecracker_suite(
-        "contract-jail",
-        Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/jailer")),
-    )
-    .await;
+    // This script stands in for Firecracker's jailer, and runs the mock as another user.
+    let jailer = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/jailer");
+    run_mock_firecracker_suite("contract-jail", Some(jailer)).await;
 }
 
 async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
@@ -239,9 +257,11 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
         tick_marker: Some("tick "),
         disable_power_button: Box::new(|| {}), // the mock's shutdown takes longer than the grace period
         crash: Box::new(move |pid| {
-            // Only this hook sees the PID, so it also checks that a jailed process runs as another user.
+            // The suite passes the PID only to this hook, so the check of the jail is here too: the process
+            // runs as another user exactly if it is jailed.
             let uid = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
-            assert_eq!(uid != nix::unistd::geteuid().as_raw(), jailed);
+            let runs_as_other_user = uid != nix::unistd::geteuid().as_raw();
+            assert_eq!(runs_as_other_user, jailed);
             kill_process(pid);
         }),
     };
@@ -287,8 +307,8 @@ async fn real_firecracker_satisfies_contract() {
     suite::run(&fixture).await;
 }
 
-/// Only the registry knows the set of backends. An additional backend that no code outside the hypervisor
-/// crate refers to can be selected by name in the configuration and used like the others.
+/// Only the registry knows which backends exist. Naming the in-memory fake in the configuration is therefore
+/// enough to use it like any other backend.
 #[tokio::test]
 async fn registry_selects_additional_backend_by_name() {
     let dir = tempfile::tempdir().unwrap();
@@ -300,8 +320,10 @@ async fn registry_selects_additional_backend_by_name() {
     };
     let settings = BTreeMap::from([("imitation".to_owned(), json!({}))]);
     let registry = HypervisorRegistry::open(&host, &settings).await.unwrap();
-    let names: Vec<_> = registry.iter().map(|h| h.name()).collect();
+    // The default backend, `kvm`, is registered even if the configuration does not name it.
+    let names: Vec<_> = registry.iter().map(|backend| backend.name()).collect();
     assert_eq!(names, ["imitation", "kvm"]);
+
     let backend = registry.get("imitation").unwrap().clone();
     let mut spec = spec("third", &raw_image(dir.path()), ImageFormat::Raw);
     spec.seed = None;
@@ -336,6 +358,8 @@ async fn firecracker_reports_and_enforces_its_capabilities() {
         live_migration: false,
     };
     assert_eq!(backend.capabilities(), expected);
+
+    // A machine that needs a missing capability is rejected, and leaves nothing behind.
     let mut spec = spec("user-network", &raw_image(dir.path()), ImageFormat::Raw);
     spec.nic = Some(NicSpec {
         mac: "02:00:00:00:00:0b".to_owned(),

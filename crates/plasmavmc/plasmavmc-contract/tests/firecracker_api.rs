@@ -91,7 +91,13 @@ impl Drop for MockFirecracker {
     }
 }
 
-/// Returns the requests that the backend sends to boot a machine with a root disk, a seed drive and a NIC.
+/// The position of `PUT /drives/root` in [`backend_requests`].
+const ROOT_DRIVE_INDEX: usize = 3;
+/// The position of `PUT /network-interfaces/net0` in [`backend_requests`].
+const NIC_INDEX: usize = 5;
+
+/// Returns the requests that the backend sends to boot a machine with a root disk, a cloud-init seed drive
+/// and a NIC. All are PUT requests, and the last one starts the machine.
 fn backend_requests(dir: &Path) -> Vec<Request> {
     let spec = MachineSpec {
         id: MachineId::try_from("api-test".to_owned()).unwrap(),
@@ -138,6 +144,7 @@ fn accepts_backend_requests_and_tracks_vm_state() {
     assert_eq!(mock.send("GET", "/", "").body["state"], "Not started");
     mock.send_all(&sequence).unwrap();
     assert_eq!(mock.send("GET", "/", "").body["state"], "Running");
+    // Pausing twice is allowed.
     for (requested, state) in [("Paused", "Paused"), ("Paused", "Paused"), ("Resumed", "Running")] {
         assert_eq!(
             mock.send("PATCH", "/vm", &json!({"state": requested}).to_string())
@@ -194,13 +201,13 @@ const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
     ),
     (
         "pause before the start",
-        |sequence| sequence.insert(0, patch_vm()),
+        |sequence| sequence.insert(0, pause_request()),
         "not supported before starting",
     ),
     (
         "drive after the start",
         |sequence| {
-            let drive = sequence.remove(3);
+            let drive = sequence.remove(ROOT_DRIVE_INDEX);
             sequence.push(drive)
         },
         "not supported after starting",
@@ -208,7 +215,7 @@ const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
     (
         "network after the start",
         |sequence| {
-            let nic = sequence.remove(5);
+            let nic = sequence.remove(NIC_INDEX);
             sequence.push(nic)
         },
         "not supported after starting",
@@ -422,7 +429,7 @@ fn put(path: &'static str, body: Value) -> Request {
     }
 }
 
-fn patch_vm() -> Request {
+fn pause_request() -> Request {
     Request {
         method: "PATCH",
         path: "/vm",
@@ -445,6 +452,7 @@ fn rejects_each_invalid_request_with_expected_message() {
 
 #[test]
 fn exits_with_failure_on_invalid_arguments() {
+    // An id with a space, a misspelled option, and an option without its value.
     for args in [
         &["--id", "a b", "--api-sock", "s"][..],
         &["--apisock", "s"],

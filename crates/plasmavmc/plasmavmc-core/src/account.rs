@@ -1,7 +1,8 @@
 //! Per-month usage metering of a VM, as input for billing.
 //!
-//! An account is updated only when the guest is powered on or off, or when its counters are read. Readers in
-//! between advance a copy ([`Account::months_at`]), so nothing has to be written while a guest simply runs.
+//! An account is updated only when the guest is powered on or off, or when its counters are read. Between
+//! updates, [`Account::months_at`] computes the usage on a copy, so nothing has to be written while a guest
+//! runs.
 
 use std::collections::BTreeMap;
 
@@ -53,18 +54,22 @@ pub struct Account {
     pub months: BTreeMap<String, MonthlyUsage>,
 }
 
-/// Returns the key of the month that contains `ms`, and the time at which the next month begins.
+/// Returns the key of the month that contains the Unix time `ms`, and the time at which the next month
+/// begins. Returns `None` if `ms` is outside the range of dates.
 fn month_of(ms: i64) -> Option<(String, i64)> {
     let date = OffsetDateTime::from_unix_timestamp(ms.div_euclid(1000))
         .ok()?
         .date();
-    let year = match date.month() {
+    let next_month_year = match date.month() {
         Month::December => date.year() + 1,
         _ => date.year(),
     };
-    let next = Date::from_calendar_date(year, date.month().next(), 1).ok()?;
-    let name = format!("{:04}-{:02}", date.year(), u8::from(date.month()));
-    Some((name, next.midnight().assume_utc().unix_timestamp() * 1000))
+    let next_month_start = Date::from_calendar_date(next_month_year, date.month().next(), 1).ok()?;
+    let key = format!("{:04}-{:02}", date.year(), u8::from(date.month()));
+    Some((
+        key,
+        next_month_start.midnight().assume_utc().unix_timestamp() * 1000,
+    ))
 }
 
 impl Account {
@@ -82,11 +87,12 @@ impl Account {
     /// Records the time up to `now_ms` in the previous power state, then sets the new power state. No time is
     /// added if the clock has gone backwards.
     pub fn advance(&mut self, now_ms: i64, running: bool) {
+        // Each iteration records the part of the elapsed time that lies in one month.
         while self.recorded_until_ms < now_ms {
-            let Some((month, next_ms)) = month_of(self.recorded_until_ms) else {
+            let Some((month, next_month_ms)) = month_of(self.recorded_until_ms) else {
                 break;
             };
-            let until_ms = now_ms.min(next_ms);
+            let until_ms = now_ms.min(next_month_ms);
             let length_ms = self.recorded_until_ms.abs_diff(until_ms);
             let usage = self.months.entry(month).or_default();
             usage.existed_ms += length_ms;
@@ -107,8 +113,8 @@ impl Account {
         self.running || self.last_reading.is_some() || self.months.values().any(|usage| usage.running_ms > 0)
     }
 
-    /// Resumes the account at `now_ms` without charging for the time since the last update, during which the
-    /// VM did not exist.
+    /// Resumes the account of a deleted VM that is restored at `now_ms`. The time since the last update is
+    /// not charged, because the VM did not exist then.
     pub fn reopen(&mut self, now_ms: i64) {
         self.recorded_until_ms = self.recorded_until_ms.max(now_ms);
     }
@@ -122,22 +128,23 @@ impl Account {
     /// Adds the counters' increase since the last reading to the account's current month. The values come
     /// from a node and are not trusted, so the sums saturate.
     pub fn record_counters(&mut self, reading: CounterReading) {
-        let before = self
-            .last_reading
-            .filter(|last| last.run == reading.run)
-            .unwrap_or_default();
+        // The counters of a new process start at zero.
+        let before = match self.last_reading {
+            Some(last) if last.run == reading.run => last,
+            _ => CounterReading::default(),
+        };
         if let Some((month, _)) = month_of(self.recorded_until_ms) {
             let usage = self.months.entry(month).or_default();
-            let add = |sum: &mut u64, now: u64, before: u64| {
+            let add_increase = |sum: &mut u64, now: u64, before: u64| {
                 *sum = sum.saturating_add(now.saturating_sub(before));
             };
-            add(&mut usage.cpu_ms, reading.cpu_ms, before.cpu_ms);
-            add(
+            add_increase(&mut usage.cpu_ms, reading.cpu_ms, before.cpu_ms);
+            add_increase(
                 &mut usage.received_bytes,
                 reading.received_bytes,
                 before.received_bytes,
             );
-            add(&mut usage.sent_bytes, reading.sent_bytes, before.sent_bytes);
+            add_increase(&mut usage.sent_bytes, reading.sent_bytes, before.sent_bytes);
         }
         self.last_reading = Some(reading);
     }
@@ -163,6 +170,7 @@ mod tests {
 
     #[test]
     fn usage_is_split_at_the_month_boundary() {
+        // The VM is created at 22:00, started at 23:00, and its usage is read at 03:00.
         let mut account = Account::new(NEW_YEARS_EVE);
         account.advance(NEW_YEARS_EVE + HOUR, true);
         let months = account.months_at(NEW_YEARS_EVE + 5 * HOUR);
@@ -188,6 +196,7 @@ mod tests {
             received_bytes: 2 * cpu_ms,
             sent_bytes: 3 * cpu_ms,
         };
+        // The first process uses 25 ms and the second 5 ms. A repeated or lower reading adds nothing.
         for (run, cpu_ms) in [(1, 10), (1, 10), (1, 25), (2, 5), (2, 4)] {
             account.record_counters(reading(run, cpu_ms));
         }
@@ -195,6 +204,8 @@ mod tests {
         assert_eq!(usage.cpu_ms, 30);
         assert_eq!(usage.received_bytes, 60);
         assert_eq!(usage.sent_bytes, 90);
+
+        // Two more processes each report the maximum, and the sum saturates.
         for run in [3, 4] {
             let sent_bytes = u64::MAX;
             account.record_counters(CounterReading {
@@ -212,11 +223,11 @@ mod tests {
             let mut now = NEW_YEARS_EVE;
             let mut running_ms = 0;
             let mut running = false;
-            for (length, next) in steps {
-                now += length;
-                running_ms += if running { length } else { 0 };
-                running = next;
-                account.advance(now, next);
+            for (length_ms, next_running) in steps {
+                now += length_ms;
+                running_ms += if running { length_ms } else { 0 };
+                running = next_running;
+                account.advance(now, next_running);
             }
             let sum = |part: fn(&MonthlyUsage) -> u64| account.months.values().map(part).sum::<u64>();
             prop_assert_eq!(sum(|usage| usage.existed_ms), now.abs_diff(NEW_YEARS_EVE));

@@ -7,11 +7,15 @@ use std::str::FromStr;
 
 use ipnet::Ipv4Net;
 
+/// The offset in a network of the first guest address. The network address and the gateway come before it.
+const FIRST_GUEST_OFFSET: u32 = 2;
+
 /// An IPv4 network in CIDR form, from /8 to /30. The first host address is the gateway and is never assigned
 /// to a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Network {
+    /// The network address.
     base: u32,
     prefix: u8,
 }
@@ -24,8 +28,12 @@ pub struct NetworkError(String);
 /// Parses a network without host bits. Leading zeros are rejected, because other tools read them as octal.
 pub(crate) fn parse_cidr(text: &str) -> Option<Ipv4Net> {
     let network: Ipv4Net = text.parse().ok()?;
-    text.starts_with(&format!("{}/", network.network()))
-        .then_some(network)
+    // The text must start with the canonical form of the network address, which rules out both.
+    let canonical_start = format!("{}/", network.network());
+    if !text.starts_with(&canonical_start) {
+        return None;
+    }
+    Some(network)
 }
 
 impl FromStr for Network {
@@ -85,15 +93,17 @@ impl Network {
 
     #[must_use]
     pub const fn contains(self, address: Ipv4Addr) -> bool {
-        address.to_bits() & !(self.size() - 1) == self.base
+        let host_mask = self.size() - 1;
+        address.to_bits() & !host_mask == self.base
     }
 
     /// Returns whether a guest may have `address`: it is in the network and is not the network, gateway or
     /// broadcast address.
     #[must_use]
     pub const fn is_guest_address(self, address: Ipv4Addr) -> bool {
-        let offset = address.to_bits() & (self.size() - 1);
-        self.contains(address) && offset >= 2 && offset < self.size() - 1
+        let offset = address.to_bits() % self.size();
+        let broadcast_offset = self.size() - 1;
+        self.contains(address) && offset >= FIRST_GUEST_OFFSET && offset < broadcast_offset
     }
 
     /// Returns whether the two networks share an address.
@@ -108,12 +118,14 @@ impl Network {
     /// Addresses that end in 0 or 255 are skipped, because some guests and tools treat them as special.
     #[must_use]
     pub fn choose(self, taken: &BTreeSet<Ipv4Addr>, random: u64) -> Option<Ipv4Addr> {
-        // Use offsets 2 to size - 2, which excludes the network, gateway and broadcast addresses.
-        let hosts = self.size() - 3;
-        let start = u32::try_from(random % u64::from(hosts)).unwrap_or(0);
-        let chosen = (0..hosts)
-            .map(|step| Ipv4Addr::from_bits(self.base + 2 + (start + step) % hosts))
-            .find(|address| !matches!(address.octets()[3], 0 | 255) && !taken.contains(address));
+        // All addresses except the network, gateway and broadcast addresses.
+        let guest_count = self.size() - 3;
+        let first_guest = self.base + FIRST_GUEST_OFFSET;
+        let start = u32::try_from(random % u64::from(guest_count)).unwrap_or(0);
+        let is_special = |address: &Ipv4Addr| matches!(address.octets(), [.., 0 | 255]);
+        let chosen = (0..guest_count)
+            .map(|step| Ipv4Addr::from_bits(first_guest + (start + step) % guest_count))
+            .find(|address| !is_special(address) && !taken.contains(address));
         assert!(
             chosen.is_none_or(|address| self.contains(address) && address != self.gateway()),
             "the chosen address is not a guest address"
@@ -164,6 +176,7 @@ mod tests {
         while let Some(address) = network.choose(&taken, 7) {
             assert!(taken.insert(address));
         }
+        // A /29 has 8 addresses, of which 3 are not for guests.
         assert_eq!(taken.len(), 5);
     }
 

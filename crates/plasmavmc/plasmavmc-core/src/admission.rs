@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Work on a VM or volume.
+/// Work on a VM or volume, either in progress or requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Activity {
@@ -49,7 +49,7 @@ pub enum Activity {
     DeleteVolume,
     /// Fills the disks of a new VM or volume from a clone's source or a backup.
     Provision,
-    /// The VM cannot be started until it has its disks.
+    /// A job, such as a restore, has reserved the VM and keeps it stopped until the job has filled its disks.
     Hold,
     /// A snapshot or rollback that its node cannot finish now.
     Stalled,
@@ -82,7 +82,8 @@ impl Activity {
         Self::DeleteVolume,
     ];
 
-    /// Returns whether the activity reads or changes disks. If it does not, work on a volume never delays it.
+    /// Returns whether the activity reads or changes disks. A request that does not is never delayed by work
+    /// on a volume.
     #[must_use]
     pub const fn uses_disks(self) -> bool {
         !matches!(
@@ -138,16 +139,13 @@ pub enum Verdict {
 pub const fn admit(current: Activity, requested: Activity) -> Verdict {
     use Activity::*;
     use Verdict::*;
+    if matches!(requested, Move) {
+        return admit_move(current);
+    }
     match current {
         Move => match requested {
             Start | Stop | Delete => Supersede,
             Pause | Metadata => Run,
-            _ => Queue,
-        },
-        // A move needs exclusive access to the disks, so it waits for any activity that is certain to end.
-        _ if matches!(requested, Move) => match current {
-            Metadata | DeleteSnapshot => Run,
-            Delete | DeleteVolume | Hold | Stalled | FailingCopy => Refuse,
             _ => Queue,
         },
         Start | Stop | Pause => match requested {
@@ -185,7 +183,8 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Resize | Export | Import => Queue,
             _ => Run,
         },
-        // A backup can take hours, so it does not delay power requests. It restarts after such a request.
+        // A backup can take hours, so it does not delay power requests. The backup restarts after such a
+        // request.
         Export => match requested {
             Delete | Resize | Migrate | Rollback | Export | Import | Restore | Detach | DeleteVolume
             | Attach | Copy => Queue,
@@ -204,8 +203,8 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Delete | Resize | Migrate | Rollback | Export | Import | Restore | Attach | Detach => Queue,
             _ => Run,
         },
-        // The next attempt must find the same contents. Other requests may run, because they may fix the
-        // failure.
+        // The next attempt to copy must find the same contents, so requests that could change them wait.
+        // Other requests may run, because they may fix the failure.
         FailingCopy => match requested {
             DeleteVolume => Refuse,
             Resize | Rollback | Import | Restore | Attach => Queue,
@@ -234,16 +233,36 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
     }
 }
 
+/// Returns the verdict on a requested move while `current` is in progress. A move needs exclusive access to
+/// the disks, so it waits for most activities.
+const fn admit_move(current: Activity) -> Verdict {
+    use Activity::*;
+    match current {
+        Metadata | DeleteSnapshot => Verdict::Run,
+        // Waiting would not help: the disks are being deleted, or the activity may never end.
+        Delete | DeleteVolume | Hold | Stalled | FailingCopy => Verdict::Refuse,
+        _ => Verdict::Queue,
+    }
+}
+
 /// Returns the verdict on `requested` while the earlier request `queued` is still waiting in the queue.
+///
+/// Requests normally run in the order in which they were accepted. The queue may be blocked for hours,
+/// though, so some power requests may overtake it.
 #[must_use]
 pub fn admit_behind(queued: Activity, requested: Activity) -> Verdict {
     use Activity::*;
-    match (queued, requested) {
-        // The order of these pairs does not matter, and the queue may be blocked for hours.
-        (Delete, Stop) | (Resize, Start | Pause) => Verdict::Run,
-        (_, Stop) => admit(queued, Stop),
-        _ => admit(queued, requested).max(Verdict::Queue),
+    let is_order_irrelevant = matches!((queued, requested), (Delete, Stop) | (Resize, Start | Pause));
+    if is_order_irrelevant {
+        return Verdict::Run;
     }
+    let verdict_if_started = admit(queued, requested);
+    if requested == Stop {
+        // A stop waits only if it would also wait for the queued request once that has started.
+        return verdict_if_started;
+    }
+    // Any other request waits for its turn, unless it is refused.
+    verdict_if_started.max(Verdict::Queue)
 }
 
 #[cfg(test)]

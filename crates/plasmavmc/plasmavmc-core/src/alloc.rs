@@ -1,4 +1,7 @@
 //! The resources that VMs and volumes have claimed on one node.
+//!
+//! A local volume is stored either on the node's own disk or in a named storage pool. Wherever a pool is an
+//! `Option`, `None` means the node's own disk.
 
 use std::collections::BTreeMap;
 
@@ -74,6 +77,7 @@ struct Claim {
 }
 
 impl Claim {
+    /// Returns the resources that count as taken. An idle VM takes only its disk space.
     const fn amount(&self) -> Resources {
         Resources {
             vcpus: if self.idle { 0 } else { self.vcpus },
@@ -102,8 +106,8 @@ pub struct ClaimLimits {
 
 /// All claims on one node.
 ///
-/// Every placement on the node compares the revision of this record in its transaction, so two concurrent
-/// placements cannot claim the same free capacity.
+/// A placement is committed only if this record has not changed since the scheduler read it. Two concurrent
+/// placements therefore cannot claim the same free capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alloc {
     claims: BTreeMap<VmId, Claim>,
@@ -171,14 +175,15 @@ impl Alloc {
         self.claims.is_empty() && self.volumes.is_empty() && self.pools.is_empty()
     }
 
-    /// Returns each volume's claim as (named pool, volume, bytes).
+    /// Returns each volume's claim as (pool, volume, bytes).
     pub fn volumes(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
-        let named = self
+        let named_pools = self
             .pools
             .iter()
             .map(|(pool, volumes)| (Some(pool.as_str()), volumes));
-        named
-            .chain([(None, &self.volumes)])
+        let node_disk = (None, &self.volumes);
+        named_pools
+            .chain([node_disk])
             .flat_map(|(pool, volumes)| volumes.iter().map(move |(id, bytes)| (pool, *id, *bytes)))
     }
 
@@ -186,7 +191,7 @@ impl Alloc {
     #[must_use]
     pub fn pool_bytes(&self, pool: Option<&str>) -> u64 {
         match pool {
-            Some(pool) => self.pools.get(pool).into_iter().flat_map(BTreeMap::values).sum(),
+            Some(pool) => self.pools.get(pool).map_or(0, |volumes| volumes.values().sum()),
             None => self.total().disk_bytes,
         }
     }
@@ -208,26 +213,28 @@ impl Alloc {
     /// Sets a volume's claim on the node's disk to `bytes`, provided that all claims then fit within `limit`.
     /// Returns `false` and changes nothing if they do not.
     pub fn claim_volume(&mut self, volume: VolumeId, bytes: u64, limit: Resources) -> bool {
-        let before = self.volumes.insert(volume, bytes);
+        // Apply the claim first, and undo it below if it does not fit.
+        let old_claim = self.volumes.insert(volume, bytes);
+        let fits = self.total().disk_bytes <= limit.disk_bytes;
         // A claim that does not grow is accepted even if the disk is already overcommitted.
-        let fits =
-            self.total().disk_bytes <= limit.disk_bytes || before.is_some_and(|before| before >= bytes);
-        if !fits {
-            match before {
-                Some(before) => self.volumes.insert(volume, before),
-                None => self.volumes.remove(&volume),
-            };
+        let does_not_grow = old_claim.is_some_and(|old_bytes| bytes <= old_bytes);
+        if fits || does_not_grow {
+            return true;
         }
-        fits
+        match old_claim {
+            Some(old_bytes) => self.volumes.insert(volume, old_bytes),
+            None => self.volumes.remove(&volume),
+        };
+        false
     }
 
     /// Releases a volume's claims on all pools. Returns whether it had any.
     pub fn release_volume(&mut self, volume: VolumeId) -> bool {
         let mut was_claimed = self.volumes.remove(&volume).is_some();
-        self.pools.retain(|_, volumes| {
+        for volumes in self.pools.values_mut() {
             was_claimed |= volumes.remove(&volume).is_some();
-            !volumes.is_empty()
-        });
+        }
+        self.pools.retain(|_, volumes| !volumes.is_empty());
         was_claimed
     }
 
@@ -242,14 +249,14 @@ impl Alloc {
             return Err(AllocError::Claimed(vm));
         }
         let full = AllocError::Full(vm);
-        let after = self.total().checked_add(amount).ok_or(full)?;
-        if !after.fits_in(limits.node) {
+        let node_total = self.total().checked_add(amount).ok_or(full)?;
+        if !node_total.fits_in(limits.node) {
             return Err(full);
         }
         if let Some(cell) = limits.cell {
             let claimed_in_cell = self.in_cells().get(&cell.number).copied().unwrap_or_default();
-            let after = claimed_in_cell.checked_add(cell_resources(amount)).ok_or(full)?;
-            if !after.fits_in(cell.limit) {
+            let cell_total = claimed_in_cell.checked_add(cell_resources(amount)).ok_or(full)?;
+            if !cell_total.fits_in(cell.limit) {
                 return Err(full);
             }
         }

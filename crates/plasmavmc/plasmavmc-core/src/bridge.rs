@@ -1,5 +1,5 @@
-//! Validated settings of a bridged network: the host interface, the VLAN and the addresses that Hearth
-//! assigns.
+//! Validated settings of a bridged network, which connects VMs directly to a LAN of their hosts: the host
+//! interface, the VLAN and the addresses that Hearth assigns.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,6 +18,8 @@ pub const VLAN_RANGE: RangeInclusive<u16> = 1..=4094;
 pub const MAX_DNS_SERVERS: usize = 3;
 /// Maximum number of addresses in a range.
 const MAX_RANGE_SIZE: u32 = 1 << 16;
+/// Linux's limit on the length of a network interface name.
+const MAX_INTERFACE_NAME_BYTES: usize = 15;
 
 /// An invalid setting of a bridged network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +81,7 @@ impl FromStr for InterfaceName {
     type Err = BridgeValueError;
 
     fn from_str(text: &str) -> Result<Self, BridgeValueError> {
-        let is_valid = text.len() <= 15
+        let is_valid = text.len() <= MAX_INTERFACE_NAME_BYTES
             && text.starts_with(|c: char| c.is_ascii_alphanumeric())
             && text
                 .chars()
@@ -127,9 +129,25 @@ pub struct LanAddresses {
 
 /// Parses an address that is not in `0.0.0.0/8`, loopback, multicast or reserved.
 fn parse_unicast(text: &str) -> Result<Ipv4Addr, BridgeValueError> {
-    let address = text.parse::<Ipv4Addr>().ok();
-    let address = address.filter(|address| matches!(address.octets(), [1..=126 | 128..=223, ..]));
-    address.ok_or_else(|| BridgeValueError::Address(text.to_owned()))
+    let invalid = || BridgeValueError::Address(text.to_owned());
+    let address: Ipv4Addr = text.parse().map_err(|_| invalid())?;
+    let [first_octet, ..] = address.octets();
+    if matches!(first_octet, 0 | 127 | 224..) {
+        return Err(invalid());
+    }
+    Ok(address)
+}
+
+/// Parses an address in `subnet` other than its network and broadcast addresses.
+fn parse_host_address(text: &str, subnet: Network) -> Result<Ipv4Addr, BridgeValueError> {
+    let address = parse_unicast(text)?;
+    let is_inside = |bits: u32| subnet.contains(Ipv4Addr::from_bits(bits));
+    // A host address is not at either end of the subnet, so both of its neighbours are inside.
+    let is_host = is_inside(address.to_bits() - 1) && is_inside(address.to_bits() + 1);
+    if !is_host {
+        return Err(BridgeValueError::Outside(address, subnet));
+    }
+    Ok(address)
 }
 
 impl LanAddresses {
@@ -143,16 +161,8 @@ impl LanAddresses {
         let subnet: Network = subnet
             .parse()
             .map_err(|_| BridgeValueError::Subnet(subnet.to_owned()))?;
-        let parse_host = |text: &str| {
-            let address = parse_unicast(text)?;
-            let is_inside = |bits: u32| subnet.contains(Ipv4Addr::from_bits(bits));
-            // Both neighbours are in the subnet unless this is the network or broadcast address.
-            let is_host = is_inside(address.to_bits() - 1) && is_inside(address.to_bits() + 1);
-            if !is_host {
-                return Err(BridgeValueError::Outside(address, subnet));
-            }
-            Ok(address)
-        };
+        let parse_host = |text: &str| parse_host_address(text, subnet);
+
         let invalid_range = || BridgeValueError::Range(range.to_owned());
         let (first, last) = range.split_once('-').ok_or_else(invalid_range)?;
         let first = parse_host(first)?;
@@ -160,8 +170,11 @@ impl LanAddresses {
         if first > last || last.to_bits() - first.to_bits() >= MAX_RANGE_SIZE {
             return Err(invalid_range());
         }
+
         let gateway = gateway.map(parse_host).transpose()?;
-        if let Some(gateway) = gateway.filter(|gateway| (first..=last).contains(gateway)) {
+        if let Some(gateway) = gateway
+            && (first..=last).contains(&gateway)
+        {
             return Err(BridgeValueError::Gateway(gateway));
         }
         if dns_servers.len() > MAX_DNS_SERVERS {

@@ -52,12 +52,15 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Returns whether a project may choose `address` as a static address. Addresses in EUI-64 form are
-    /// excluded, because they belong to the NIC with the matching MAC address.
+    /// Returns whether a project may choose `address` as a static address.
     #[must_use]
     pub fn is_static(&self, address: IpAddr) -> bool {
-        let is_eui64 =
-            matches!(address, IpAddr::V6(address) if matches!(address.octets(), [.., 0xff, 0xfe, _, _, _]));
+        // An address in EUI-64 form, with `ff:fe` in the middle of its last 64 bits, is derived from a MAC
+        // address. It is reserved for the NIC that has this MAC address.
+        let is_eui64 = match address {
+            IpAddr::V4(_) => false,
+            IpAddr::V6(address) => matches!(address.octets(), [.., 0xff, 0xfe, _, _, _]),
+        };
         !is_eui64 && self.static_ranges.iter().any(|range| range.contains(address))
     }
 }
@@ -91,21 +94,22 @@ impl FromStr for Ipv6Prefix {
     type Err = Ipv6PrefixError;
 
     fn from_str(text: &str) -> Result<Self, Ipv6PrefixError> {
-        // Global addresses are in `2000::/3`, and unique local ones in `fc00::/7`.
-        let is_unicast = |address: Ipv6Addr| matches!(address.octets(), [0x20..=0x3f | 0xfc | 0xfd, ..]);
-        let is_valid = |net: &Ipv6Net| {
-            let has_host_bits = *net != net.trunc();
-            !has_host_bits
-                && net.prefix_len() <= 64
-                && is_unicast(net.network())
-                && is_unicast(net.broadcast())
-        };
-        text.parse()
-            .ok()
-            .filter(is_valid)
-            .map(Self)
-            .ok_or_else(|| Ipv6PrefixError(text.to_owned()))
+        let invalid = || Ipv6PrefixError(text.to_owned());
+        let net: Ipv6Net = text.parse().map_err(|_| invalid())?;
+        let has_host_bits = net != net.trunc();
+        // A short prefix can start inside an allowed range and end outside it, so check both of its ends.
+        let is_in_allowed_range =
+            is_global_or_unique_local(net.network()) && is_global_or_unique_local(net.broadcast());
+        if has_host_bits || net.prefix_len() > 64 || !is_in_allowed_range {
+            return Err(invalid());
+        }
+        Ok(Self(net))
     }
+}
+
+/// Returns whether `address` is global (`2000::/3`) or unique local (`fc00::/7`).
+fn is_global_or_unique_local(address: Ipv6Addr) -> bool {
+    matches!(address.octets(), [0x20..=0x3f | 0xfc | 0xfd, ..])
 }
 
 impl fmt::Display for Ipv6Prefix {

@@ -16,11 +16,12 @@ pub struct EntryName {
     pub item: Uuid,
     /// The id of the VM or volume.
     pub disk: String,
-    /// `None` marks a tombstone: the data was purged, and the name remains until the control plane has been
-    /// informed.
+    /// Why the disk is in the trash. `None` marks a tombstone: the data has been purged, and the node keeps
+    /// only the name until it has told the control plane.
     pub reason: Option<TrashReason>,
 }
 
+/// The `REASON` in the name of a tombstone.
 const PURGED: &str = "purged";
 
 impl EntryName {
@@ -34,18 +35,21 @@ impl EntryName {
         if !is_valid_id {
             return None;
         }
-        let reasons = [
-            TrashReason::Deleted,
-            TrashReason::Replaced,
-            TrashReason::Superseded,
-        ];
+        let reason = if reason == PURGED {
+            None
+        } else {
+            let known_reasons = [
+                TrashReason::Deleted,
+                TrashReason::Replaced,
+                TrashReason::Superseded,
+            ];
+            let known_reason = known_reasons.into_iter().find(|known| known.as_str() == reason)?;
+            Some(known_reason)
+        };
         Some(Self {
             item: item.parse().ok()?,
             disk: disk.to_owned(),
-            reason: match reason {
-                PURGED => None,
-                _ => Some(reasons.into_iter().find(|known| known.as_str() == reason)?),
-            },
+            reason,
         })
     }
 }

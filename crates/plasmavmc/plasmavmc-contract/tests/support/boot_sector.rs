@@ -10,6 +10,9 @@ pub(crate) const BOOT_MARKER: &str = "boot sector: up";
 
 const DISK_BYTES: u64 = 16 << 20;
 
+// 16-bit x86 machine code, one instruction per line. `PM1_EN`, `PM1_STS` and `PM1_CNT` are the I/O ports of
+// the ACPI enable, status and control registers.
+
 const ENABLE_POWER_BUTTON: &[&[u8]] = &[
     &[0xba, 0x02, 0x06], // mov dx, PM1_EN
     &[0xb8, 0x00, 0x01], // mov ax, PWRBTN
@@ -52,6 +55,7 @@ pub(crate) fn write_unresponsive_guest(image: &Path) {
 }
 
 fn write_boot_image(image: &Path, mut sector: Vec<u8>) {
+    // A boot sector has 512 bytes, of which the last two are the boot signature.
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
     let mut file = File::create(image).unwrap();

@@ -2,7 +2,10 @@
 //!
 //! The suite uses backends only through the `Hypervisor` trait. Opening a new backend instance simulates a
 //! restart of the owning process (the agent). The new instance *adopts* the machine: it finds the running
-//! process from the record in `intent.json`. Many steps run twice, to check that they are idempotent.
+//! process from the record in `intent.json`. A process that matches no record is an *orphan*. A spec's epoch
+//! and generation are numbers that the backend only stores and returns.
+//!
+//! Many steps run twice, to check that they are idempotent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -59,17 +62,23 @@ pub(crate) fn kill_process(pid: u32) {
 /// left.
 pub(crate) async fn run(fixture: &BackendFixture) {
     let started = Instant::now();
-    let _sweep = fixture.root.clone().map(crate::sweep::ProcessCleanup);
+    // Kills leftover processes when dropped, even if a check fails.
+    let _process_cleanup = fixture.root.clone().map(crate::sweep::ProcessCleanup);
     rejects_invalid_specs(fixture).await;
+
+    // The first of these checks starts the machine, and the last one stops it.
     starts_once_and_is_adopted(fixture).await;
     pause_survives_readoption(fixture).await;
     reset_reboots_guest(fixture).await;
     repeated_reset_while_paused_boots_once(fixture).await;
     console_responds_to_input(fixture).await;
     stops_gracefully_then_rejects_commands(fixture).await;
+
+    // Each of the remaining checks starts the machine anew and ends it.
     force_stops_after_grace_period(fixture).await;
     killed_process_is_reported_as_crashed(fixture).await;
-    if fixture.root.is_some() {
+    let has_real_processes = fixture.root.is_some();
+    if has_real_processes {
         adopts_process_with_unrecorded_pid(fixture).await;
         ignores_unrelated_process_with_reused_pid(fixture).await;
         corrupt_record_reports_process_as_orphan(fixture).await;
@@ -78,6 +87,7 @@ pub(crate) async fn run(fixture: &BackendFixture) {
     println!("{} s", started.elapsed().as_secs());
 }
 
+/// Adopts the running machine through a new backend instance.
 async fn adopt(fixture: &BackendFixture) -> Box<dyn Machine> {
     match (fixture.open)().adopt(&fixture.spec.id).await.unwrap() {
         AdoptOutcome::Running(machine) => machine,
@@ -93,6 +103,7 @@ struct EndedRun {
     reason: ExitReason,
 }
 
+/// Asks a new backend instance how the machine ended. Panics if the machine is running or unknown.
 async fn adopt_ended(fixture: &BackendFixture) -> EndedRun {
     match (fixture.open)().adopt(&fixture.spec.id).await.unwrap() {
         AdoptOutcome::Ended {
@@ -141,11 +152,11 @@ async fn rejects_invalid_specs(fixture: &BackendFixture) {
     let backend = (fixture.open)();
     let max_vcpus = backend.capabilities().max_vcpus;
     let cases: [(&str, InvalidateSpec); 4] = [
-        ("no CPU", |s, _| s.vcpus = 0),
-        ("too many CPUs", |s, max_vcpus| s.vcpus = max_vcpus + 1),
-        ("too little memory", |s, _| s.memory_mib = 1),
-        ("a missing image", |s, _| {
-            s.disk.image = PathBuf::from("/nowhere/image")
+        ("no CPU", |spec, _| spec.vcpus = 0),
+        ("too many CPUs", |spec, max_vcpus| spec.vcpus = max_vcpus + 1),
+        ("too little memory", |spec, _| spec.memory_mib = 1),
+        ("a missing image", |spec, _| {
+            spec.disk.image = PathBuf::from("/nowhere/image")
         }),
     ];
     for (description, invalidate) in cases {
@@ -169,6 +180,8 @@ async fn starts_once_and_is_adopted(fixture: &BackendFixture) {
     ));
     let machine = backend.start(&fixture.spec).await.unwrap();
     let pid = machine.info().pid;
+
+    // Neither this backend instance nor a new one starts the machine a second time.
     for backend in [&backend, &(fixture.open)()] {
         assert!(matches!(
             backend.start(&fixture.spec).await,
@@ -177,6 +190,8 @@ async fn starts_once_and_is_adopted(fixture: &BackendFixture) {
     }
     wait_for_console(&*machine, fixture.ready_marker, 1).await;
     drop((machine, backend));
+
+    // The machine outlives its owner, and a new owner finds the same process.
     for _ in 0..2 {
         let mut machine = adopt(fixture).await;
         let info = machine.info().clone();
@@ -188,7 +203,7 @@ async fn starts_once_and_is_adopted(fixture: &BackendFixture) {
     }
     let inventory = (fixture.open)().inventory().unwrap();
     assert_eq!(inventory.machines, std::slice::from_ref(&fixture.spec.id));
-    assert_eq!(inventory.orphans, [""; 0]);
+    assert_eq!(inventory.orphans, Vec::<String>::new());
 }
 
 async fn pause_survives_readoption(fixture: &BackendFixture) {
@@ -199,6 +214,8 @@ async fn pause_survives_readoption(fixture: &BackendFixture) {
         assert_eq!(machine.status().await.unwrap(), paused);
     }
     drop(machine);
+
+    // The guest stays paused under a new owner, and prints no ticks.
     let mut machine = adopt(fixture).await;
     assert_eq!(
         machine.status().await.unwrap(),
@@ -214,6 +231,8 @@ async fn pause_survives_readoption(fixture: &BackendFixture) {
             "a paused guest ran"
         );
     }
+
+    // Once resumed, the guest prints ticks again.
     for _ in 0..2 {
         machine.resume().await.unwrap();
         assert_eq!(machine.status().await.unwrap(), RunState::Running);
@@ -225,20 +244,24 @@ async fn pause_survives_readoption(fixture: &BackendFixture) {
 }
 
 async fn reset_reboots_guest(fixture: &BackendFixture) {
+    // A reset in place keeps the process. Any other reset replaces it.
     let in_place = (fixture.open)().capabilities().reset_in_place;
     let mut machine = adopt(fixture).await;
     let pid = machine.info().pid;
-    let before = boot_count(fixture, &*machine);
+    let boots_before = boot_count(fixture, &*machine);
     machine.reset().await.unwrap();
     assert_eq!(machine.status().await.unwrap(), RunState::Running);
-    wait_for_console(&*machine, fixture.boot_marker, before + 1).await;
+    wait_for_console(&*machine, fixture.boot_marker, boots_before + 1).await;
     let new_pid = machine.info().pid;
-    assert_eq!(new_pid == pid, in_place);
+    let kept_process = new_pid == pid;
+    assert_eq!(kept_process, in_place);
     assert!(
         in_place || !is_alive(pid),
         "the old process is still alive after the reset"
     );
     drop(machine);
+
+    // A new owner finds the process that runs after the reset.
     let machine = adopt(fixture).await;
     assert_eq!(machine.info().pid, new_pid);
     assert_eq!(machine.info().epoch, fixture.spec.epoch);
@@ -251,9 +274,9 @@ async fn repeated_reset_while_paused_boots_once(fixture: &BackendFixture) {
         return;
     }
     let mut machine = adopt(fixture).await;
-    let before = boot_count(fixture, &*machine);
+    let boots_before = boot_count(fixture, &*machine);
     // Let the current boot finish first: later checks expect equal numbers of boot and ready markers.
-    wait_for_console(&*machine, fixture.ready_marker, before).await;
+    wait_for_console(&*machine, fixture.ready_marker, boots_before).await;
     for _ in 0..2 {
         machine.pause_for_reset().await.unwrap();
         machine.reset().await.unwrap();
@@ -266,9 +289,9 @@ async fn repeated_reset_while_paused_boots_once(fixture: &BackendFixture) {
         );
     }
     machine.resume().await.unwrap();
-    wait_for_console(&*machine, fixture.boot_marker, before + 1).await;
+    wait_for_console(&*machine, fixture.boot_marker, boots_before + 1).await;
     assert_eq!(machine.status().await.unwrap(), RunState::Running);
-    assert_eq!(boot_count(fixture, &*machine), before + 1);
+    assert_eq!(boot_count(fixture, &*machine), boots_before + 1);
 }
 
 async fn read_until(console: &mut Box<dyn ConsoleStream>, marker: &str) {
@@ -302,7 +325,9 @@ async fn console_responds_to_input(fixture: &BackendFixture) {
 async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
     let mut machine = adopt(fixture).await;
     let pid = machine.info().pid;
-    wait_for_console(&*machine, fixture.ready_marker, boot_count(fixture, &*machine)).await;
+    // Every boot prints one ready marker, so this waits until the latest boot is ready.
+    let boots = boot_count(fixture, &*machine);
+    wait_for_console(&*machine, fixture.ready_marker, boots).await;
     // `stop` must resume a paused guest, which could not react to the power button.
     machine.pause().await.unwrap();
     assert_eq!(machine.stop(STOP_TIMEOUT).await.unwrap(), ExitReason::PoweredOff);
@@ -312,6 +337,8 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
         "ending a stopped machine reported a different outcome"
     );
     assert!(!is_alive(pid));
+
+    // A stopped machine rejects all commands.
     for result in [
         machine.pause().await,
         machine.resume().await,
@@ -323,6 +350,8 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
             "{result:?}"
         );
     }
+
+    // A new owner learns how the machine ended.
     let epoch = fixture.spec.epoch;
     let generation = fixture.spec.generation;
     for _ in 0..2 {
@@ -339,6 +368,7 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
 
 async fn force_stops_after_grace_period(fixture: &BackendFixture) {
     (fixture.disable_power_button)();
+    // New values show that the report below is about this run, not the previous one.
     let mut spec = fixture.spec.clone();
     spec.epoch += 1;
     spec.generation += 1;
@@ -381,6 +411,8 @@ fn record_path(fixture: &BackendFixture) -> PathBuf {
     root.join(fixture.spec.id.as_str()).join("intent.json")
 }
 
+/// Edits the machine's record. Its field `run` identifies the process, and is null until the process is
+/// known. Its field `ended` holds the exit reason, and is null until the process is gone.
 fn change_record(fixture: &BackendFixture, change: impl FnOnce(&mut Value)) {
     let mut value: Value = serde_json::from_slice(&fs::read(record_path(fixture)).unwrap()).unwrap();
     change(&mut value);
@@ -393,22 +425,29 @@ async fn adopts_process_with_unrecorded_pid(fixture: &BackendFixture) {
     let pid = machine.info().pid;
     drop(machine);
     change_record(fixture, |record| record["run"] = Value::Null);
-    assert_eq!((fixture.open)().inventory().unwrap().orphans, [""; 0]);
+    assert_eq!(
+        (fixture.open)().inventory().unwrap().orphans,
+        Vec::<String>::new()
+    );
     let mut machine = adopt(fixture).await;
     assert_eq!(machine.info().pid, pid);
     assert_eq!(machine.end().await.unwrap(), ExitReason::Forced);
     assert!(!is_alive(pid));
 }
 
+/// Simulates that the machine's process has died and another process has since got its PID.
 async fn ignores_unrelated_process_with_reused_pid(fixture: &BackendFixture) {
     let mut machine = (fixture.open)().start(&fixture.spec).await.unwrap();
-    let run_record =
-        serde_json::from_slice::<Value>(&fs::read(record_path(fixture)).unwrap()).unwrap()["run"].clone();
+    let running_record: Value = serde_json::from_slice(&fs::read(record_path(fixture)).unwrap()).unwrap();
+    let run_record = running_record["run"].clone();
     machine.end().await.unwrap();
     drop(machine);
+
+    // Rewrite the record as if the machine still ran, with the unrelated process's PID. The backend must
+    // notice the difference, whether the record is from the host's current boot or from an earlier one.
     let mut unrelated = std::process::Command::new("sleep").arg("300").spawn().unwrap();
-    // Rewrite the record as if the machine still ran, with the unrelated process's PID.
-    for boot_id in [run_record["process"]["boot_id"].clone(), json!("an earlier boot")] {
+    let current_boot_id = run_record["process"]["boot_id"].clone();
+    for boot_id in [current_boot_id, json!("an earlier boot")] {
         change_record(fixture, |record| {
             record["ended"] = Value::Null;
             record["run"] = run_record.clone();
@@ -432,6 +471,7 @@ async fn corrupt_record_reports_process_as_orphan(fixture: &BackendFixture) {
     let machine = backend.start(&fixture.spec).await.unwrap();
     let pid = machine.info().pid;
     drop(machine);
+    // An empty record, a truncated record, and a record in an unknown format.
     for corrupt_json in ["", "{\"format\":", "{\"format\": 999}"] {
         fs::write(record_path(fixture), corrupt_json).unwrap();
         assert!(
@@ -445,7 +485,7 @@ async fn corrupt_record_reports_process_as_orphan(fixture: &BackendFixture) {
         assert!(is_alive(pid), "`{corrupt_json}` caused the process to be killed");
         let orphans = backend.inventory().unwrap().orphans;
         assert!(
-            orphans.iter().any(|o| o.contains(&pid.to_string())),
+            orphans.iter().any(|orphan| orphan.contains(&pid.to_string())),
             "not reported: {orphans:?}"
         );
     }
@@ -498,15 +538,10 @@ async fn assert_nothing_remains(fixture: &BackendFixture) {
 fn process_references_dir(process: &Path, root: &Path) -> bool {
     let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
     let mut links = vec![process.join("cwd")];
-    links.extend(
-        fs::read_dir(process.join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|f| f.path()),
-    );
-    String::from_utf8_lossy(&cmdline).contains(&*root.to_string_lossy())
-        || links
-            .iter()
-            .any(|l| fs::read_link(l).is_ok_and(|target| target.starts_with(root)))
+    // The process may have exited meanwhile, or belong to another user.
+    if let Ok(open_files) = fs::read_dir(process.join("fd")) {
+        links.extend(open_files.flatten().map(|entry| entry.path()));
+    }
+    let points_into_root = |link: &PathBuf| fs::read_link(link).is_ok_and(|target| target.starts_with(root));
+    String::from_utf8_lossy(&cmdline).contains(&*root.to_string_lossy()) || links.iter().any(points_into_root)
 }

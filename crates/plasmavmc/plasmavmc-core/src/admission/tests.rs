@@ -1,4 +1,7 @@
 //! Safety properties of the admission table, and a check that the guide shows the same table.
+//!
+//! Verdicts are ordered by strictness. `>= Verdict::Queue` means that the request waits or is refused, and
+//! `< Verdict::Queue` means that it runs now.
 
 use super::Activity::*;
 use super::{Activity, Verdict, admit, admit_behind};
@@ -57,41 +60,60 @@ fn volume_activities_delay_only_requests_that_use_disks() {
     }
 }
 
-#[test]
-fn the_table_in_the_guide_is_up_to_date() {
-    let name = |activity| serde_json::json!(activity).as_str().unwrap().replace('_', " ");
+/// Returns the activity's name in the guide, such as `delete snapshot`.
+fn guide_name(activity: Activity) -> String {
+    serde_json::json!(activity).as_str().unwrap().replace('_', " ")
+}
+
+/// Returns the names of the requests that satisfy `predicate`, separated by commas.
+fn list_requests(predicate: impl Fn(Activity) -> bool) -> String {
+    let names: Vec<String> = Activity::REQUESTS
+        .into_iter()
+        .filter(|requested| predicate(*requested))
+        .map(guide_name)
+        .collect();
+    names.join(", ")
+}
+
+/// Renders the admission table in Markdown.
+fn render_table() -> String {
     let mut table =
         "| during | these supersede it | these are queued | these are refused |\n|---|---|---|---|\n"
             .to_owned();
+
+    // One row for each activity in progress.
     for current in all_activities() {
-        let cells = [Verdict::Supersede, Verdict::Queue, Verdict::Refuse].map(|verdict| {
-            let requests = Activity::REQUESTS
-                .into_iter()
-                .filter(|requested| admit(current, *requested) == verdict);
-            requests.map(name).collect::<Vec<_>>().join(", ")
-        });
-        table += &format!("| **{}** | {} |\n", name(current), cells.join(" | "));
+        let cells = [Verdict::Supersede, Verdict::Queue, Verdict::Refuse]
+            .map(|verdict| list_requests(|requested| admit(current, requested) == verdict));
+        table += &format!("| **{}** | {} |\n", guide_name(current), cells.join(" | "));
     }
+
+    // Most queued requests can be overtaken only by a stop, and share the last row. The others get a row
+    // each.
     for queued in Activity::REQUESTS {
-        let skips_queue = |requested: &Activity| admit_behind(queued, *requested) < Verdict::Queue;
-        let exceptions = Vec::from_iter(Activity::REQUESTS.into_iter().filter(skips_queue).map(name));
-        if exceptions != ["stop"] {
-            let except = if exceptions.is_empty() {
-                String::new()
-            } else {
-                format!(" except {}", exceptions.join(", "))
-            };
-            table += &format!(
-                "| **a queued {}** |  | all{except} | as in its row |\n",
-                name(queued)
-            );
-        }
+        let overtaking = list_requests(|requested| admit_behind(queued, requested) < Verdict::Queue);
+        let except = match overtaking.as_str() {
+            "stop" => continue,
+            "" => String::new(),
+            names => format!(" except {names}"),
+        };
+        table += &format!(
+            "| **a queued {}** |  | all{except} | as in its row |\n",
+            guide_name(queued)
+        );
     }
     table += "| **any other queued request** |  | all except stop | as in its row, but never stop |\n";
+    table
+}
+
+#[test]
+fn the_table_in_the_guide_is_up_to_date() {
+    let table = render_table();
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../docs/guides/vm-operations.md"
     );
+    // The guide's table reaches from its header to the next blank line. Replacing it must change nothing.
     let guide = std::fs::read_to_string(path).unwrap();
     let (before, rest) = guide.split_once("| during |").unwrap();
     let (_, after) = rest.split_once("\n\n").unwrap();

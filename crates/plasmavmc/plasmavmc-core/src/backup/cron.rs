@@ -14,6 +14,7 @@ use time::{Date, Time};
 
 use super::utc;
 
+/// Maximum length of a schedule's text.
 const MAX_LENGTH: usize = 200;
 /// How far ahead to search for the next run. The next 29 February can be eight years away.
 const SEARCH_DAYS: usize = 8 * 366 + 1;
@@ -51,7 +52,8 @@ pub enum CronError {
     Never(String),
 }
 
-/// A recurring time, to the minute. Each field is a bit set.
+/// A recurring time in UTC, to the minute. Each cron field is a bit set, in which bit N stands for the value
+/// N.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cron {
     minutes: u64,
@@ -59,7 +61,8 @@ pub struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// crontab(5): if neither day field starts with `*`, a day that matches either one counts.
+    /// Whether a date needs to match only one of `days` and `weekdays`, instead of both. As in crontab(5),
+    /// this is the case if neither field starts with `*`.
     either_day: bool,
 }
 
@@ -111,15 +114,17 @@ impl Field {
 
     /// Parses a comma-separated list into a bit set of values.
     fn parse(&self, text: &str) -> Result<u64, CronError> {
-        let set = text
-            .split(',')
-            .try_fold(0, |set, item| Some(set | self.parse_item(item)?));
-        set.ok_or_else(|| CronError::Field {
+        let invalid = || CronError::Field {
             name: self.name,
             text: text.to_owned(),
             min: self.min,
             max: self.max,
-        })
+        };
+        let mut set: u64 = 0;
+        for item in text.split(',') {
+            set |= self.parse_item(item).ok_or_else(invalid)?;
+        }
+        Ok(set)
     }
 
     /// Parses one list item, such as `5`, `mon-fri` or `*/20`, into a bit set.
@@ -131,28 +136,42 @@ impl Field {
             }
             None => (item, None),
         };
-        let (first, last) = match range.split_once('-') {
-            _ if range == "*" => (self.min, self.max),
-            // Sunday is both 0 and 7. At the end of a range, it has to be 7.
-            Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => {
-                (self.parse_value(first)?, 7)
-            }
-            Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
+        let (first, last) = if range == "*" {
+            (self.min, self.max)
+        } else if let Some((first, last)) = range.split_once('-') {
+            self.parse_range(first, last)?
+        } else {
+            let value = self.parse_value(range)?;
             // A single value with a step, such as `5/30`, runs to the end of the field.
-            None if step.is_some() => (self.parse_value(range)?, self.max),
-            None => (self.parse_value(range)?, self.parse_value(range)?),
+            let last = if step.is_some() { self.max } else { value };
+            (value, last)
         };
-        let values = (first..=last).step_by(step.unwrap_or(1).into());
         if first > last {
             return None;
         }
+        let values = (first..=last).step_by(step.unwrap_or(1).into());
         Some(values.fold(0, |set, value| set | (1 << value)))
     }
 
+    /// Parses the two ends of a range such as `mon-fri`.
+    fn parse_range(&self, first: &str, last: &str) -> Option<(u8, u8)> {
+        let first_value = self.parse_value(first)?;
+        // Sunday is both 0 and 7. At the end of a range such as `sat-sun`, it has to be 7.
+        let is_weekday_field = self.words.contains(&"sun");
+        if is_weekday_field && last == "sun" && first != "sun" {
+            return Some((first_value, 7));
+        }
+        Some((first_value, self.parse_value(last)?))
+    }
+
+    /// Parses a name such as `mon`, or a number within the field's limits.
     fn parse_value(&self, text: &str) -> Option<u8> {
-        let named = self.words.iter().zip(self.min..).find(|(word, _)| **word == text);
-        let value = named.map(|(_, value)| value).or_else(|| parse_number(text))?;
-        (self.min..=self.max).contains(&value).then_some(value)
+        for (word, value) in self.words.iter().zip(self.min..) {
+            if *word == text {
+                return Some(value);
+            }
+        }
+        parse_number(text).filter(|value| (self.min..=self.max).contains(value))
     }
 }
 
@@ -164,21 +183,22 @@ fn parse_number(text: &str) -> Option<u8> {
     text.parse().ok()
 }
 
-/// Expands a shorthand such as `daily 02:30` into five cron fields.
+/// Expands a shorthand such as `daily 02:30` into five cron fields. Returns `None` if `words` is no
+/// shorthand.
 fn expand(words: &[&str]) -> Option<String> {
     let (word, rest) = words.split_first()?;
     let word = word.strip_prefix('@').unwrap_or(word);
     if word == "hourly" && rest.is_empty() {
         return Some("0 * * * *".to_owned());
     }
-    let (_, days) = SHORTHANDS.iter().find(|(name, _)| *name == word)?;
+    let (_, date_fields) = SHORTHANDS.iter().find(|(name, _)| *name == word)?;
     let (hour, minute) = match rest {
         [] => ("0", "0"),
         [time] => time.split_once(':')?,
         _ => return None,
     };
     Some(format!(
-        "{} {} {days}",
+        "{} {} {date_fields}",
         parse_number(minute)?,
         parse_number(hour)?
     ))
@@ -233,28 +253,36 @@ impl Cron {
     pub fn next_after(&self, unix_ms: i64) -> Option<i64> {
         let next_minute = unix_ms.div_euclid(MINUTE_MS).checked_add(1)?;
         let start = utc(next_minute.checked_mul(MINUTE_MS)?)?;
-        let dates = std::iter::successors(Some(start.date()), |date| date.next_day());
-        dates
-            .take(SEARCH_DAYS)
-            .filter(|date| self.runs_on(*date))
-            .find_map(|date| {
-                let earliest = if date == start.date() {
-                    start.time()
-                } else {
-                    Time::MIDNIGHT
-                };
-                let time = self.first_time_from(earliest)?;
-                Some(date.with_time(time).assume_utc().unix_timestamp() * 1000)
-            })
+        let mut date = start.date();
+        let mut earliest = start.time();
+        for _ in 0..SEARCH_DAYS {
+            if self.runs_on(date)
+                && let Some(time) = self.first_time_from(earliest)
+            {
+                return Some(date.with_time(time).assume_utc().unix_timestamp() * 1000);
+            }
+            date = date.next_day()?;
+            earliest = Time::MIDNIGHT;
+        }
+        None
     }
 
     /// Returns the run that is due at `now_ms`, if any, given that every run up to `handled_ms` was started.
     #[must_use]
     pub fn due(&self, handled_ms: i64, now_ms: i64) -> Option<Due> {
-        let runs = std::iter::successors(self.next_after(handled_ms), |run| self.next_after(*run));
-        let due_runs = runs.take_while(|run| *run <= now_ms);
-        // Number the runs from 0. The last number is then the count of the runs before it.
-        let (missed, _latest_run) = (0..=MAX_MISSED).zip(due_runs).last()?;
+        let mut run_ms = self.next_after(handled_ms)?;
+        if run_ms > now_ms {
+            return None;
+        }
+        // Only the latest run up to now is due. The runs before it count as missed.
+        let mut missed = 0;
+        while missed < MAX_MISSED
+            && let Some(next_ms) = self.next_after(run_ms)
+            && next_ms <= now_ms
+        {
+            run_ms = next_ms;
+            missed += 1;
+        }
         Some(Due { missed })
     }
 
@@ -269,15 +297,16 @@ impl Cron {
         has_bit(self.months, date.month().into()) && is_matching_day
     }
 
+    /// Returns the first scheduled time of day at or after `earliest`, or `None` if the day has none left.
     fn first_time_from(&self, earliest: Time) -> Option<Time> {
         let mut hours = (earliest.hour()..24).filter(|hour| has_bit(self.hours, *hour));
         hours.find_map(|hour| {
-            let first = if hour == earliest.hour() {
+            let first_minute = if hour == earliest.hour() {
                 earliest.minute()
             } else {
                 0
             };
-            let minute = (first..60).find(|minute| has_bit(self.minutes, *minute))?;
+            let minute = (first_minute..60).find(|minute| has_bit(self.minutes, *minute))?;
             Time::from_hms(hour, minute, 0).ok()
         })
     }
@@ -292,6 +321,7 @@ mod tests {
 
     #[test]
     fn schedules_yield_the_expected_next_two_runs() {
+        // Each case has a schedule and its first two runs after Saturday, 2026-12-26 08:30.
         let cases = [
             ("hourly", "2026-12-26 09:00", "2026-12-26 10:00"),
             ("daily", "2026-12-27 00:00", "2026-12-28 00:00"),
@@ -366,6 +396,7 @@ mod tests {
     }
 
     proptest! {
+        // The pattern yields either five fields of cron characters, or arbitrary printable text.
         #[test]
         fn any_text_is_refused_or_runs_later(schedule in "([-*/,0-9]{1,4} ){4}[-*/,0-7]{1,3}|\\PC{0,20}", now: i64) {
             if let Some(next) = schedule.parse::<Cron>().ok().and_then(|cron| cron.next_after(now)) {

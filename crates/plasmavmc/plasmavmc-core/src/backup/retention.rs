@@ -1,8 +1,8 @@
 //! Selects the backups of one VM that a schedule retains, using the rules of Proxmox Backup Server.
 //!
-//! The options apply in order, from `last` to `yearly`. An option with the value N keeps the newest backup in
-//! each of the next N periods that have a backup. It skips periods in which an earlier option has already
-//! kept one.
+//! The options apply in order, from `last` to `yearly`. Each option divides time into periods, such as days.
+//! Going back in time, an option with the value N keeps the newest backup of each of N periods. It does not
+//! count periods without a backup, or periods in which an earlier option has already kept a backup.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -29,8 +29,12 @@ pub struct Retention {
     pub yearly: u32,
 }
 
-/// Maps a backup's index and time to a key that is equal for all backups in the same period.
-type PeriodKeyFn = fn(usize, OffsetDateTime) -> (i32, usize);
+/// Identifies a period. The two numbers depend on the kind of period, such as (year, month) or (day, hour).
+/// An unused number is 0.
+type PeriodKey = (i32, usize);
+
+/// Returns the period of a backup, given the backup's index and time.
+type PeriodKeyFn = fn(usize, OffsetDateTime) -> PeriodKey;
 
 impl Retention {
     /// Returns each option's value and kind of period, in the order in which they apply.
@@ -55,15 +59,19 @@ impl Retention {
     /// among them.
     #[must_use]
     pub fn expired(&self, times_ms: &[i64]) -> Vec<usize> {
-        if *self == Self::default() {
+        let keeps_everything = *self == Self::default();
+        if keeps_everything {
             return Vec::new();
         }
-        // A backup whose timestamp is not a valid date belongs to no period, and is kept.
-        let dated = times_ms
-            .iter()
-            .enumerate()
-            .filter_map(|(index, ms)| Some((index, utc(*ms)?)));
-        let mut backups: Vec<_> = dated.collect();
+
+        let mut backups = Vec::new();
+        for (index, time_ms) in times_ms.iter().enumerate() {
+            // A backup whose timestamp is not a valid date belongs to no period, and is kept.
+            if let Some(time) = utc(*time_ms) {
+                backups.push((index, time));
+            }
+        }
+        // Sort newest first. `time` has only whole seconds, so compare the milliseconds, and then the index.
         backups.sort_by_key(|(index, _)| Reverse((times_ms.get(*index), *index)));
 
         let mut retained = BTreeSet::new();
@@ -71,21 +79,22 @@ impl Retention {
         let mut superseded = BTreeSet::new();
         for (count, period_of) in self.options() {
             let already_retained = backups.iter().filter(|(index, _)| retained.contains(index));
-            let covered: BTreeSet<_> = already_retained
+            let covered_by_earlier_options: BTreeSet<PeriodKey> = already_retained
                 .map(|(index, time)| period_of(*index, *time))
                 .collect();
-            let mut periods = BTreeSet::new();
+            let mut covered_by_this_option = BTreeSet::new();
             for (index, time) in &backups {
                 let period = period_of(*index, *time);
-                if superseded.contains(index) || covered.contains(&period) {
+                if superseded.contains(index) || covered_by_earlier_options.contains(&period) {
                     continue;
                 }
-                if periods.contains(&period) {
+                if covered_by_this_option.contains(&period) {
                     superseded.insert(*index);
-                } else if periods.len() < count as usize {
-                    periods.insert(period);
+                } else if covered_by_this_option.len() < count as usize {
+                    covered_by_this_option.insert(period);
                     retained.insert(*index);
                 } else {
+                    // This option has kept as many backups as it may.
                     break;
                 }
             }
@@ -157,6 +166,7 @@ mod tests {
             [0, 0, 0, 3, 0, 0],
             "2027-01-05 14:00, 2027-01-03 14:00, 2026-12-27 14:00",
         );
+        // The backups span only four calendar years.
         check(
             [0, 0, 0, 0, 0, 9],
             "2027-01-05 14:00, 2026-12-31 14:00, 2025-12-31 14:00, 2024-12-31 14:00",
@@ -185,13 +195,16 @@ mod tests {
     proptest! {
         #[test]
         fn the_newest_stay_and_the_total_is_bounded(
+            // `yearly` is at least 1, because options that are all 0 would keep everything.
             options in [0..4_u32, 0..4, 0..4, 0..4, 0..4, 1..4],
             times in prop::collection::btree_set(0..100_000_000_000_i64, 1..60),
         ) {
             let times: Vec<i64> = times.into_iter().collect();
             let kept = retained_times(retention(options), &times);
             prop_assert!(kept.len() <= options.iter().sum::<u32>() as usize);
-            for time in times.iter().rev().take(options[0].max(1) as usize) {
+            // The `last` newest backups stay, and the very newest stays even if `last` is 0.
+            let newest_count = options[0].max(1) as usize;
+            for time in times.iter().rev().take(newest_count) {
                 prop_assert!(kept.contains(time));
             }
         }
