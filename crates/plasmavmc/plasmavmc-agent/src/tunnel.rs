@@ -1,4 +1,5 @@
-//! VNC and backup streams, carried over the console channel.
+//! VNC and backup streams between this node and a client. They are carried over a console channel to the
+//! *hub*, the control plane's endpoint for agents, which relays them.
 
 use std::time::Duration;
 
@@ -25,6 +26,14 @@ struct ChunkSender<'a> {
 }
 
 impl ChunkSender<'_> {
+    async fn send_data(&self, data: Vec<u8>) -> Result<(), String> {
+        self.send(data, String::new()).await
+    }
+
+    async fn send_error(&self, error: String) -> Result<(), String> {
+        self.send(Vec::new(), error).await
+    }
+
     async fn send(&self, data: Vec<u8>, error: String) -> Result<(), String> {
         let chunk = ConsoleChunk {
             console_id: self.console_id.to_owned(),
@@ -44,7 +53,7 @@ impl ChunkSender<'_> {
             if reader.read_buf(&mut chunk).await.map_err(|e| e.to_string())? == 0 {
                 return Ok(());
             }
-            self.send(chunk, String::new()).await?;
+            self.send_data(chunk).await?;
         }
     }
 }
@@ -66,12 +75,17 @@ pub(crate) async fn serve(
         Tunnel::Backup(request) => serve_backup(node, open, request, &outbound, &mut inbound).await,
     };
     if let Err(reason) = outcome {
-        outbound.send(Vec::new(), reason).await?;
+        outbound.send_error(reason).await?;
     }
     drop(outbound);
     // Wait for the hub to close the stream, because closing it first would discard the data still in flight.
-    let _ = timeout(PEER_TIMEOUT, copy_inbound(&mut inbound, tokio::io::sink())).await;
+    let _ = timeout(PEER_TIMEOUT, wait_for_close(&mut inbound)).await;
     Ok(())
+}
+
+/// Discards incoming data until the hub closes the stream.
+async fn wait_for_close(inbound: &mut Streaming<ConsoleChunk>) {
+    copy_inbound(inbound, tokio::io::sink()).await;
 }
 
 async fn copy_inbound(inbound: &mut Streaming<ConsoleChunk>, mut writer: impl AsyncWrite + Unpin) {
@@ -105,9 +119,9 @@ async fn serve_backup(
 ) -> Result<(), String> {
     let file = tokio::select! {
         file = Box::pin(export_to_file(node, open, request)) => file.map_err(|error| chain(&error))?,
-        () = copy_inbound(inbound, tokio::io::sink()) => return Ok(()),
+        () = wait_for_close(inbound) => return Ok(()),
     };
     let length = file.metadata().map_err(|e| e.to_string())?.len();
-    outbound.send(length.to_be_bytes().into(), String::new()).await?;
+    outbound.send_data(length.to_be_bytes().into()).await?;
     outbound.send_all(tokio::fs::File::from_std(file)).await
 }

@@ -18,7 +18,8 @@
 //! action. The agent may crash at any point; [`Hypervisor::adopt`] recovers the actual state.
 //!
 //! An *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
-//! *epoch* is a fencing token that rises when the VM changes node.
+//! *epoch* is a fencing token that rises when the VM changes node. Its *power generation* is the generation
+//! of the last request to start or stop. The *journal* is the agent's durable record of the VM on this node.
 
 mod cdrom;
 mod commands;
@@ -112,26 +113,31 @@ pub(crate) struct VmTask {
     desired: watch::Receiver<Assignment>,
     commands: mpsc::Receiver<Command>,
     console: Console,
-    /// The epoch and power generation in which the guest stopped by itself, and must stay off.
+    /// Set if the guest stopped by itself: the epoch and power generation at that time. The guest stays off
+    /// until either of them changes.
     guest_off: Option<(u64, u64)>,
     /// Why the last guest crashed, if it did.
     crash_reason: Option<&'static str>,
+    /// The journaled state of a pause, reset, migration or disk move in progress.
     progress: Progress,
     hotplug: Hotplug,
     snapshots: snapshots::Snapshots,
+    /// The export or import that currently has the use of the disks, if any.
     disk_lease: lease_state::DiskLeaseState,
     /// Reports the progress of the most recently attempted disk move.
     disk_move: Option<crate::storage::Reporter>,
     /// Whether the VM's replication task has been started.
     is_replicating: bool,
+    /// Which of the VM's disks are missing.
     presence: presence::DiskPresence,
-    /// The epoch and generation for which disks have been restored from the trash.
+    /// The epoch and generation for which disks have been restored from the trash; zeros before the first.
     trash_restored_for: (u64, u64),
     /// A pending change of CD-ROM media. While it is set, the assignment's generation is not acknowledged, so
     /// that operations wait for the change.
     cdrom_delay: Option<cdrom::MediaDelay>,
     live_changes: update::LiveChanges,
     guest_link: guest::GuestLink,
+    /// The guest's hypervisor process, while there is one.
     machine: Option<Box<dyn Machine>>,
     /// Whether the hypervisor has been checked for a guest that an earlier task left running.
     is_adopted: bool,
@@ -143,9 +149,11 @@ pub(crate) struct VmTask {
     shutdown_hold: Option<ShutdownHold>,
     /// The epoch and error of the last failed migration.
     failed_migration: Option<(u64, String)>,
+    /// How the last guest stopped; this is the reply to the waiters in `shutdown_hold`.
     stop_outcome: StopOutcome,
     /// The last usage counters, and when they were read.
     meter: Option<(Meter, Instant)>,
+    /// The number of consecutive failed steps, which sets the back-off.
     failures: u32,
     retry_at: Option<Instant>,
 }
@@ -193,11 +201,15 @@ impl VmTask {
     }
 
     fn hypervisor(&self, assignment: &Assignment) -> Result<Arc<dyn Hypervisor>, VmError> {
-        let name = assignment.spec.as_ref().map_or("", |s| s.hypervisor.as_str());
+        // An empty name selects the default hypervisor.
+        let name = assignment
+            .spec
+            .as_ref()
+            .map_or("", |spec| spec.hypervisor.as_str());
         Ok(self.node.registry.get(name)?.clone())
     }
 
-    /// Whether the running guest booted from an outdated disk configuration.
+    /// Whether the running guest booted before a change that needs a restart, such as a rollback.
     fn is_outdated(&self, assignment: &Assignment) -> bool {
         self.machine
             .as_ref()

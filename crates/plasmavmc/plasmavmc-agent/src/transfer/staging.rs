@@ -9,6 +9,8 @@
 //! The record is written before the files that it names. Saving it with `committed` set is the commit point.
 //! After a crash before that point, recovery removes the staged files. After a crash past it, recovery moves
 //! the remaining files into place before the VM may do anything else.
+//!
+//! *State files* hold a VM's UEFI variables and TPM state.
 
 use std::fs;
 use std::io;
@@ -32,10 +34,12 @@ const FORMAT_VERSION: u32 = 1;
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Record {
     format: u32,
+    /// Set at the commit point. `Drop` leaves the files of a committed import alone.
     committed: bool,
     /// `None` for a detached volume.
     vm_directory: Option<PathBuf>,
-    /// Whether the VM's state files are removed before the new ones are written.
+    /// Whether the VM's state files are removed before the new ones are written. This is set if the import
+    /// replaces the disk that the VM boots from.
     clear_state: bool,
     disks: Vec<StagedDisk>,
 }
@@ -73,18 +77,19 @@ pub(super) fn remove(path: &Path) -> Result<(), TransferError> {
 /// Returns the directory that holds all imports, creating it if needed.
 pub(super) fn imports_dir(node: &Node) -> Result<PathBuf, TransferError> {
     let directory = node.data_dir.join("imports");
-    create_private_dir(&directory).map(|()| directory)
+    create_private_dir(&directory)?;
+    Ok(directory)
 }
 
 /// Removes the imports into detached volumes that an earlier agent process left behind. Imports into VMs are
 /// recovered by each VM's task.
 pub(crate) fn discard_volume_imports(node: &Node) {
-    for entry in fs::read_dir(node.data_dir.join("imports"))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    let Ok(entries) = fs::read_dir(node.data_dir.join("imports")) else {
+        return;
+    };
+    for entry in entries.flatten() {
         match Staging::find(node, &entry.file_name().to_string_lossy()) {
+            // An import into a detached volume is never committed, so dropping it removes its files.
             Ok(Some(staging)) if staging.record.vm_directory.is_none() => drop(staging),
             Ok(Some(staging)) => staging.keep(),
             Ok(None) => {}
@@ -93,9 +98,20 @@ pub(crate) fn discard_volume_imports(node: &Node) {
     }
 }
 
+/// Reads an import's record. A missing record counts as an uncommitted import, which is removed on drop.
+fn read_record(path: &Path) -> io::Result<Record> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
+        Err(error) => return Err(error),
+    };
+    Format::new("the record of a disk import", FORMAT_VERSION).check_json("", "format", &bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
 impl Staging {
-    /// Starts an import and saves its uncommitted record. For a VM, `vm` holds its directory and whether all
-    /// of its state files are replaced.
+    /// Starts an import and saves its uncommitted record. `vm` is `None` for a detached volume. Otherwise it
+    /// holds the VM's directory and the value of `Record::clear_state`.
     pub(super) fn create(
         node: &Node,
         id: &str,
@@ -112,7 +128,7 @@ impl Staging {
                 format: FORMAT_VERSION,
                 committed: false,
                 vm_directory: vm.map(|(directory, _)| directory.to_owned()),
-                clear_state: vm.is_some_and(|(_, clear)| clear),
+                clear_state: vm.is_some_and(|(_, clear_state)| clear_state),
                 disks: disks.iter().map(staged).collect(),
             },
         };
@@ -130,17 +146,8 @@ impl Staging {
             return Ok(None);
         }
         let path = directory.join(RECORD_FILE);
-        let read = || -> io::Result<Record> {
-            let bytes = match fs::read(&path) {
-                // A directory without a record counts as an uncommitted import, which is removed on drop.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
-                bytes => bytes?,
-            };
-            Format::new("the record of a disk import", FORMAT_VERSION).check_json("", "format", &bytes)?;
-            Ok(serde_json::from_slice(&bytes)?)
-        };
-        let read_error = |error| TransferError::Refused(format!("cannot read `{}`: {error}", path.display()));
-        let record = read().map_err(read_error)?;
+        let record = read_record(&path)
+            .map_err(|error| TransferError::Refused(format!("cannot read `{}`: {error}", path.display())))?;
         Ok(Some(Self { directory, record }))
     }
 
@@ -155,15 +162,18 @@ impl Staging {
             durable::sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
         }
         node.fail_points.reach("agent.import.staged").await;
-        // `clear_state` is set if the import replaces the disk that the VM boots from.
-        let vm = if self.record.clear_state {
+
+        // The contents of the VM's directory go to the trash only if the boot disk is replaced.
+        let replaces_boot_disk = self.record.clear_state;
+        let replaced_vm_directory = if replaces_boot_disk {
             self.record.vm_directory.as_deref()
         } else {
             None
         };
-        Box::pin(super::disks::retire_replaced(node, vm, disks))
+        Box::pin(super::disks::retire_replaced(node, replaced_vm_directory, disks))
             .await
             .map_err(crate::error::VmError::from)?;
+
         // A detached volume needs no commit record: it is a single disk, and it has no VM task that would
         // resume the import.
         if self.record.vm_directory.is_some() {
@@ -174,7 +184,7 @@ impl Staging {
         self.apply(node, disks).await
     }
 
-    /// Finishes a VM's interrupted import if it was committed, and removes it.
+    /// Finishes a VM's interrupted import if it was committed. Otherwise `Drop` removes the staged files.
     pub(crate) async fn recover(self, node: &Node, spec: &VmSpec) -> Result<(), TransferError> {
         if !self.record.committed {
             return Ok(());
@@ -184,22 +194,24 @@ impl Staging {
         };
         let mut disks = Vec::new();
         for staged in &self.record.disks {
-            let volume = volumes_of(spec).find(|volume| Some(&volume.volume_id) == staged.volume_id.as_ref());
+            let is_root_disk = staged.volume_id.is_none();
+            let attached_volume =
+                volumes_of(spec).find(|volume| Some(&volume.volume_id) == staged.volume_id.as_ref());
             // A volume that has since been detached no longer belongs to this VM and must not be written.
-            if volume.is_some() || staged.volume_id.is_none() {
-                disks.push(Disk::of_vm_for_import(node, volume, &directory).await?);
+            if is_root_disk || attached_volume.is_some() {
+                disks.push(Disk::of_vm_for_import(node, attached_volume, &directory).await?);
             }
         }
         self.apply(node, &disks).await
     }
 
-    /// Removes the import even if it was committed.
+    /// Removes the import even if it was committed: with the flag cleared, `Drop` removes the files.
     pub(crate) fn discard(mut self) {
         self.record.committed = false;
     }
 
-    /// Drops this value without removing the files, so that the VM's task can recover them. Only the
-    /// in-memory flag is set.
+    /// Leaves the files for the VM's task to recover. The flag only stops `Drop` from removing them; the
+    /// record on disk is not changed.
     fn keep(mut self) {
         self.record.committed = true;
     }
@@ -276,7 +288,8 @@ mod tests {
         scenario.assume_durable();
         let disks = [Disk::Root(vm_directory.clone())];
         for (step, state_file) in [("first import", "efivars.fd"), ("overwrite", "tpm2-00.permall")] {
-            let staging = Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap();
+            let clear_state = true;
+            let staging = Staging::create(&node, "vm-1", Some((&vm_directory, clear_state)), &disks).unwrap();
             staging.put_state(state_file, b"state").unwrap();
             let file = fs::File::create(staged_path(&node, &disks[0])).unwrap();
             let mut writer = Qcow2Writer::new(file, 1 << 20).unwrap();

@@ -1,4 +1,7 @@
 //! Exports one disk of a running guest into a qcow2 file, for `hearth vm backup`.
+//!
+//! The export runs under a *lease*: the task that manages the VM lends out its disks, and can take them back
+//! at any time, which cancels the export.
 
 use std::fs::File;
 use std::path::Path;
@@ -16,30 +19,27 @@ use crate::node::Node;
 /// Granularity of the dirty bitmap; equal to the cluster size of the qcow2 file.
 const GRANULARITY_BYTES: u32 = 64 << 10;
 
-/// Exports the disk into an unnamed temporary file. If the changes since the earlier backup are known, the
-/// file holds only those and has that backup as its backing file.
+/// Exports the disk into an unnamed temporary file. If the changes since the backup `backup.since` are known,
+/// the file holds only those changes and has that backup as its backing file.
 pub(crate) async fn export_to_file(
     node: &Node,
     open: &OpenConsole,
     backup: &Backup,
 ) -> Result<File, TransferError> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
-    if !(1..=200).contains(&backup.name.len()) || !backup.name.bytes().all(is_allowed) {
-        return Err(TransferError::Refused(
-            "a backup name must be 1 to 200 letters, digits, `-` and `.`".to_owned(),
-        ));
-    }
-    let kind = Some(match backup.volume_id.as_str() {
-        "" => Kind::Root(true),
-        volume => Kind::VolumeId(volume.to_owned()),
-    });
-    let task = node.vms.task(&open.vm_id.clone().try_into()?);
-    let (_, assignment) = task.ok_or(TransferError::Busy("the VM is not on this node"))?;
+    check_backup_name(&backup.name)?;
+    let disk = if backup.volume_id.is_empty() {
+        Kind::Root(true)
+    } else {
+        Kind::VolumeId(backup.volume_id.clone())
+    };
+    let Some((_, assignment)) = node.vms.task(&open.vm_id.clone().try_into()?) else {
+        return Err(TransferError::Busy("the VM is not on this node"));
+    };
     let request = TransferRequest {
         vm_id: open.vm_id.clone(),
         epoch: assignment.epoch,
         items: vec![TransferItem {
-            kind,
+            kind: Some(disk),
             ..TransferItem::default()
         }],
         ..TransferRequest::default()
@@ -49,7 +49,9 @@ pub(crate) async fn export_to_file(
     if !lease.grant.running {
         return Err(TransferError::Refused("the VM is not running".to_owned()));
     }
-    // Backup names can be too long for checkpoint names, so their hashes are used.
+
+    // A checkpoint marks the moment from which the next backup tracks changes. Backup names can be too long
+    // for checkpoint names, so their hashes are used.
     let checkpoint = Checkpoint {
         series: "file".to_owned(),
         name: hex::encode(Sha256::digest(&backup.name)),
@@ -58,25 +60,35 @@ pub(crate) async fn export_to_file(
     };
     let directory = staging::imports_dir(node)?;
     let file = tempfile::tempfile_in(&directory).map_err(TransferError::write(&directory))?;
-    let work = async {
-        let reader = lease
-            .start(Some(checkpoint))
-            .await?
-            .pop()
-            .ok_or(TransferError::Cancelled)?;
+    let export = async {
+        // The request names a single disk, so there is a single reader.
+        let mut readers = lease.start(Some(checkpoint)).await?;
+        let reader = readers.pop().ok_or(TransferError::Cancelled)?;
+        let watched_dirs = vec![directory.clone(), lease.grant.root.dir().to_owned()];
         tokio::select! {
-            copied = copy(reader, &backup.since, &file, &directory) => copied?,
-            error = wait_for_low_space(node, vec![directory.clone(), lease.grant.root.dir().to_owned()]) => return Err(error),
+            copied = copy_to_qcow2(reader, &backup.since, &file, &directory) => copied?,
+            error = wait_for_low_space(node, watched_dirs) => return Err(error),
         }
         lease.complete().await
     };
-    lease.run(Box::pin(work)).await?;
+    lease.run(Box::pin(export)).await?;
     Ok(file)
 }
 
-async fn copy(
+fn check_backup_name(name: &str) -> Result<(), TransferError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
+    if !(1..=200).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        return Err(TransferError::Refused(
+            "a backup name must be 1 to 200 letters, digits, `-` and `.`".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Writes the disk into `file`. The file has no name, so errors name its `directory`.
+async fn copy_to_qcow2(
     mut reader: DiskReader,
-    since: &str,
+    previous_backup: &str,
     file: &File,
     directory: &Path,
 ) -> Result<(), TransferError> {
@@ -85,9 +97,10 @@ async fn copy(
         .and_then(|file| Qcow2Writer::new(file, reader.size_bytes()));
     let mut writer = writer.map_err(TransferError::write(directory))?;
     if reader.is_incremental() {
-        writer = writer.backed_by(since.to_owned());
+        writer = writer.backed_by(previous_backup.to_owned());
     }
     while let Some((offset, extent)) = reader.next().await? {
+        // The writer moves to a blocking thread for each extent, and is handed back afterwards.
         let write_result = blocking(move || match extent {
             Extent::Data(data) => writer.write(offset, &data).map(|()| writer),
             Extent::Zero(length) => writer.write_zeros(offset, length).map(|()| writer),

@@ -23,12 +23,15 @@ pub(super) const TRASH_DIR: &str = ".trash";
 const PARTIAL_ENTRY_DIR: &str = "trash.part";
 /// Size of an empty qcow2 file: the header, two reference count clusters and the L1 table.
 const BLANK_QCOW2_BYTES: u64 = 4 * (64 << 10);
+/// The unit of `MetadataExt::blocks`.
+const BLOCK_BYTES: u64 = 512;
 
 /// Returns the path of the entry `name` in the trash directory that is a sibling of `directory`.
 pub(super) fn entry_path(directory: &Path, name: &EntryName) -> PathBuf {
     directory.with_file_name(TRASH_DIR).join(name.to_string())
 }
 
+/// Lists a directory. A missing directory counts as empty.
 fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -64,7 +67,7 @@ fn layered_disk(directory: &Path) -> LayeredDisk {
     }
 }
 
-/// Whether the directory has any disk file or state file, even a blank one.
+/// Whether the directory has any disk file or state file. Unlike [`is_blank`], this ignores their contents.
 pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
     Ok(!disk_files(directory)?.is_empty() || !state_files::list(directory).is_empty())
 }
@@ -72,25 +75,35 @@ pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
 /// Whether the disk is as new: nothing was written to it, and it has no base image and no state files.
 pub(super) fn is_blank(directory: &Path) -> io::Result<bool> {
     let is_blank_file = |file: &PathBuf| {
-        file.metadata().is_ok_and(|file| file.len() <= BLANK_QCOW2_BYTES)
+        file.metadata()
+            .is_ok_and(|metadata| metadata.len() <= BLANK_QCOW2_BYTES)
             && Chain::read(file).is_ok_and(|chain| chain.image.is_none())
     };
     Ok(disk_files(directory)?.iter().all(is_blank_file) && state_files::list(directory).is_empty())
 }
 
+/// Returns the space that the entry's disk files occupy. Unreadable files count as empty.
 pub(super) fn used_bytes(entry: &Path) -> u64 {
-    disk_files(entry)
+    let files = disk_files(entry).unwrap_or_default();
+    files
         .iter()
-        .flatten()
         .filter_map(|file| file.metadata().ok())
-        .map(|file| file.blocks() * 512)
+        .map(|metadata| metadata.blocks() * BLOCK_BYTES)
         .sum()
 }
 
 /// Returns the digests of the cached images on which the entry's layers are based.
 pub(super) fn base_images(entry: &Path) -> Vec<String> {
-    let image = |file: &PathBuf| Some(file_name(&Chain::read(file).ok()?.image?));
-    disk_files(entry).iter().flatten().filter_map(image).collect()
+    let mut digests = Vec::new();
+    for file in disk_files(entry).unwrap_or_default() {
+        if let Ok(chain) = Chain::read(&file)
+            && let Some(image) = &chain.image
+        {
+            // A cached image is named after its digest.
+            digests.push(file_name(image));
+        }
+    }
+    digests
 }
 
 fn create_parent(path: &Path) -> io::Result<()> {
@@ -110,7 +123,15 @@ fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<Pa
     }
     let entry = entry_path(directory, &name);
     tracing::info!(entry = %entry.display(), "moving a disk to the trash");
-    create_parent(&entry).map(|()| entry)
+    create_parent(&entry)?;
+    Ok(entry)
+}
+
+fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<()> {
@@ -118,15 +139,7 @@ pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -
     match moved {
         // Deleting a disk must work on a full file system. The entry would be purged for space immediately
         // anyway, so remove the disk instead.
-        Err(error)
-            if reason == TrashReason::Deleted
-                && matches!(
-                    error.kind(),
-                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-                ) =>
-        {
-            remove(directory)
-        }
+        Err(error) if reason == TrashReason::Deleted && is_out_of_space(&error) => remove(directory),
         result => result,
     }
 }
@@ -136,6 +149,7 @@ pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -
 pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
     let disk = layered_disk(directory);
     let partial_entry = directory.join(PARTIAL_ENTRY_DIR);
+    // Start from an empty directory, because an interrupted attempt may have left files.
     remove(&partial_entry)?;
     create_parent(&partial_entry.join(DISK_FILE))?;
     let mut files = disk.frozen_files().map_err(io::Error::other)?;
@@ -148,10 +162,8 @@ pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
         durable::hard_link(&directory.join(&file), &link)?;
     }
     copy_state(directory, &partial_entry)?;
-    durable::rename(
-        &partial_entry,
-        &new_entry(directory, item, TrashReason::Replaced)?,
-    )
+    let entry = new_entry(directory, item, TrashReason::Replaced)?;
+    durable::rename(&partial_entry, &entry)
 }
 
 fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
@@ -161,12 +173,13 @@ fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Prepares an entry to be restored, possibly under another VM or volume id.
+/// Prepares an entry to be restored, possibly under another VM or volume id. If `vm` is given, the entry's
+/// snapshots are handed over to that VM.
 pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Result<()> {
     let disk = layered_disk(entry);
     // After an interrupted overwrite, the entry still shares its active layer with the original disk. Break
     // the hard link.
-    if disk.active.metadata().is_ok_and(|file| file.nlink() > 1) {
+    if disk.active.metadata().is_ok_and(|metadata| metadata.nlink() > 1) {
         let copy = disk.active.with_extension("part");
         fs::copy(&disk.active, &copy)?;
         volume_file::rename_into_place(&copy, &disk.active).map_err(io::Error::other)?;
@@ -176,7 +189,6 @@ pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Resul
     // The state files belong to the old VM's Unix user. Copying them onto themselves makes them the agent's.
     copy_state(entry, entry)?;
     let Some(vm) = vm else { return Ok(()) };
-    // Hand the snapshots over to the VM that gets the disk.
     for snapshot in disk.snapshots().map_err(io::Error::other)? {
         let pin = disk.read_pin(&snapshot).map_err(io::Error::other)?;
         if let Some(mut pin) = pin
@@ -196,8 +208,8 @@ fn ignore_not_found(outcome: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Removes a disk's directory. The data files are removed first, so that a volume's owner record keeps
-/// rejecting stale owners for as long as any data exists.
+/// Removes a disk's directory. A volume's directory also holds a record of its owner, which locks out former
+/// owners. The disk files are removed first, so that this record protects them for as long as they exist.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     for file in disk_files(directory)? {
         durable::remove_file(&file)?;
@@ -237,11 +249,12 @@ pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
         result => ignore_not_found(result)?,
     }
     for child in children(&tombstone)? {
-        ignore_not_found(if child.is_dir() {
+        let removed = if child.is_dir() {
             fs::remove_dir_all(child)
         } else {
             fs::remove_file(child)
-        })?;
+        };
+        ignore_not_found(removed)?;
     }
     ignore_not_found(durable::sync_dir(&tombstone))?;
     Ok(tombstone)

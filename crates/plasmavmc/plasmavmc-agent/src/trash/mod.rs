@@ -9,7 +9,8 @@
 //! Each step is a single rename on the disk's own file system or in its Ceph pool. The control plane stores
 //! each item's owner and settings, and decides when it expires.
 //!
-//! An *entry* is one disk in the trash. An *item* groups the entries of one deletion or replacement.
+//! An *entry* is one disk in the trash. An *item* groups the entries of one deletion or replacement. In the
+//! diagram, `ID` is the id of a VM or volume, and `ITEM` is the id of the item.
 
 mod files;
 #[cfg(test)]
@@ -37,8 +38,8 @@ use crate::ceph::Ceph;
 use crate::node::Node;
 use crate::volumes::VolumeError;
 
-/// A disk and its snapshots. No guest may have it open, and the caller must have claimed it if it is a
-/// volume.
+/// A disk and its snapshots. No guest may have it open. If it is a volume, the caller must have claimed it,
+/// that is, recorded this node as its owner.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum GuestDisk<'a> {
     /// The directory of a VM or volume.
@@ -53,7 +54,8 @@ pub(crate) enum Disposal {
     Destroy,
     /// Move the disk into the given trash item.
     Trash(Uuid, TrashReason),
-    /// Save the disk's current contents in the given trash item, because the caller is about to replace them.
+    /// Copy the disk's current contents into the given trash item and leave the disk in place, because the
+    /// caller is about to overwrite it.
     Overwrite(Uuid),
 }
 
@@ -93,6 +95,7 @@ async fn retire_directory(directory: &Path, disposal: Disposal) -> Result<(), Vo
             Disposal::Trash(item, reason) if files::has_data(&path)? => {
                 files::move_to_trash(&path, item, reason)
             }
+            // A directory without guest data is not worth a trash entry.
             Disposal::Destroy | Disposal::Trash(..) => files::remove(&path),
             Disposal::Overwrite(item) => files::link_into_trash(&path, item),
         };
@@ -103,9 +106,10 @@ async fn retire_directory(directory: &Path, disposal: Disposal) -> Result<(), Vo
 }
 
 async fn retire_rbd_image(ceph: &Ceph, volume: &Volume, disposal: Disposal) -> Result<(), VolumeError> {
+    // Lock out all Ceph clients that may still have the image open.
     ceph.fence(volume).await?;
     let image = ceph.image(&volume.volume_id)?;
-    let entry = |item, reason| {
+    let entry_image = |item, reason| {
         let disk = volume.volume_id.clone();
         let reason = Some(reason);
         ceph.pool
@@ -113,14 +117,15 @@ async fn retire_rbd_image(ceph: &Ceph, volume: &Volume, disposal: Disposal) -> R
     };
     let exists = image.size().await?.is_some();
     match disposal {
-        Disposal::Trash(item, reason) if exists => image.rename(&entry(item, reason)).await?,
+        Disposal::Trash(item, reason) if exists => image.rename(&entry_image(item, reason)).await?,
+        // A missing image has nothing to put in the trash, and removing it succeeds.
         Disposal::Destroy | Disposal::Trash(..) => image.remove(volume.epoch).await?,
         Disposal::Overwrite(item) if exists => {
             // The entry is a clone of a temporary snapshot. An interrupted attempt may have left one.
             const SNAPSHOT: &str = "replaced";
             image.remove_snapshot(SNAPSHOT).await?;
             image.create_snapshot(SNAPSHOT).await?;
-            entry(item, TrashReason::Replaced)
+            entry_image(item, TrashReason::Replaced)
                 .create_clone(&image, SNAPSHOT, volume.epoch)
                 .await?;
             image.remove_snapshot(SNAPSHOT).await?;
@@ -182,8 +187,10 @@ pub(crate) async fn restore(
         GuestDisk::Directory(directory) => {
             let entry = files::entry_path(directory, &name);
             let vm = vm.cloned();
-            let task = blocking(move || files::prepare_restore(&entry, vm.as_ref()).map(|()| entry));
-            let entry = task.await.map_err(VolumeError::io("restore", directory))?;
+            let entry_to_prepare = entry.clone();
+            blocking(move || files::prepare_restore(&entry_to_prepare, vm.as_ref()))
+                .await
+                .map_err(VolumeError::io("restore", directory))?;
             retire(disk, replaced).await?;
             durable::rename(&entry, directory).map_err(VolumeError::io("restore", directory))?;
         }
@@ -206,12 +213,16 @@ fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
         && let Ok(placeholder_id) = MachineId::try_from("any".to_owned())
     {
         parents.extend(node.volumes.pool_directories());
-        // A root disk is at `PARENT/ID/FILE`, so any VM id reveals the hypervisor's parent directory.
-        let files = node
-            .registry
-            .iter()
-            .filter_map(|hypervisor| hypervisor.root_file(&placeholder_id));
-        parents.extend(files.filter_map(|file| Some(file.parent()?.parent()?.to_owned())));
+        // The root disks of VMs are local too. Each is at `PARENT/ID/FILE`, so the path for any VM id reveals
+        // the hypervisor's parent directory.
+        for hypervisor in node.registry.iter() {
+            if let Some(root_file) = hypervisor.root_file(&placeholder_id)
+                && let Some(vm_directory) = root_file.parent()
+                && let Some(parent) = vm_directory.parent()
+            {
+                parents.push(parent.to_owned());
+            }
+        }
     }
     parents
         .iter()
@@ -223,12 +234,10 @@ fn directories(node: &Node, class: &str) -> Vec<PathBuf> {
 /// may have deleted the image of a trashed disk, in which case the node's cache has the only copy.
 pub(crate) fn images_in_use(node: &Node) -> BTreeSet<String> {
     let mut images = node.vms.images_in_use();
-    for (_, entry) in directories(node, "local")
-        .iter()
-        .flat_map(|trash| files::list(trash))
-        .flatten()
-    {
-        images.extend(files::base_images(&entry));
+    for trash in directories(node, "local") {
+        for (_, entry) in files::list(&trash).unwrap_or_default() {
+            images.extend(files::base_images(&entry));
+        }
     }
     // Query the VMs again, in case one was restored while the trash was being listed.
     images.extend(node.vms.images_in_use());

@@ -1,7 +1,9 @@
 //! Purges the trash, oldest first, when space is short. Superseded disks (those of a VM that was
 //! restarted on another node without them) are never purged here.
 //!
-//! Purging leaves a tombstone: an entry whose name has no `reason`.
+//! An *entry* is one disk in the trash. Its name holds the reason why it is there, and names sort by age.
+//! Purging leaves a *tombstone*: an entry whose name has no reason, which stays until the control plane has
+//! learned of the purge.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -14,16 +16,17 @@ use super::{blocking, directories, files};
 use crate::ceph::Ceph;
 use crate::node::Node;
 
-/// The trash is purged to keep 5 % of a file system free, clamped to this minimum and maximum.
+/// The trash is purged to keep one twentieth (5 %) of a file system free, within the two limits below.
+const HEADROOM_DIVISOR: u64 = 20;
 const MIN_HEADROOM_BYTES: u64 = 384 << 20;
 const MAX_HEADROOM_BYTES: u64 = 16 << 30;
 /// Pool utilisation at which the trash is purged. It is below Ceph's default `nearfull` ratio of 0.85.
 const MAX_POOL_FULLNESS: f64 = 0.8;
 
 /// Evicts unused images and then purges trash entries until `bytes` are free on the file system of `path`.
-/// Returns `false` if that is not possible, and `true` if it succeeded or the free space could not be
-/// checked.
+/// Returns `false` only if the space is known to stay short. A failed check counts as enough space.
 pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> bool {
+    // Cached images go first. The cache is in the data directory, so evicting helps only a path in there.
     let shortfall_bytes = bytes.saturating_sub(available_bytes(node.images.directory()));
     if shortfall_bytes > 0
         && path.starts_with(&node.data_dir)
@@ -31,6 +34,7 @@ pub(crate) async fn ensure_free_space(node: &Node, path: &Path, bytes: u64) -> b
     {
         tracing::warn!(%error, "cannot clean the image cache");
     }
+
     let trash_dirs = trash_dirs_for(node, path);
     let path = path.to_owned();
     let purge_task = blocking(move || {
@@ -72,7 +76,6 @@ fn available_bytes(path: &Path) -> u64 {
     available
 }
 
-/// Returns the available and total bytes of the file system of `path`.
 fn available_and_total_bytes(path: &Path) -> (u64, u64) {
     // Treat a file system that reports no size as having unlimited space, not as full.
     hearth_disk::Space::of(path).map_or((u64::MAX, 0), |space| (space.free_bytes, space.total_bytes))
@@ -83,13 +86,19 @@ fn available_and_total_bytes(path: &Path) -> (u64, u64) {
 pub(super) fn keep_headroom(trash_dirs: &[PathBuf], trash: &Path) -> io::Result<()> {
     let has_enough_space = || {
         let (available, total) = available_and_total_bytes(trash);
-        Ok(available >= (total / 20).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES))
+        let headroom_bytes = (total / HEADROOM_DIVISOR).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES);
+        Ok(available >= headroom_bytes)
     };
-    purge_until(trash_dirs, trash, &has_enough_space).map(drop)
+    purge_until(trash_dirs, trash, &has_enough_space)?;
+    Ok(())
 }
 
 pub(super) fn same_file_system(left: &Path, right: &Path) -> bool {
     matches!((left.metadata(), right.metadata()), (Ok(left), Ok(right)) if left.dev() == right.dev())
+}
+
+fn is_tombstone(name: &EntryName) -> bool {
+    name.reason.is_none()
 }
 
 fn is_purgeable(name: &EntryName) -> bool {
@@ -113,7 +122,7 @@ fn purgeable_entries(trash_dirs: &[PathBuf], path: &Path) -> Vec<(EntryName, Pat
     entries
 }
 
-/// Purges entries, oldest first, until the predicate holds. Returns whether it does.
+/// Purges entries, oldest first, until `has_enough_space` holds. Returns whether it holds in the end.
 pub(super) fn purge_until(
     trash_dirs: &[PathBuf],
     path: &Path,
@@ -125,7 +134,7 @@ pub(super) fn purge_until(
     for (name, entry) in purgeable_entries(trash_dirs, path) {
         if let Err(error) = files::purge(&name, &entry) {
             tracing::warn!(%error, entry = %entry.display(), "cannot purge a trash entry");
-        } else if name.reason.is_some() {
+        } else if !is_tombstone(&name) {
             tracing::warn!(entry = %entry.display(), "purged a trash entry early because space is short");
         }
         if has_enough_space()? {
@@ -135,28 +144,29 @@ pub(super) fn purge_until(
     Ok(false)
 }
 
-/// Marks the oldest RBD entry as purged if the pool is nearly full; the next sync removes it. Only one entry
-/// is marked at a time, because Ceph's usage figures lag. Returns whether a marked entry is waiting for
-/// removal.
+/// Renames the oldest RBD entry to a tombstone if the pool is nearly full. The image keeps its data until the
+/// next sync with the control plane removes it. Only one entry is renamed at a time, because Ceph's usage
+/// figures lag. Returns whether a tombstone is waiting for removal.
 pub(super) async fn purge_oldest_if_pool_is_full(ceph: &Ceph) -> Result<bool, HypervisorError> {
     let names = ceph.pool.trash_entries().await?;
     let Some(oldest) = oldest_purgeable(&names) else {
         return Ok(false);
     };
-    let is_marked = oldest.reason.is_none();
-    if !is_marked {
-        if ceph.pool.fullness().await? < MAX_POOL_FULLNESS {
-            return Ok(false);
-        }
-        tracing::warn!(entry = %oldest, "purging a trash entry early because the Ceph pool is nearly full");
-        let image = ceph.pool.trash_image(&oldest.to_string());
-        let purged_name = EntryName {
-            reason: None,
-            ..oldest
-        }
-        .to_string();
-        image.rename(&ceph.pool.trash_image(&purged_name)).await?;
+    if is_tombstone(&oldest) {
+        return Ok(true);
     }
+    if ceph.pool.fullness().await? < MAX_POOL_FULLNESS {
+        return Ok(false);
+    }
+    tracing::warn!(entry = %oldest, "purging a trash entry early because the Ceph pool is nearly full");
+    let image = ceph.pool.trash_image(&oldest.to_string());
+    let tombstone = EntryName {
+        reason: None,
+        ..oldest
+    };
+    image
+        .rename(&ceph.pool.trash_image(&tombstone.to_string()))
+        .await?;
     Ok(true)
 }
 
@@ -175,6 +185,7 @@ mod tests {
             entry(4, "deleted"),
             entry(3, "replaced"),
         ];
+        // A superseded entry and one with an unknown reason are never chosen, although they are the oldest.
         assert_eq!(oldest_purgeable(&names[..2]), None);
         assert_eq!(oldest_purgeable(&names).unwrap().to_string(), names[3]);
     }

@@ -1,5 +1,7 @@
 //! Reports the trash's entries to the control plane and purges those that it selects. Each storage class has
 //! its own task, so that hung storage does not block the other classes.
+//!
+//! An *entry* is one disk in the trash. The *hub* is the control plane's endpoint for agents.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -58,6 +60,7 @@ pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
 async fn sync_loop(node: &Node, hub: &CurrentHub, class: &str) {
     let mut requests = node.trash.requests.subscribe();
     loop {
+        // The sync below serves all requests that were made so far.
         requests.mark_unchanged();
         let mut interval = SYNC_INTERVAL;
         if let Some(channel) = hub.get()
@@ -67,6 +70,7 @@ async fn sync_loop(node: &Node, hub: &CurrentHub, class: &str) {
             interval = RETRY_INTERVAL;
         }
         sleep(SYNC_DEBOUNCE).await;
+        // Wait for the next request, or for the interval to pass.
         let _elapsed = timeout(interval, requests.changed()).await;
     }
 }
@@ -112,6 +116,8 @@ async fn watch_directories(node: &Node, class: &str) {
             // Errors are ignored here, because the sync loop logs an unreadable trash.
             let (dir_entries, is_on_data_file_system) = check_task.await.unwrap_or_default();
             entries.extend(dir_entries);
+            // Record this for the space checks: a shared trash on the agent's own file system can be purged
+            // to make room for local disks.
             if class == "shared" {
                 node.trash
                     .shared_is_local
@@ -122,6 +128,7 @@ async fn watch_directories(node: &Node, class: &str) {
             last_entries = entries;
             node.trash.request_sync();
         }
+        // While the trash is empty, wait until a disk is put there or the long interval has passed.
         if last_entries.is_empty() {
             tokio::select! {
                 () = retired => {}
@@ -135,18 +142,13 @@ async fn watch_directories(node: &Node, class: &str) {
 /// Returns the name and used bytes of each entry of a storage class, or `None` if the storage is not mounted.
 async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<TrashEntry>>, TaskError> {
     if let Some(ceph) = node.volumes.ceph_for(class)? {
-        return Ok(Some(
-            ceph.pool
-                .trash_entries()
-                .await?
-                .into_iter()
-                // The usage of RBD images is not measured.
-                .map(|name| TrashEntry { name, used_bytes: 0 })
-                .collect(),
-        ));
+        let names = ceph.pool.trash_entries().await?;
+        // The usage of RBD images is not measured.
+        let entries = names.into_iter().map(|name| TrashEntry { name, used_bytes: 0 });
+        return Ok(Some(entries.collect()));
     }
     let trash_dirs = directories(node, class);
-    let shared = if class == "shared" {
+    let mount_point = if class == "shared" {
         node.config.shared_dir.clone()
     } else {
         None
@@ -159,8 +161,8 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<TrashEntry>
                 used_bytes: files::used_bytes(path),
             }));
         }
-        let is_mounted =
-            shared.is_none_or(|shared| shared.join(crate::volumes::SHARED_MARKER_FILE).is_file());
+        // A missing marker file shows that the shared directory is not mounted.
+        let is_mounted = mount_point.is_none_or(|dir| dir.join(crate::volumes::SHARED_MARKER_FILE).is_file());
         Ok(is_mounted.then_some(entries))
     });
     Ok(list_task.await?)
@@ -182,10 +184,12 @@ pub(crate) async fn sync(
         entries,
         purged,
     };
-    match timeout(HUB_TIMEOUT, NodeDisksClient::new(channel).sync_trash(report)).await? {
+    let mut client = NodeDisksClient::new(channel);
+    match timeout(HUB_TIMEOUT, client.sync_trash(report)).await? {
+        Ok(response) => Ok(response.into_inner().purges),
         // An older control plane has no trash.
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
-        orders => Ok(orders?.into_inner().purges),
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -212,7 +216,8 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
         return Ok(());
     };
     if let Some(ceph) = node.volumes.ceph_for(class)? {
-        // The image may have been renamed to its purged name, which has no reason, since it was reported.
+        // If the pool has filled up since the report, the image was renamed to a name without a reason.
+        // Remove it under both names.
         for reason in [name.reason, None] {
             let image_name = EntryName {
                 reason,
@@ -226,6 +231,8 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
     let trash_dirs = directories(node, class);
     let remove_task = blocking(move || {
         for trash in &trash_dirs {
+            // Purging leaves an empty directory to inform the control plane, which in this case knows
+            // already.
             let tombstone = files::purge(&name, &trash.join(name.to_string()))?;
             files::remove(&tombstone)?;
         }
@@ -238,10 +245,11 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
     release_snapshots(node, order).await
 }
 
-/// Releases the volume snapshots that belonged to a purged entry. The volumes need not be claimed, because no
-/// VM refers to these snapshots any more. Their layers are merged by the next VM that uses the volume.
+/// Releases the snapshots that a purged VM had on volumes that still exist. No VM refers to these snapshots
+/// any more, so this node need not own the volumes. The next VM that uses a volume merges the freed layers.
 async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError> {
     for (volume_id, class) in order.volumes.clone() {
+        // The order does not name the volume's pool, so look for the pool that has its directory.
         let mut roots = node.volumes.roots().into_iter();
         let pool = roots
             .find(|root| root.class == class && root.dir.join(&volume_id).exists())
@@ -253,14 +261,14 @@ async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError
             pool,
             ..Volume::default()
         })?;
-        let file = LayeredDisk {
+        let layers = LayeredDisk {
             volume: Some(disk.id),
             active: disk.path,
         };
         for snapshot in &order.snapshot_ids {
             match &disk.rbd {
                 Some(image) => image.remove_snapshot(snapshot).await?,
-                None => file.unpin(&DiskId::try_from(snapshot.clone())?)?,
+                None => layers.unpin(&DiskId::try_from(snapshot.clone())?)?,
             }
         }
     }
@@ -280,6 +288,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
         let volumes = dir.path().join("volumes");
+        // There are two trash entries, and a volume that has one snapshot for each of them.
         let volume_id = Uuid::now_v7().to_string();
         let items = [Uuid::now_v7(), Uuid::now_v7()];
         let names = items.map(|item| format!("{item}.vm-1.deleted"));
@@ -290,6 +299,8 @@ mod tests {
         for directory in entries.iter().chain(&snapshots) {
             fs::create_dir_all(directory).unwrap();
         }
+
+        // An order whose entry points outside the trash removes nothing.
         let mut order = Purge {
             entry: format!("../{volume_id}"),
             snapshot_ids: vec![items[0].to_string()],
@@ -304,6 +315,7 @@ mod tests {
                 .all(|directory| directory.exists())
         );
 
+        // A valid order removes the first entry and its snapshot, and leaves the second pair.
         order.entry = names[0].clone();
         purge(&node, "local", &order).await.unwrap();
         assert_eq!(entries.map(|entry| entry.exists()), [false, true]);

@@ -1,9 +1,13 @@
 //! Tests of retiring, restoring and purging disks that are stored as directories.
+//!
+//! To *retire* a disk is to destroy it or to put it in the trash, where it is an *entry* named
+//! `ITEM.DISK.REASON`. A *superseded* disk was left behind when its VM restarted on another node.
 
 use std::fs;
 
 use super::*;
 
+/// Creates the directory `disk` with a disk file that contains this name, retires it, and returns its path.
 async fn create_and_retire(parent: &Path, disk: &str, disposal: Disposal) -> PathBuf {
     let directory = parent.join(disk);
     fs::create_dir_all(&directory).unwrap();
@@ -17,6 +21,7 @@ fn never_enough_space() -> std::io::Result<bool> {
     Ok(false)
 }
 
+/// Returns the names of the disks in the trash that have not been purged, oldest first.
 fn disks_with_data(trash: &Path) -> Vec<String> {
     let mut entries = files::list(trash).unwrap();
     entries.retain(|(_, path)| files::has_data(path).unwrap());
@@ -48,6 +53,7 @@ async fn the_oldest_entries_are_purged_first_and_superseded_ones_never() {
 async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() {
     let parent = tempfile::tempdir().unwrap();
     let item = Uuid::now_v7();
+    // Retiring for an overwrite hard-links the disk into the trash. The overwrite itself never follows.
     let original = create_and_retire(parent.path(), "one", Disposal::Overwrite(item)).await;
     let source = TrashSource {
         entry: format!("{item}.one.replaced"),
@@ -58,6 +64,7 @@ async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() 
     for _ in 0..2 {
         restore(GuestDisk::Directory(&copy), &source, None).await.unwrap();
     }
+    // The restored disk must not share its file with the original.
     fs::write(original.join("disk.qcow2"), "changed").unwrap();
     assert_eq!(fs::read_to_string(copy.join("disk.qcow2")).unwrap(), "one");
 }
@@ -76,6 +83,7 @@ async fn every_move_into_and_out_of_the_trash_survives_a_power_cut() {
     }
     scenario.assume_durable();
 
+    // Each `acknowledge` marks a point at which the step before it must be durable.
     let item = Uuid::now_v7();
     retire(GuestDisk::Directory(&original), Disposal::Overwrite(item))
         .await
@@ -118,17 +126,20 @@ async fn nothing_is_purged_unless_space_is_known_to_be_short() {
         Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted),
     )
     .await;
-    let unknown = trash.join("of-a-later-format");
-    fs::create_dir(&unknown).unwrap();
+    let unknown_entry = trash.join("of-a-later-format");
+    fs::create_dir(&unknown_entry).unwrap();
     let trashes = [trash.clone()];
     let enough_space = || Ok(true);
     let unknown_space = || Err(std::io::Error::other("unknown"));
+
+    // Nothing is purged if there is enough space, if the check fails, or for a path on no known file system.
     assert!(space::purge_until(&trashes, parent, &enough_space).unwrap());
     space::purge_until(&trashes, parent, &unknown_space).unwrap_err();
     assert!(!space::purge_until(&trashes, &parent.join("absent"), &never_enough_space).unwrap());
     assert_eq!(disks_with_data(&trash), ["one"]);
 
+    // When space is short, the disk is purged, but an entry with an unknown name is left alone.
     assert!(!space::purge_until(&trashes, parent, &never_enough_space).unwrap());
     assert!(disks_with_data(&trash).is_empty());
-    assert!(unknown.exists());
+    assert!(unknown_entry.exists());
 }

@@ -5,6 +5,7 @@
 //!   slot: start of its step u32 | 12 x sample count u16 | 12 x average f32 | checksum u32
 //! ```
 //!
+//! A *tier* is a ring of slots at one time resolution, and a slot holds the averages of one time *step*.
 //! A sample updates one slot in each tier. Nothing is synced: a crash may lose recent samples, and a
 //! partially written slot fails its checksum and reads as a gap.
 
@@ -24,10 +25,12 @@ const MAGIC: &[u8; 12] = b"hearth-usage";
 const VERSION: u32 = 1;
 const SERIES_COUNT: usize = METRICS.len();
 const SLOT_BYTES: usize = 80;
-const AVERAGES_OFFSET: usize = 4 + 2 * SERIES_COUNT;
-const CHECKSUM_OFFSET: usize = AVERAGES_OFFSET + 4 * SERIES_COUNT;
+/// Offsets within a slot, as in the diagram above.
+const COUNTS_OFFSET: usize = size_of::<u32>();
+const AVERAGES_OFFSET: usize = COUNTS_OFFSET + size_of::<u16>() * SERIES_COUNT;
+const CHECKSUM_OFFSET: usize = AVERAGES_OFFSET + size_of::<f32>() * SERIES_COUNT;
 const _: () = assert!(
-    CHECKSUM_OFFSET + 4 == SLOT_BYTES,
+    CHECKSUM_OFFSET + size_of::<u32>() == SLOT_BYTES,
     "another metric needs another version"
 );
 
@@ -61,8 +64,21 @@ const TIERS: [Tier; 3] = [
 const FILE_BYTES: usize = (TIERS[2].first_slot + TIERS[2].slots) as usize * SLOT_BYTES;
 
 impl Tier {
+    /// Returns the start of the step that contains `time_s`.
+    const fn step_start_s(self, time_s: u32) -> u32 {
+        time_s - time_s % self.step_s
+    }
+
+    /// Returns the file offset of the slot for `time_s`.
     const fn offset(self, time_s: u32) -> usize {
-        (self.first_slot + time_s / self.step_s % self.slots) as usize * SLOT_BYTES
+        let ring_index = (time_s / self.step_s) % self.slots;
+        (self.first_slot + ring_index) as usize * SLOT_BYTES
+    }
+
+    /// Returns the slot of the step that starts at `time_s`, if the file has a valid one.
+    fn slot(self, file_bytes: &[u8], time_s: u32) -> Option<Slot> {
+        let offset = self.offset(time_s);
+        Slot::decode(file_bytes.get(offset..offset + SLOT_BYTES)?, time_s)
     }
 }
 
@@ -81,8 +97,8 @@ impl Slot {
         if !body.starts_with(&time_s.to_le_bytes()) || crc32fast::hash(body).to_le_bytes() != *checksum {
             return None;
         }
-        let counts = body[4..].as_chunks().0;
-        let averages = body[AVERAGES_OFFSET..].as_chunks().0;
+        let (counts, _) = body[COUNTS_OFFSET..].as_chunks();
+        let (averages, _) = body[AVERAGES_OFFSET..].as_chunks();
         Some(Self {
             time_s,
             counts: std::array::from_fn(|index| u16::from_le_bytes(counts[index])),
@@ -98,6 +114,7 @@ impl Slot {
         bytes
     }
 
+    /// Folds a sample into the running averages.
     fn add(&mut self, sample: &MetricValues) {
         for ((count, average), value) in self.counts.iter_mut().zip(&mut self.averages).zip(sample) {
             if let Some(value) = value {
@@ -107,6 +124,7 @@ impl Slot {
         }
     }
 
+    /// Converts the slot into a point, in which a metric without samples is NaN.
     fn point(&self) -> UsagePoint {
         let series = self.counts.iter().zip(self.averages);
         UsagePoint {
@@ -136,12 +154,14 @@ impl History {
             .join(vm.map_or_else(|| "node".to_owned(), |id| format!("vm-{id}")))
     }
 
+    /// Opens a history file, and initialises it if it is new or has no header.
     fn open(&self, vm: Option<&MachineId>) -> io::Result<File> {
         fs::create_dir_all(&self.directory)?;
         let mut options = File::options();
         let file = options.read(true).write(true).create(true).open(self.path(vm))?;
         let mut header = [0; 16];
-        if file.read_exact_at(&mut header, 0).is_err() || !check_header(&header)? {
+        let has_header = file.read_exact_at(&mut header, 0).is_ok() && check_header(&header)?;
+        if !has_header {
             file.set_len(FILE_BYTES as u64)?;
             file.write_all_at(&[&MAGIC[..], &VERSION.to_le_bytes()].concat(), 0)?;
         }
@@ -152,13 +172,16 @@ impl History {
         let file = self.open(vm)?;
         let now_s = u32::try_from(now_s).map_err(io::Error::other)?;
         for tier in TIERS {
-            let time_s = now_s - now_s % tier.step_s;
+            let time_s = tier.step_start_s(now_s);
             let offset = tier.offset(now_s) as u64;
             let mut bytes = [0; SLOT_BYTES];
-            let stored = file.read_exact_at(&mut bytes, offset).ok();
-            let mut slot = stored
-                .and_then(|()| Slot::decode(&bytes, time_s))
-                .unwrap_or_default();
+            let stored = match file.read_exact_at(&mut bytes, offset) {
+                Ok(()) => Slot::decode(&bytes, time_s),
+                Err(_) => None,
+            };
+            // Start afresh if the slot is unreadable or still holds a step from the previous turn of the
+            // ring.
+            let mut slot = stored.unwrap_or_default();
             slot.time_s = time_s;
             slot.add(sample);
             file.write_all_at(&slot.encode(), offset)?;
@@ -177,14 +200,20 @@ impl History {
         check_header(&bytes)?;
         let now_s = u32::try_from(now_s).map_err(io::Error::other)?;
         let steps = u32::try_from(since_s.div_ceil(tier.step_s.into())).unwrap_or(u32::MAX);
-        let points = (0..=steps.min(tier.slots - 1)).rev().filter_map(|age| {
-            let time_s = (now_s - now_s % tier.step_s).checked_sub(age * tier.step_s)?;
-            let slot = bytes.get(tier.offset(time_s)..)?.get(..SLOT_BYTES)?;
-            Some(Slot::decode(slot, time_s)?.point())
-        });
+        let max_age_steps = steps.min(tier.slots - 1);
+
+        // Collect the points from oldest to newest. A step without a valid slot is a gap.
+        let mut points = Vec::new();
+        for age_steps in (0..=max_age_steps).rev() {
+            if let Some(time_s) = tier.step_start_s(now_s).checked_sub(age_steps * tier.step_s)
+                && let Some(slot) = tier.slot(&bytes, time_s)
+            {
+                points.push(slot.point());
+            }
+        }
         Ok(UsageHistory {
             step_s: tier.step_s,
-            points: points.collect(),
+            points,
         })
     }
 
@@ -219,25 +248,31 @@ impl History {
 /// Returns whether `bytes` begin with a header. Fails if the file has a newer version, which must not be
 /// overwritten.
 fn check_header(bytes: &[u8]) -> io::Result<bool> {
-    match bytes.strip_prefix(MAGIC).and_then(<[u8]>::first_chunk) {
-        Some(version) if u32::from_le_bytes(*version) > VERSION => Err(io::Error::other(format!(
-            "the metrics file has format version {}, but this build of Hearth reads only up to version {VERSION}",
-            u32::from_le_bytes(*version)
-        ))),
-        version_bytes => Ok(version_bytes.is_some()),
+    let Some(version_bytes) = bytes.strip_prefix(MAGIC).and_then(<[u8]>::first_chunk) else {
+        return Ok(false);
+    };
+    let version = u32::from_le_bytes(*version_bytes);
+    if version > VERSION {
+        return Err(io::Error::other(format!(
+            "the metrics file has format version {version}, but this build of Hearth reads only up to version {VERSION}"
+        )));
     }
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// A time at which a step begins in every tier.
     const START: u64 = 1_800_000_000;
 
+    /// Returns a sample in which only the first metric has a value.
     fn sample(value: f64) -> MetricValues {
         std::array::from_fn(|index| (index == 0).then_some(value))
     }
 
+    /// Returns the seconds since `START` and the first metric's value for each point.
     fn first_series(history: &UsageHistory) -> Vec<(u64, f32)> {
         Vec::from_iter(
             history
@@ -256,10 +291,13 @@ mod tests {
             history.add(None, START + offset_s, &sample(value)).unwrap();
         }
         let read = |since_s| history.read(None, START + 3605, since_s).unwrap();
+        // In the tier with 10 s steps, the last sample has overwritten the first, which is an hour older.
         assert_eq!(first_series(&read(60)), [(3600, 5.0)]);
         assert_eq!(first_series(&read(3600)), [(10, 3.0), (120, 8.0), (3600, 5.0)]);
+        // A 2 min step averages the first two samples, and a 1 h step the first three.
         assert_eq!(first_series(&read(86_400)), [(0, 2.0), (120, 8.0), (3600, 5.0)]);
         assert_eq!(first_series(&read(u64::MAX)), [(0, 4.0), (3600, 5.0)]);
+        // The second metric has no samples.
         assert!(read(60).points[0].values[1].is_nan());
         assert_eq!(fs::metadata(history.path(None)).unwrap().len(), FILE_BYTES as u64);
     }
@@ -270,14 +308,16 @@ mod tests {
         let history = History::new(directory.path());
         history.add(None, START, &sample(1.0)).unwrap();
         history.add(None, START + 10, &sample(2.0)).unwrap();
+        // Damage the slot of the first sample.
         let file = history.open(None).unwrap();
-        let average = TIERS[0].offset(START as u32) + AVERAGES_OFFSET;
-        file.write_all_at(b"x", average as u64).unwrap();
+        let first_average_offset = TIERS[0].offset(START as u32) + AVERAGES_OFFSET;
+        file.write_all_at(b"x", first_average_offset as u64).unwrap();
         assert_eq!(
             first_series(&history.read(None, START + 10, 60).unwrap()),
             [(10, 2.0)]
         );
 
+        // Set the file's version to 2, which this build does not know.
         file.write_all_at(&[2], MAGIC.len() as u64).unwrap();
         let before = fs::read(history.path(None)).unwrap();
         assert!(history.add(None, START + 20, &sample(3.0)).is_err());

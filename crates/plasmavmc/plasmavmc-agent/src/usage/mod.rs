@@ -38,7 +38,8 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
     let spec = node.vms.spec(id)?;
     let disks = guest.probe().disks;
     let (vcpus, memory_bytes) = guest.size().unwrap_or((spec.vcpus, spec.memory_bytes));
-    // Traffic is counted only on tap devices, not with user-mode networking.
+    // Traffic is counted only on tap devices. A node has them, like the firewall, unless it uses QEMU's
+    // user-mode networking.
     let has_tap = node.network.has_firewall();
     let traffic = has_tap.then(|| node.network.traffic(&node.vms.port(id)));
     Some(UsageCounters {
@@ -85,17 +86,20 @@ struct Sampler {
 }
 
 impl Sampler {
+    /// Records one sample of the node and of each running VM. Returns the state for the next round.
     fn sample(self, node: &Node) -> Self {
         let now = Instant::now();
         let now_s = hearth_service::clock::now_s();
         let mut next = Self::default();
-        for usage in counters(node, &[]) {
+        let node_and_all_vms = &[];
+        for usage in counters(node, node_and_all_vms) {
             let current = values(&usage);
             let last = self.last.get(&usage.vm_id);
             let point = history_point(
                 &current,
                 last.map(|(sampled_at, values)| (now - *sampled_at, values)),
             );
+            // The node's empty id is not a valid VM id, so it becomes `None`, the node's own history.
             let vm = MachineId::try_from(usage.vm_id.clone()).ok();
             if let Err(error) = node.history.add(vm.as_ref(), now_s, &point) {
                 if !self.failing && !next.failing {
@@ -104,8 +108,10 @@ impl Sampler {
                 next.failing = true;
             }
             // If the VM was removed during sampling, delete the history file that was just recreated.
-            if let Some(removed_vm) = vm.filter(|id| node.vms.spec(id).is_none()) {
-                node.history.remove(&removed_vm);
+            if let Some(id) = &vm
+                && node.vms.spec(id).is_none()
+            {
+                node.history.remove(id);
             }
             next.last.insert(usage.vm_id, (now, current));
         }
@@ -121,8 +127,9 @@ fn history_point(current: &MetricValues, last: Option<(Duration, &MetricValues)>
         if !METRICS[index].is_counter {
             return Some(value);
         }
-        let (elapsed, last) = last?;
-        Some((value - last[index]?) / elapsed.as_secs_f64()).filter(|rate| *rate >= 0.0)
+        let (elapsed, last_values) = last?;
+        let rate = (value - last_values[index]?) / elapsed.as_secs_f64();
+        (rate >= 0.0).then_some(rate)
     })
 }
 
@@ -140,11 +147,15 @@ mod tests {
             })
         };
         let interval = Duration::from_secs(10);
+        // The first three metrics are the CPU seconds (a counter), the CPU count (a gauge) and the memory,
+        // which is not set here. Without an earlier sample, the counter has no rate.
         assert_eq!(history_point(&sample(1000), None)[..3], [None, Some(2.0), None]);
+        // 5 s of CPU time in 10 s.
         assert_eq!(
             history_point(&sample(6000), Some((interval, &sample(1000))))[0],
             Some(0.5)
         );
+        // The counter went backwards, as after a restart of the guest.
         assert_eq!(
             history_point(&sample(10), Some((interval, &sample(1000))))[0],
             None

@@ -30,8 +30,8 @@ impl MediaDelay {
     }
 }
 
-/// Inserts the assigned media. A failure does not affect the running guest, so it is returned as a [`MediaDelay`]
-/// to report rather than as an error.
+/// Inserts the assigned media. A failure does not affect the running guest, so it is returned as a
+/// [`MediaDelay`] to report rather than as an error.
 pub(super) async fn reconcile(node: &Node, machine: &mut dyn Machine, spec: &VmSpec) -> Option<MediaDelay> {
     let result = change_media(node, machine, spec).await;
     result.unwrap_or_else(|error| Some(MediaDelay::Failed(chain(&error))))

@@ -1,4 +1,7 @@
 //! Tests of which real disk files a VM's task changes and which it must preserve. The VM is never started.
+//!
+//! An *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
+//! *epoch* rises when the VM changes node.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -18,7 +21,7 @@ use crate::vm_tests::{AgentFixture, id, node_with_disks, vm_assignment};
 
 const SNAPSHOT: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
-/// Creates a node that has a VM's root disk but no assignment for that VM yet.
+/// Creates a node that has a VM's root disk but no assignment for that VM yet. Also returns the disk's path.
 async fn with_root_disk() -> (AgentFixture, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
@@ -36,6 +39,7 @@ async fn with_root_disk() -> (AgentFixture, PathBuf) {
     )
 }
 
+/// Returns the assignment of a stopped VM whose root disk the control plane knows to have been created.
 fn stopped(generation: u64) -> Assignment {
     Assignment {
         generation,
@@ -47,13 +51,14 @@ fn stopped(generation: u64) -> Assignment {
     }
 }
 
-fn with_snapshot(generation: u64, goal: SnapshotGoal, rollback: Option<&str>) -> Assignment {
+/// Returns the assignment of a stopped VM with one snapshot. `rollback_id` requests a rollback to it.
+fn with_snapshot(generation: u64, goal: SnapshotGoal, rollback_id: Option<&str>) -> Assignment {
     let snapshot = SnapshotSpec {
         id: SNAPSHOT.to_owned(),
         goal: goal.into(),
         ..SnapshotSpec::default()
     };
-    let rollback = rollback.map(|id| Rollback {
+    let rollback = rollback_id.map(|id| Rollback {
         id: id.to_owned(),
         snapshot_id: SNAPSHOT.to_owned(),
     });
@@ -67,6 +72,7 @@ fn with_snapshot(generation: u64, goal: SnapshotGoal, rollback: Option<&str>) ->
     }
 }
 
+/// Sends an assignment, and returns the VM's report once it has been applied.
 async fn apply(fixture: &AgentFixture, assignment: Assignment) -> Observed {
     let generation = assignment.generation;
     fixture.assign(assignment).unwrap();
@@ -89,17 +95,22 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
 
 async fn check_rollback_happens_once() {
     let (mut fixture, root) = with_root_disk().await;
+    // The control plane asks to keep a snapshot that the disk does not have.
     let observed = apply(&fixture, with_snapshot(1, SnapshotGoal::Keep, None)).await;
     assert_eq!(
         snapshot_status(observed),
         SnapshotStatus::Failed,
         "a lost snapshot must not be recreated"
     );
+
+    // Withdraw that snapshot, then create it.
     apply(&fixture, stopped(2)).await;
     let observed = apply(&fixture, with_snapshot(3, SnapshotGoal::Create, None)).await;
     assert_eq!(snapshot_status(observed), SnapshotStatus::Ready);
 
-    for (generation, rollback, is_replaced) in [
+    // The agent restarts before each rollback request. A rollback replaces the disk's file, so a new inode
+    // shows that it has happened.
+    for (generation, rollback_id, is_replaced) in [
         (4, "first", true),
         // The restarted agent is sent the same rollback again.
         (5, "first", false),
@@ -112,7 +123,7 @@ async fn check_rollback_happens_once() {
         fixture.tasks = fixture.node.tasks.clone();
         apply(
             &fixture,
-            with_snapshot(generation, SnapshotGoal::Keep, Some(rollback)),
+            with_snapshot(generation, SnapshotGoal::Keep, Some(rollback_id)),
         )
         .await;
         assert_eq!(
@@ -127,6 +138,7 @@ async fn check_rollback_happens_once() {
 async fn check_lost_root_disk_is_not_created_again() {
     let (fixture, root) = with_root_disk().await;
     fs::remove_file(&root).unwrap();
+    // Neither a snapshot nor a start may create a new disk in place of the lost one.
     let observed = apply(&fixture, with_snapshot(1, SnapshotGoal::Create, None)).await;
     assert_eq!(snapshot_status(observed), SnapshotStatus::Failed);
     fixture
@@ -143,6 +155,8 @@ async fn check_lost_root_disk_is_not_created_again() {
 
 #[tokio::test]
 async fn a_moved_root_disk_is_removed_only_after_that_move_is_committed() {
+    // The journal says that the move `current` has copied the root disk and awaits the control plane's
+    // decision. The next assignment names the last committed move, which is empty if there is none.
     for (committed, is_kept) in [("", true), ("earlier", true), ("current", false)] {
         let (fixture, root) = with_root_disk().await;
         let held_move = HeldMove {
@@ -150,17 +164,11 @@ async fn a_moved_root_disk_is_removed_only_after_that_move_is_committed() {
             generation: 1,
             is_root: true,
         };
-        fixture
-            .node
-            .vms
-            .save_progress(
-                &id(),
-                &Progress {
-                    held_move: Some(held_move),
-                    ..Progress::default()
-                },
-            )
-            .unwrap();
+        let progress = Progress {
+            held_move: Some(held_move),
+            ..Progress::default()
+        };
+        fixture.node.vms.save_progress(&id(), &progress).unwrap();
         let disks = DiskPlan {
             moved: committed.to_owned(),
             ..DiskPlan::default()
@@ -178,44 +186,45 @@ async fn a_moved_root_disk_is_removed_only_after_that_move_is_committed() {
     }
 }
 
+async fn begin_incoming_migration(fixture: &AgentFixture) {
+    let assignment = Assignment {
+        migrate_in: Some(MigrateIn::default()),
+        ..stopped(1)
+    };
+    fixture.assign(assignment).unwrap();
+    fixture.wait_for_state(VmState::Preparing).await;
+}
+
+/// Writes the record of a complete replica without disks, and has the VM's task promote it, as in a failover.
+async fn promote_replica(fixture: &AgentFixture) {
+    let replica = fixture.dir.path().join("vms/.replicas/replica");
+    let run = r#"{"checkpoint": "", "taken_at_ms": 1, "generation": 1, "request": 0, "disks": []}"#;
+    fs::create_dir_all(&replica).unwrap();
+    let record = format!(r#"{{"run": {run}, "sent_bytes": 0, "duration_ms": 0, "state_files": {{}}}}"#);
+    fs::write(replica.join("replica.json"), record).unwrap();
+    let disks = DiskPlan {
+        promote: "replica".to_owned(),
+        ..DiskPlan::default()
+    };
+    let assignment = Assignment {
+        disks: Some(disks),
+        ..stopped(1)
+    };
+    apply(fixture, assignment).await;
+}
+
 #[tokio::test]
 async fn migration_and_promotion_move_an_existing_copy_to_the_trash() {
     for is_migration in [true, false] {
         let (fixture, _) = with_root_disk().await;
         if is_migration {
-            fixture
-                .assign(Assignment {
-                    migrate_in: Some(MigrateIn::default()),
-                    ..stopped(1)
-                })
-                .unwrap();
-            fixture.wait_for_state(VmState::Preparing).await;
+            begin_incoming_migration(&fixture).await;
         } else {
-            let replica = fixture.dir.path().join("vms/.replicas/replica");
-            let run = r#"{"checkpoint": "", "taken_at_ms": 1, "generation": 1, "request": 0, "disks": []}"#;
-            fs::create_dir_all(&replica).unwrap();
-            let record =
-                format!(r#"{{"run": {run}, "sent_bytes": 0, "duration_ms": 0, "state_files": {{}}}}"#);
-            fs::write(replica.join("replica.json"), record).unwrap();
-            let disks = DiskPlan {
-                promote: "replica".to_owned(),
-                ..DiskPlan::default()
-            };
-            apply(
-                &fixture,
-                Assignment {
-                    disks: Some(disks),
-                    ..stopped(1)
-                },
-            )
-            .await;
+            promote_replica(&fixture).await;
         }
-        let entry = fs::read_dir(fixture.dir.path().join("vms/.trash"))
-            .unwrap()
-            .next()
-            .unwrap()
-            .unwrap()
-            .path();
+        // The name of a trash entry ends in the reason why it is there.
+        let mut trash = fs::read_dir(fixture.dir.path().join("vms/.trash")).unwrap();
+        let entry = trash.next().unwrap().unwrap().path();
         assert!(entry.join("disk.qcow2").exists());
         assert!(entry.extension().unwrap() == "superseded");
         fixture.stop_agent().await;
@@ -249,6 +258,7 @@ async fn a_disk_lease_is_exclusive_and_requires_an_applied_assignment() {
     let (fixture, _) = with_root_disk().await;
     let applied = stopped(1);
     apply(&fixture, applied.clone()).await;
+    // A request that refers to an assignment which the task has not seen yet must wait.
     let later_epoch = (applied.epoch + 1, applied.generation);
     let later_generation = (applied.epoch, applied.generation + 1);
     for (epoch, generation) in [later_epoch, later_generation] {
@@ -256,6 +266,7 @@ async fn a_disk_lease_is_exclusive_and_requires_an_applied_assignment() {
         assert!(matches!(too_early, Err(TransferError::Busy(_))), "{too_early:?}");
     }
 
+    // A second request neither succeeds nor revokes the first lease.
     let grant = try_acquire_lease(&fixture, applied.epoch, applied.generation)
         .await
         .unwrap();
@@ -263,6 +274,7 @@ async fn a_disk_lease_is_exclusive_and_requires_an_applied_assignment() {
     assert!(matches!(second, Err(TransferError::Busy(_))), "{second:?}");
     assert!(!grant.cancelled.is_cancelled());
 
+    // Dropping the grant releases the lease.
     drop(grant);
     drop(
         try_acquire_lease(&fixture, applied.epoch, applied.generation)

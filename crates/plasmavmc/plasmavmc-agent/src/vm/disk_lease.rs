@@ -2,6 +2,9 @@
 //! most one lease at a time.
 //!
 //! Replication takes a *background* lease, which yields to any other work on the VM.
+//!
+//! The *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
+//! *epoch* rises when the VM changes node. A *transfer* is an export or an import.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::transfer_item::Kind;
@@ -23,10 +26,11 @@ fn is_moving(assignment: &Assignment) -> bool {
 }
 
 /// Returns whether changing the assignment from `before` to `after` needs the disks, so that the lease must
-/// be revoked. Stopping a guest that is not `running` does not.
+/// be revoked. A request to stop a guest that is not `running` needs no disks.
 fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     let stays_off = !running && after.power() != Power::On;
     let power_changed = before.power != after.power || power_generation(before) != power_generation(after);
+    // A rollback raises the boot generation.
     let is_rolled_back = before.boot_generation != after.boot_generation;
     let relocates_disks = |assignment: &Assignment| assignment.migrate_out.is_some() || is_moving(assignment);
     let disk_bytes = |assignment: &Assignment| assignment.spec.as_ref().map(|spec| spec.disk_bytes);
@@ -34,10 +38,11 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
         let key = |volume: &Volume| (volume.volume_id.clone(), volume.epoch, volume.size_bytes);
         assignment.spec.iter().flat_map(volumes_of).map(key).collect()
     };
-    let remaining_volumes = volumes(after);
+    // A volume that is detached, reattached or resized counts as a change. An additional volume does not.
+    let volumes_after = volumes(after);
     let volume_changed = volumes(before)
         .iter()
-        .any(|volume| !remaining_volumes.contains(volume));
+        .any(|volume| !volumes_after.contains(volume));
 
     before.epoch != after.epoch
         || before.delete != after.delete
@@ -82,9 +87,9 @@ impl VmTask {
             let conflicts = is_node_stopping
                 || holder.running != running
                 || needs_disks(&holder.assignment, assignment, running);
-            conflicts
-                || holder.release_signal.is_closed()
-                || (holder.is_background && holder.assignment.generation != assignment.generation)
+            let is_released = holder.release_signal.is_closed();
+            let must_yield = holder.is_background && holder.assignment.generation != assignment.generation;
+            conflicts || is_released || must_yield
         };
         if let Some(holder) = self.disk_lease.holder.take_if(|holder| must_end(holder)) {
             holder.revoke().await;
@@ -116,27 +121,30 @@ impl VmTask {
 
     /// Finishes an import that a crash interrupted. Discards it if the guest runs or the VM is being deleted.
     async fn recover_import(&self, assignment: &Assignment) -> Result<(), VmError> {
-        let running = self.machine.is_some();
-        let recovery = match (Staging::find(&self.node, self.id.as_str()), &assignment.spec) {
-            (Ok(Some(staging)), Some(spec)) if !assignment.delete && !running => {
-                Box::pin(staging.recover(&self.node, spec)).await
-            }
-            (Ok(staging), _) => {
-                if let Some(staging) = staging {
-                    staging.discard();
-                }
-                Ok(())
-            }
-            // An unreadable import record must not make the VM undeletable.
-            (Err(_), _) if assignment.delete => Ok(()),
-            (Err(error), _) => Err(error),
-        };
-        recovery.map_err(|error| {
+        let to_vm_error = |error: TransferError| {
             VmError::Spec(format!(
                 "cannot finish the import of its disks: {}",
                 chain(&error)
             ))
-        })
+        };
+        let staging = match Staging::find(&self.node, self.id.as_str()) {
+            Ok(Some(staging)) => staging,
+            Ok(None) => return Ok(()),
+            // An unreadable import record must not make the VM undeletable.
+            Err(_) if assignment.delete => return Ok(()),
+            Err(error) => return Err(to_vm_error(error)),
+        };
+        if let Some(spec) = &assignment.spec
+            && !assignment.delete
+            && self.machine.is_none()
+        {
+            Box::pin(staging.recover(&self.node, spec))
+                .await
+                .map_err(to_vm_error)
+        } else {
+            staging.discard();
+            Ok(())
+        }
     }
 
     /// Revokes a background lease. The replication that held it retries later.
@@ -152,29 +160,36 @@ impl VmTask {
     /// dropped, and the next step ends the lease.
     pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
         let export = self.machine.as_mut().and_then(|machine| machine.export());
+        // `Start` and `Complete` need a running guest, a lease, and a transfer that still waits for the
+        // reply. Otherwise the reply channel is dropped, which cancels the transfer.
         let leased_export = export.zip(self.disk_lease.holder.as_ref());
-        match (command, leased_export) {
-            (
-                LeaseCommand::Acquire {
-                    request,
-                    importing,
-                    done,
-                },
-                _,
-            ) => {
+        match command {
+            LeaseCommand::Acquire {
+                request,
+                importing,
+                done,
+            } => {
                 drop(done.send(self.grant_disk_lease(&request, importing).await));
             }
-            (LeaseCommand::Start { checkpoint, done }, Some((export, holder))) if !done.is_closed() => {
+            LeaseCommand::Start { checkpoint, done } => {
+                let Some((export, holder)) = leased_export else {
+                    return;
+                };
+                if done.is_closed() {
+                    return;
+                }
                 let readers = export.start(&holder.disks, checkpoint.as_ref()).await;
                 drop(done.send(readers.map_err(Into::into)));
             }
-            (LeaseCommand::Complete { done }, Some((export, _))) if !done.is_closed() => {
+            LeaseCommand::Complete { done } => {
+                let Some((export, _)) = leased_export else { return };
+                if done.is_closed() {
+                    return;
+                }
                 let is_complete = true;
                 let result = export.finish(is_complete).await;
                 drop(done.send(result.map_err(Into::into)));
             }
-            // The guest, the lease or the transfer is gone. Dropping the reply channel cancels the transfer.
-            _ => {}
         }
     }
 
@@ -188,10 +203,9 @@ impl VmTask {
         // and an export may be the only way to save their data.
         if !importing && self.machine.is_none() {
             self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
-            if self.desired.has_changed().unwrap_or(true)
-                || assignment.generation < request.generation
-                || self.presence.is_unconfirmed()
-            {
+            let is_behind =
+                self.desired.has_changed().unwrap_or(true) || assignment.generation < request.generation;
+            if is_behind || self.presence.is_unconfirmed() {
                 return Err(TransferError::Busy(
                     "the node has not applied the latest change to the VM yet",
                 ));
@@ -199,11 +213,12 @@ impl VmTask {
             self.presence.check()?;
         }
         self.check_lease_allowed(&assignment, request, importing)?;
+
         if !request.background {
             self.revoke_background_lease().await;
         }
-        // The control plane queues an import behind every export except cluster backups and replication.
-        // Revoke the lease of such an export; it starts again later.
+        // The control plane makes an import wait for running exports, except for cluster backups and
+        // replication. Any export that still holds the lease is thus one of those, and can start again later.
         if importing && let Some(holder) = self.disk_lease.holder.take_if(|holder| !holder.importing) {
             holder.revoke().await;
         }
@@ -236,10 +251,14 @@ impl VmTask {
         self.yield_disks().await;
         let spec = assignment.spec.clone().unwrap_or_default();
         let items = requested_disks(request, &spec, importing);
+        // The hypervisor names a disk by its volume id, or by `None` for the root disk in the VM's directory.
         let mut disks = Vec::new();
         for item in &items {
-            let id = item_volume(&spec, item)?.map(|volume| DiskId::try_from(volume.volume_id.clone()));
-            disks.push(id.transpose()?);
+            let disk = match item_volume(&spec, item)? {
+                Some(volume) => Some(DiskId::try_from(volume.volume_id.clone())?),
+                None => None,
+            };
+            disks.push(disk);
         }
         if let Some(machine) = self.machine.as_mut() {
             self.disk_lease.is_export_cleaned_up = false;
@@ -247,7 +266,7 @@ impl VmTask {
         }
 
         // Nothing is sent on this channel. It closes when the transfer drops its grant.
-        let (sender, release_signal) = mpsc::channel(1);
+        let (release_sender, release_receiver) = mpsc::channel(1);
         let cancelled = CancellationToken::new();
         let running = self.machine.is_some();
         self.disk_lease.holder = Some(LeaseHolder {
@@ -257,7 +276,7 @@ impl VmTask {
             importing,
             is_background: request.background,
             cancel: cancelled.clone(),
-            release_signal: sender,
+            release_signal: release_sender,
         });
         Ok(LeaseGrant {
             spec,
@@ -265,7 +284,7 @@ impl VmTask {
             root,
             running,
             cancelled,
-            _release_signal: release_signal,
+            _release_signal: release_receiver,
         })
     }
 
@@ -278,9 +297,11 @@ impl VmTask {
     ) -> Result<(), TransferError> {
         let should_run = assignment.power() == Power::On && !self.is_left_off(assignment);
         let has_unapplied_change = self.desired.has_changed().unwrap_or(true) || !self.is_adopted;
-        let reason = if assignment.delete || assignment.epoch > request.epoch {
+        if assignment.delete || assignment.epoch > request.epoch {
             return Err(TransferError::Cancelled);
-        } else if has_unapplied_change
+        }
+        // A transfer retries after `Busy`, so that error is for conditions that pass by themselves.
+        let reason = if has_unapplied_change
             || assignment.epoch < request.epoch
             || assignment.generation < request.generation
         {
@@ -326,13 +347,15 @@ mod tests {
             }),
             ..Assignment::default()
         };
+        // Returns whether `change` cancels a transfer from a running guest.
         let cancels = |change: &dyn Fn(&mut Assignment, &mut VmSpec)| {
             let mut after = before.clone();
             let mut spec = before.spec.clone().unwrap();
             after.generation += 1;
             change(&mut after, &mut spec);
             after.spec = Some(spec);
-            needs_disks(&before, &after, true)
+            let running = true;
+            needs_disks(&before, &after, running)
         };
         assert!(!cancels(&|assignment, _| assignment.paused = true));
         assert!(!cancels(&|_, spec| spec.volumes.push(volume("b"))));
@@ -358,6 +381,7 @@ mod tests {
 
     #[test]
     fn only_a_start_or_a_rollback_needs_the_disks_of_a_stopped_guest() {
+        let running = false;
         let request = |power: Power, power_generation| Assignment {
             power: power.into(),
             power_generation,
@@ -366,7 +390,7 @@ mod tests {
         // A stopped guest whose assignment says `On` has shut itself down.
         for before in [Power::Off, Power::OffForced, Power::On] {
             for after in [Power::Off, Power::OffForced, Power::On] {
-                let cancels = needs_disks(&request(before, 1), &request(after, 2), false);
+                let cancels = needs_disks(&request(before, 1), &request(after, 2), running);
                 assert_eq!(cancels, after == Power::On, "{before:?}, {after:?}");
             }
         }
@@ -374,7 +398,7 @@ mod tests {
             boot_generation: 2,
             ..request(Power::Off, 1)
         };
-        assert!(needs_disks(&request(Power::Off, 1), &rollback, false));
+        assert!(needs_disks(&request(Power::Off, 1), &rollback, running));
     }
 
     #[test]

@@ -5,8 +5,9 @@
 //!         └──────────── any failure ──────────────┴────aborted─────> it keeps the old one
 //! ```
 //!
-//! HELD is journaled before it is reported. In that state nothing writes to the disk and both copies are
-//! identical, so the control plane may choose either.
+//! In the state HELD, the guest's disk requests are blocked and both copies are identical, so the control
+//! plane may choose either. HELD is written to the agent's journal before it is reported. The choice arrives
+//! in the *assignment*, the control plane's desired state of the VM, whose *generation* counts its changes.
 
 use std::time::Duration;
 
@@ -54,9 +55,13 @@ impl VmTask {
         hypervisor: &dyn Hypervisor,
     ) -> Result<Option<Next>, VmError> {
         // Withdraw the report of a move that is no longer assigned.
-        self.disk_move
-            .take_if(|reporter| !has_move(assignment, reporter.id()));
+        if let Some(reporter) = &self.disk_move
+            && !has_move(assignment, reporter.id())
+        {
+            self.disk_move = None;
+        }
         let Some(held) = self.progress.held_move.clone() else {
+            // No move is held, so any mirror in the guest is left from a failed or interrupted move.
             self.end_move(assignment, KeptCopy::Old).await?;
             return Ok(None);
         };
@@ -117,6 +122,7 @@ impl VmTask {
         self.end_move(assignment, kept).await?;
         self.node.fail_points.reach("agent.move.switched").await;
         self.hotplug.invalidate();
+        // The old copy of a moved root disk is now obsolete, and the new copy becomes the volume for good.
         if let Some(spec) = &assignment.spec
             && is_committed
         {
@@ -143,11 +149,12 @@ impl VmTask {
         let Some(mirrors) = machine.mirrors() else {
             return Ok(());
         };
-        let Err(error) = mirrors.end_move(kept == KeptCopy::New).await else {
+        let switch_to_new = kept == KeptCopy::New;
+        let Err(error) = mirrors.end_move(switch_to_new).await else {
             return Ok(());
         };
-        // The monitor failed. That must not block a forced stop, and is no error if the guest has already
-        // exited.
+        // QEMU's monitor failed. This must not block a forced stop, so the guest is killed in that case. The
+        // failure is irrelevant once the guest has exited.
         if assignment.power() == plasmavmc_client::agent::Power::OffForced {
             machine.end().await?;
         }
@@ -185,11 +192,13 @@ impl VmTask {
         let is_from_control_plane = || self.node.vms.assigned_ms(&self.id).is_some();
         let was_attempted = self.disk_move.is_some();
         let is_due = !was_attempted && self.shutdown_hold.is_none() && is_from_control_plane();
+        // `is_unconfirmed` means that a disk is absent and may not be created yet.
         if !is_due || self.presence.is_unconfirmed() {
             return None;
         }
         let plan = planned_move(assignment)?;
         let reporter = Reporter::new(&self.node.storage, &plan.id, self.id.as_str());
+        // Report that the move has begun, with no bytes copied yet.
         reporter.progress(0, 0);
         if let Err(error) = self.copy_disk(assignment, plan, hypervisor, &reporter).await {
             reporter.fail(chain(&error));
@@ -212,6 +221,7 @@ impl VmTask {
                 ..SourceDisk::of_volume(self.node.volumes.disk(volume)?)
             });
         }
+        // A VM that boots from a volume has no root disk that could be moved.
         if spec.boot_volume.is_some() {
             return Err(MigrationError::Cancelled.into());
         }
@@ -236,22 +246,21 @@ impl VmTask {
     ) -> Result<(), VmError> {
         let node = self.node.clone();
         let port = self.port();
-        let (spec, to) = assignment
-            .spec
-            .as_ref()
-            .zip(plan.to.as_ref())
-            .ok_or(MigrationError::Cancelled)?;
+        let (Some(spec), Some(to)) = (&assignment.spec, &plan.to) else {
+            return Err(MigrationError::Cancelled.into());
+        };
         self.presence.check()?;
         // A background merge must not rewrite the layers while they are copied.
         self.stop_reclaiming(Duration::ZERO).await?;
         let original = self.prepare_move_source(spec, &to.volume_id, hypervisor).await?;
+        // The active layer needs a mirror only if a running guest writes to it.
         let mirrors = match &mut self.machine {
             Some(machine) if original.is_open => machine.mirrors(),
             _ => None,
         };
 
         let mut desired = self.desired.clone();
-        let work = Box::pin(async {
+        let copying = Box::pin(async {
             let target = copies::begin(&node, to).await?;
             let copied_bytes = original
                 .copy_to(&target.disk, to, &|sent, left| reporter.progress(sent, left))
@@ -263,38 +272,40 @@ impl VmTask {
                 })
                 .await?;
                 node.fail_points.reach("agent.move.mirrored").await;
-                // Block the guest's disk requests only after the control plane has echoed this id, which
-                // shows that it is available to decide. During an outage the guest keeps writing and the
-                // mirror keeps up.
-                let (_, request) = uuid::Uuid::now_v7().as_u64_pair();
+                // Block the guest's disk requests only when the control plane is available to decide. To find
+                // out, report a random number and wait until an assignment echoes it. During an outage the
+                // guest keeps writing and the mirror keeps up.
+                let (_, nonce) = uuid::Uuid::now_v7().as_u64_pair();
                 reporter.put(StorageReport {
-                    request,
+                    request: nonce,
                     ..Default::default()
                 });
-                desired
-                    .wait_for(|assignment| {
-                        planned_move(assignment).is_some_and(|plan| plan.request == request)
-                    })
-                    .await
-                    .map(drop)
-                    .map_err(|_| MigrationError::Cancelled)?;
+                let echoes_nonce = |assignment: &Assignment| {
+                    planned_move(assignment).is_some_and(|plan| plan.request == nonce)
+                };
+                if desired.wait_for(echoes_nonce).await.is_err() {
+                    return Err(VmError::from(MigrationError::Cancelled));
+                }
                 mirrors.hold_move().await?;
             }
             Ok(())
         });
 
-        // Run the copy until it completes or is interrupted.
-        let mut command = None;
+        // Run the copy until it completes, the pool is nearly full, or something interrupts it.
+        let is_still_assigned = |assignment: &Assignment| has_move(assignment, &plan.id);
+        let mut interrupting_command = None;
         let copy_result = tokio::select! {
-            copy_result = copies::within_reserve(&node, std::slice::from_ref(to), work) => copy_result,
-            () = wait_for_cancellation(&mut self.desired, |assignment| has_move(assignment, &plan.id), &node, &port) => Err(MigrationError::Cancelled.into()),
-            Some(received) = next_interruption(&mut self.commands) => {
-                command = Some(received);
+            copy_result = copies::within_reserve(&node, std::slice::from_ref(to), copying) => copy_result,
+            () = wait_for_cancellation(&mut self.desired, is_still_assigned, &node, &port) => {
+                Err(MigrationError::Cancelled.into())
+            }
+            Some(command) = next_interruption(&mut self.commands) => {
+                interrupting_command = Some(command);
                 Err(MigrationError::Cancelled.into())
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
-        if let Some(command) = command {
+        if let Some(command) = interrupting_command {
             self.end_move(assignment, KeptCopy::Old).await?;
             Box::pin(self.handle_command(command)).await;
         }

@@ -34,37 +34,34 @@ impl GuestLink {
 }
 
 impl VmTask {
-    /// Probes the guest after a step. Returns when the next step is due, which is no later than `deadline`.
+    /// Probes the guest after a reconcile step, and updates its entry in the node's guest registry. Returns
+    /// when the next step is due, which is no later than `deadline`.
     pub(super) async fn watch_guest(&mut self, deadline: Instant) -> Instant {
         let pid = self.machine.as_ref().map(|machine| machine.info().pid);
         let previous_failure = self.guest_link.boot_failure;
-        if self
-            .guest_link
-            .guest
-            .as_ref()
-            .is_some_and(|guest| Some(guest.pid) != pid)
+        // Drop the entry of a process that has exited or been replaced.
+        if let Some(guest) = &self.guest_link.guest
+            && Some(guest.pid) != pid
         {
             self.unregister_guest();
         }
         let Some(machine) = self.machine.as_mut() else {
             return deadline;
         };
-        let probe = machine.probe_guest().await;
+        let probe_result = machine.probe_guest().await;
         let node = &self.node;
         let link = &mut self.guest_link;
         let guest = link
             .guest
             .get_or_insert_with(|| node.guests.add(&self.id, machine.info().pid, &node.tasks));
-        match probe {
+        match probe_result {
             Ok(probe) => guest.update(probe),
             Err(error) => tracing::debug!(vm = %self.id, error = %chain(&error), "cannot probe the guest"),
         }
-        guest.set_size(
-            self.progress
-                .running
-                .as_ref()
-                .map(|running| (running.vcpus, running.memory_bytes)),
-        );
+        let live_config = self.progress.running.as_ref();
+        guest.set_size(live_config.map(|config| (config.vcpus, config.memory_bytes)));
+
+        // If this probe failed, the entry still holds the last successful one.
         let probe = guest.probe();
         link.boot_failure = match probe.boot {
             BootProgress::Failed(reason) => Some(reason),
@@ -94,7 +91,8 @@ impl VmTask {
     /// Freezes the guest's file systems within a step of the VM's task. A hung guest agent delays the step by
     /// at most [`FREEZE_TIMEOUT`]. A request to stop or delete the VM ends the wait immediately.
     pub(super) async fn freeze_guest(&mut self) -> Freeze {
-        // A guest that was just adopted or resumed has not been probed yet.
+        // A guest that was just taken over from an earlier agent process, or resumed, has not been probed
+        // yet.
         self.watch_guest(Instant::now()).await;
         let mut desired = self.desired.clone();
         tokio::select! {

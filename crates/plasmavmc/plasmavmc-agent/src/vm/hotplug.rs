@@ -7,6 +7,10 @@
 //! ```
 //!
 //! The attached disks are read from the hypervisor every time. Only the unplug deadlines are kept in memory.
+//!
+//! The *assignment* is the control plane's desired state of the VM, and its *generation* counts changes. A
+//! volume's *epoch* is its fencing token. An *observation* (`VolumeSeen`) is a volume's state as it is
+//! reported to the control plane.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,11 +45,12 @@ struct PendingUnplug {
 #[derive(Debug, Default)]
 pub(crate) struct Hotplug {
     unplugging: BTreeMap<DiskId, PendingUnplug>,
-    /// The volume states last observed.
+    /// The observations to report.
     observed: Vec<VolumeSeen>,
-    /// The volume states that were measured while the VM was stopped.
+    /// The observations that were made while the VM was stopped. They are kept apart because they survive
+    /// `clear`, so that a stopped VM's volumes are not measured again in every step.
     observed_while_stopped: Vec<VolumeSeen>,
-    /// The assignment generation that `observed` corresponds to.
+    /// The assignment generation for which `observed` is complete, or `None` if it is stale.
     generation: Option<u64>,
     /// The volumes that the hypervisor is copying while the guest runs. Each channel receives `Ok(true)` when
     /// its copy is complete.
@@ -68,15 +73,15 @@ fn matches_volume(observation: &VolumeSeen, volume: &Volume) -> bool {
 }
 
 impl Hotplug {
-    /// Resets the state when no guest runs.
+    /// Resets the state when no guest runs. Keeps the measurements of the volumes that are still assigned.
     pub(crate) fn clear(&mut self, assignment: &Assignment) {
         let volumes = assigned_volumes(assignment);
-        let mut stopped = std::mem::take(&mut self.observed_while_stopped);
-        stopped.retain(|observation| volumes.iter().any(|volume| matches_volume(observation, volume)));
+        let mut measurements = std::mem::take(&mut self.observed_while_stopped);
+        measurements.retain(|observation| volumes.iter().any(|volume| matches_volume(observation, volume)));
         *self = Self {
             generation: Some(assignment.generation),
-            observed: stopped.clone(),
-            observed_while_stopped: stopped,
+            observed: measurements.clone(),
+            observed_while_stopped: measurements,
             ..Self::default()
         };
     }
@@ -134,8 +139,9 @@ impl Hotplug {
         let mut pending = Vec::new();
         for (source, done) in std::mem::take(&mut self.copies) {
             match machine.poll_copy(&source).await {
-                Ok(false) => pending.push((source, done)),
                 Ok(true) => drop(done.send(Ok(true))),
+                // The copy is still running.
+                Ok(false) => pending.push((source, done)),
                 Err(error) => drop(done.send(Err(chain(&error)))),
             }
         }
@@ -152,8 +158,9 @@ impl Hotplug {
         self.generation = None;
         self.observed
             .retain(|observation| observation.volume_id != volume.volume_id);
+        let unknown_size = 0;
         self.observed
-            .push(volume_observation(volume, 0, Some(chain(error))));
+            .push(volume_observation(volume, unknown_size, Some(chain(error))));
     }
 
     pub(crate) fn has_observed(&self, volume: &Volume) -> bool {
@@ -164,13 +171,12 @@ impl Hotplug {
 
     /// Returns the volume states to report, and whether they are complete for this assignment.
     pub(crate) fn report(&self, assignment: &Assignment) -> (Vec<VolumeSeen>, bool) {
-        (
-            self.observed.clone(),
-            self.generation == Some(assignment.generation),
-        )
+        let is_complete = self.generation == Some(assignment.generation);
+        (self.observed.clone(), is_complete)
     }
 
-    /// Attaches, grows and detaches volumes as assigned. Returns the polling interval while work is in progress.
+    /// Attaches, grows and detaches volumes as assigned. Returns the polling interval while work is in
+    /// progress.
     pub(crate) async fn reconcile(
         &mut self,
         node: &Node,
@@ -207,7 +213,8 @@ impl Hotplug {
                 .get(&disk.id)
                 .is_some_and(|unplugging| Instant::now() < unplugging.deadline)
         });
-        Ok((is_unplug_pending || !self.copies.is_empty()).then_some(POLL_INTERVAL))
+        let is_in_progress = is_unplug_pending || !self.copies.is_empty();
+        Ok(is_in_progress.then_some(POLL_INTERVAL))
     }
 
     /// Gives the guest each of `volumes` at its assigned size. Returns the errors of those that failed.
@@ -224,6 +231,8 @@ impl Hotplug {
                 continue;
             };
             self.unplugging.remove(&id);
+            // `attached` lists the disks that QEMU has open; `in_guest` says whether the guest sees the
+            // device.
             let plugged = attached.iter().find(|disk| disk.id == id && disk.in_guest);
             let result = match plugged {
                 None => {
@@ -251,6 +260,7 @@ impl Hotplug {
     /// main loop, which would freeze the guest during a Ceph outage.
     pub(crate) fn is_settled_on_rbd(&self, assignment: &Assignment) -> bool {
         let volumes = assigned_volumes(assignment);
+        // `observe` lists the assigned volumes in order, so the two lists can be compared pairwise.
         let is_attached = |(observation, volume): (&VolumeSeen, &&Volume)| {
             observation.plugged && observation.trouble.is_empty() && observation.epoch == volume.epoch
         };
@@ -305,14 +315,14 @@ impl Hotplug {
             let disk = attached
                 .iter()
                 .find(|disk| disk.id.as_str() == volume.volume_id && disk.in_guest);
-            let error = errors.iter().find(|(id, _)| id.as_str() == volume.volume_id);
+            let size_bytes = disk.map_or(0, |disk| disk.size_bytes);
+            let error = errors
+                .iter()
+                .find(|(id, _)| id.as_str() == volume.volume_id)
+                .map(|(_, message)| message.clone());
             observations.push(VolumeSeen {
                 plugged: disk.is_some(),
-                ..volume_observation(
-                    volume,
-                    disk.map_or(0, |disk| disk.size_bytes),
-                    error.map(|(_, message)| message.clone()),
-                )
+                ..volume_observation(volume, size_bytes, error)
             });
         }
         for disk in attached.iter().filter(|disk| is_unassigned(disk, volumes)) {
@@ -387,6 +397,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns an assignment with one RBD volume of 2 bytes.
     fn with_volume(epoch: u64) -> Assignment {
         let volume = Volume {
             volume_id: "a".to_owned(),
@@ -409,27 +420,33 @@ mod tests {
         let assignment = with_volume(1);
         let volume = assigned_volumes(&assignment)[0];
         let mut hotplug = Hotplug::default();
+        let is_complete = |hotplug: &Hotplug, assignment: &Assignment| hotplug.report(assignment).1;
+
+        // A volume that was measured at 1 byte is too small. Its measurement at full size survives `clear`.
         hotplug.record_stopped(volume, Ok(1));
         assert_eq!(hotplug.possibly_too_small(&assignment).len(), 1);
         hotplug.record_stopped(volume, Ok(2));
         hotplug.clear(&assignment);
         assert!(hotplug.possibly_too_small(&assignment).is_empty());
         assert!(hotplug.has_observed(volume));
-        assert!(hotplug.report(&assignment).1);
+        assert!(is_complete(&hotplug, &assignment));
         assert!(hotplug.is_settled_on_rbd(&assignment));
 
+        // The observation says nothing about the same volume in a later epoch.
         let reattached = with_volume(2);
         assert_eq!(hotplug.possibly_too_small(&reattached).len(), 1);
         assert!(!hotplug.has_observed(assigned_volumes(&reattached)[0]));
         assert!(!hotplug.is_settled_on_rbd(&reattached));
 
+        // The report is not complete for a later generation of the assignment.
         let mut later = assignment.clone();
         later.generation += 1;
-        assert!(!hotplug.report(&later).1);
+        assert!(!is_complete(&hotplug, &later));
         assert!(!hotplug.is_settled_on_rbd(&later));
 
         hotplug.invalidate();
-        assert!(!hotplug.report(&assignment).1);
+        assert!(!is_complete(&hotplug, &assignment));
+        // `clear` forgets a measurement from an earlier epoch.
         hotplug.clear(&reattached);
         assert!(!hotplug.has_observed(volume));
     }

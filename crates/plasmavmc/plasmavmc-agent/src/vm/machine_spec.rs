@@ -52,8 +52,9 @@ pub(super) fn machine_spec(
 }
 
 fn hotplug_limits(spec: &VmSpec, accelerator: AcceleratorKind) -> HotplugLimits {
-    // Only QEMU's q35 machine supports hotplug.
-    if !matches!(spec.hypervisor.as_str(), "" | "kvm") {
+    // Only QEMU's q35 machine supports hotplug. That hypervisor is called `kvm`, and is the default.
+    let is_qemu = matches!(spec.hypervisor.as_str(), "" | "kvm");
+    if !is_qemu {
         return HotplugLimits::default();
     }
     let settings = spec.settings().unwrap_or_default();

@@ -8,15 +8,17 @@
 //!                                          └────────────┴── deleted ──> (stays on the source)
 //! ```
 //!
-//! Neither node decides where the guest runs. HANDED OVER and ARRIVED are journaled before they are reported,
-//! and a guest in either state is paused, with its disks closed for writing, until the control plane decides.
-//! An older assignment may still be in flight, so a migration counts as aborted only once the assignment's
-//! `spent_epoch` has reached the migration's epoch.
+//! Neither node decides where the guest runs. The control plane does, through each node's *assignment*, its
+//! desired state of the VM. HANDED OVER and ARRIVED are journaled before they are reported. A guest in either
+//! state is paused, with its disks closed for writing, until the control plane decides.
 //!
-//! A stopped VM goes through the same states, but only its files are sent.
+//! Each migration has its own *epoch*, the fencing token under which the VM will run on the target. An
+//! assignment without the migration does not prove an abort, because it may be an old one that was still in
+//! flight. The control plane therefore signals an abort by raising `spent_epoch` to the migration's epoch.
 //!
-//! Each migration has its own *epoch*, the fencing token under which the VM will run on the target. `Passage`
-//! is the agent protocol's report of a migration.
+//! A stopped VM goes through the same states, but only its files are sent (an *offline* migration).
+//!
+//! `Passage` is the agent protocol's report of a migration. Its `stood_ms` is how long the guest was paused.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
@@ -38,7 +40,8 @@ use crate::storage::copies;
 use crate::transfer::volumes_of;
 use crate::{disks, fencing};
 
-/// Waits until a new assignment no longer satisfies `predicate`, and leaves that assignment marked as unread.
+/// Waits until a new assignment no longer satisfies `predicate`. That assignment is marked as unread again,
+/// so that the VM's main loop wakes up for it.
 async fn wait_for_assignment_change(
     desired: &mut watch::Receiver<Assignment>,
     predicate: impl Fn(&Assignment) -> bool,
@@ -78,9 +81,12 @@ pub(super) async fn wait_for_cancellation(
 
 /// Returns whether the assignment requests the outgoing migration with this epoch.
 fn is_migrating_out(assignment: &Assignment, epoch: u64) -> bool {
-    let out = assignment.migrate_out.as_ref();
-    !assignment.delete
-        && out.is_some_and(|out| out.epoch == epoch && (out.offline || assignment.power() == Power::On))
+    let Some(out) = &assignment.migrate_out else {
+        return false;
+    };
+    // A request to stop the guest ends a live migration.
+    let is_power_compatible = out.offline || assignment.power() == Power::On;
+    !assignment.delete && out.epoch == epoch && is_power_compatible
 }
 
 /// Returns whether the assignment requests the incoming migration with this epoch.
@@ -128,7 +134,8 @@ impl VmTask {
         })
     }
 
-    /// Handles incoming and handed-over guests. Returns `None` if the VM runs on this node.
+    /// Handles incoming and handed-over guests. Returns `Some` to end the current reconcile step, and `None`
+    /// if the VM belongs to this node, so that the step goes on.
     pub(super) async fn advance_migration(
         &mut self,
         assignment: &Assignment,
@@ -137,7 +144,7 @@ impl VmTask {
         if let Some((epoch, _)) = self.progress.handed_over {
             let is_decision_pending = assignment.epoch < epoch && assignment.spent_epoch < epoch;
             if is_decision_pending {
-                return self.wait_after_handover(assignment).await.map(Some);
+                return Ok(Some(self.wait_after_handover(assignment).await?));
             }
             // `paused_by_agent` stays set, so the next step resumes the guest.
             tracing::info!(vm = %self.id, epoch, "migration aborted; the guest stays on this node");
@@ -146,12 +153,11 @@ impl VmTask {
                 ..self.progress.clone()
             })?;
         }
-        if let Some(from) = &assignment.migrate_in {
-            return self
-                .receive_migration(assignment, from, hypervisor)
-                .await
-                .map(Some);
+        if let Some(migrate_in) = &assignment.migrate_in {
+            let next = self.receive_migration(assignment, migrate_in, hypervisor).await?;
+            return Ok(Some(next));
         }
+        // The assignment has no `migrate_in`, so a guest that arrived in its epoch now belongs to this node.
         // `at_ms` is set when the guest has arrived, and `paused_ms` when it has resumed.
         let awaits_resume = |incoming: &Incoming| {
             incoming.epoch == assignment.epoch && incoming.at_ms.is_some() && incoming.paused_ms.is_none()
@@ -161,7 +167,8 @@ impl VmTask {
         {
             self.resume_after_migration(assignment, incoming).await?;
         }
-        // Skip this for a guest that is to be stopped, so that an unresponsive monitor cannot block the stop.
+        // A migration leaves the disks closed for writing, so reopen them. Skip this for a guest that is to
+        // be stopped, so that an unresponsive QEMU monitor cannot block the stop.
         if let Some(machine) = &mut self.machine
             && machine.info().epoch == assignment.epoch
             && assignment.power() == Power::On
@@ -214,12 +221,15 @@ impl VmTask {
         out: MigrateOut,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Next, VmError> {
+        // A guest that has shut itself down counts as stopped, although its assignment says `On`.
         let guest_off = self.is_left_off(assignment);
-        if out.offline && (self.machine.is_some() || (assignment.power() == Power::On && !guest_off)) {
+        let should_run = assignment.power() == Power::On && !guest_off;
+        if out.offline && (self.machine.is_some() || should_run) {
             self.failed_migration = Some((out.epoch, MigrationError::NotStopped.to_string()));
             return Ok(Next::Again);
         }
-        // A migration does not change the generation, so a merge may still be writing to the layers.
+        // Stop any background merge of snapshot layers, because it writes to the files that are to be sent.
+        // Other changes stop it by raising the assignment's generation, but a migration does not raise that.
         self.stop_reclaiming(std::time::Duration::ZERO).await?;
         let state = if out.offline {
             VmState::Stopped
@@ -228,7 +238,7 @@ impl VmTask {
         };
         let is_paused = false;
         let base_observation = self.build_observation(assignment, state, is_paused, String::new());
-        let (disks, volumes) = match Box::pin(self.local_disks(assignment, &out, hypervisor)).await {
+        let (disks, volume_manifests) = match Box::pin(self.local_disks(assignment, &out, hypervisor)).await {
             Ok(result) => result,
             Err(error) => {
                 self.failed_migration = Some((out.epoch, chain(&error)));
@@ -248,7 +258,7 @@ impl VmTask {
             // `transfer::send` fills in these two fields.
             migration_spec: None,
             files: None,
-            volumes,
+            volumes: volume_manifests,
             running: self.progress.running.clone(),
             guest_off,
             resets,
@@ -268,12 +278,17 @@ impl VmTask {
 
         // Send the VM until the transfer completes or is interrupted.
         let tasks = node.tasks.clone();
-        let mut command = None;
+        let is_still_assigned = |assignment: &Assignment| is_migrating_out(assignment, out.epoch);
+        let mut interrupting_command = None;
         let send_result = tokio::select! {
-            send_result = transfer::send(&node, machine.as_deref_mut(), &disks, &out, handshake, report_progress) => send_result,
-            () = wait_for_cancellation(&mut self.desired, |assignment| is_migrating_out(assignment, out.epoch), &node, &port) => Err(MigrationError::Cancelled),
-            Some(received) = next_interruption(&mut self.commands) => {
-                command = Some(received);
+            send_result = transfer::send(
+                &node, machine.as_deref_mut(), &disks, &out, handshake, report_progress,
+            ) => send_result,
+            () = wait_for_cancellation(&mut self.desired, is_still_assigned, &node, &port) => {
+                Err(MigrationError::Cancelled)
+            }
+            Some(command) = next_interruption(&mut self.commands) => {
+                interrupting_command = Some(command);
                 Err(MigrationError::Cancelled)
             }
             () = tasks.stopping() => Err(MigrationError::Cancelled),
@@ -306,7 +321,7 @@ impl VmTask {
             }
         }
         self.machine = machine;
-        if let Some(command) = command {
+        if let Some(command) = interrupting_command {
             self.handle_command(command).await;
         }
         Ok(Next::Again)
@@ -325,48 +340,49 @@ impl VmTask {
             has_root_disk: spec.boot_volume.is_none(),
             volumes: Vec::new(),
         };
-        let mut files = Vec::new();
+        let mut manifests = Vec::new();
         for copy in &out.volumes {
             let volume = volumes_of(&spec)
                 .find(|volume| volume.volume_id == copy.volume_id)
                 .ok_or(MigrationError::Cancelled)?;
             let is_open = self.prepare_to_copy(volume).await?;
             let disk = self.node.volumes.disk(volume)?;
-            files.push((
+            manifests.push((
                 disk.id.clone(),
                 Manifest::for_volume(&copies::layered(&disk), is_open)?,
             ));
             disks.volumes.push(copies::layered(&disk));
         }
-        Ok((disks, files))
+        Ok((disks, manifests))
     }
 
     /// Reports a guest that has arrived, while the control plane's decision is pending.
     async fn wait_after_arrival(
         &mut self,
         assignment: &Assignment,
-        from: &MigrateIn,
+        migrate_in: &MigrateIn,
     ) -> Result<Next, VmError> {
         let state = match self.machine.as_mut() {
             Some(machine) => machine.status().await?,
             None => RunState::Gone,
         };
         // A guest that shut down during the transfer has arrived too.
-        if from.offline || matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
-            self.report_arrival(assignment);
-            if from.offline {
+        if migrate_in.offline || matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
+            self.report_incoming(assignment);
+            if migrate_in.offline {
                 self.notify_stopped();
             }
             return Ok(self.idle());
         }
 
+        // The guest that arrived is no longer paused here, for example because its process has died.
         self.failed_migration = Some((assignment.epoch, MigrationError::Lost.to_string()));
         // Keep the disk: if the VM was already assigned to this node, there is no other copy.
         if let Some(mut machine) = self.machine.take() {
             machine.end().await?;
         }
         self.node.network.detach(&self.port()).await?;
-        self.report_arrival(assignment);
+        self.report_incoming(assignment);
         self.notify_stopped();
         Ok(self.idle())
     }
@@ -375,19 +391,19 @@ impl VmTask {
     async fn receive_migration(
         &mut self,
         assignment: &Assignment,
-        from: &MigrateIn,
+        migrate_in: &MigrateIn,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Next, VmError> {
         let epoch = assignment.epoch;
         let incoming = self.progress.incoming;
         if incoming.is_some_and(|incoming| incoming.epoch == epoch && incoming.at_ms.is_some()) {
-            return self.wait_after_arrival(assignment, from).await;
+            return self.wait_after_arrival(assignment, migrate_in).await;
         }
 
         // Remove leftovers of an earlier epoch or an interrupted attempt.
         self.destroy_local_copy(hypervisor).await?;
         if self.has_migration_failed(epoch) || self.shutdown_hold.is_some() {
-            self.report_arrival(assignment);
+            self.report_incoming(assignment);
             self.notify_stopped();
             return Ok(self.idle());
         }
@@ -401,47 +417,51 @@ impl VmTask {
         })?;
 
         // Prepare to receive the VM.
-        let listener = Listener::open(&self.node, &from.node, self.id.as_str()).await;
+        let listener = Listener::open(&self.node, &migrate_in.node, self.id.as_str()).await;
         let address = listener.as_ref().ok().map(Listener::address);
         let listening_report = self.incoming_observation(assignment, address.unwrap_or_default());
         let ports = self.ports(assignment)?;
         let node = self.node.clone();
-        let mut command = None;
+        let mut interrupting_command = None;
         let receive = async {
-            let overlay = match assignment.spec.as_ref().filter(|spec| spec.boot_volume.is_none()) {
-                Some(spec) => Some(disks::root_disk(&node, spec).await?.0),
-                None => None,
+            // A VM that boots from a volume has no root disk to receive.
+            let root_disk = match &assignment.spec {
+                Some(spec) if spec.boot_volume.is_none() => {
+                    let (disk, _) = disks::root_disk(&node, spec).await?;
+                    Some(disk)
+                }
+                _ => None,
             };
             let media = match &assignment.spec {
                 Some(spec) => crate::hardware::fetch_media(&node, spec).await?,
                 None => Vec::new(),
             };
-            // Announce the address only once the image is cached: the source's timeout is short.
+            // Announce the address only now that the images are cached. The source connects as soon as it
+            // learns the address, and would time out during a download.
             node.observations.put(&self.id, listening_report);
             let receiver = MigrationReceiver {
-                overlay,
+                root_disk,
                 media,
                 node: &node,
                 id: &self.id,
                 assignment,
                 hypervisor,
             };
-            receiver.receive(listener?, from, ports).await
+            receiver.receive(listener?, migrate_in, ports).await
         };
 
         // Receive until the VM has arrived, the disk is nearly full, or the migration is interrupted.
-        let reserve = Reserve::new(
-            hypervisor
-                .root_disk(&self.id)
-                .as_ref()
-                .map_or(&node.data_dir, |root| &root.active),
-        );
+        let root = hypervisor.root_disk(&self.id);
+        let reserve = Reserve::new(root.as_ref().map_or(&node.data_dir, |root| &root.active));
+        let is_still_assigned = |assignment: &Assignment| is_migrating_in(assignment, epoch);
         let arrival = tokio::select! {
             arrival = receive => arrival,
             error = reserve.wait_until_exhausted() => Err(error.into()),
-            () = wait_for_assignment_change(&mut self.desired, |assignment| is_migrating_in(assignment, epoch)) => Err(MigrationError::Cancelled.into()),
-            Some(received) = next_interruption(&mut self.commands) => {
-                command = Some(received);
+            () = wait_for_assignment_change(&mut self.desired, is_still_assigned) => {
+                Err(MigrationError::Cancelled.into())
+            }
+            Some(command) = next_interruption(&mut self.commands) => {
+                interrupting_command = Some(command);
                 Err(MigrationError::Cancelled.into())
             }
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
@@ -456,7 +476,7 @@ impl VmTask {
                 self.destroy_local_copy(hypervisor).await?;
             }
         }
-        if let Some(command) = command {
+        if let Some(command) = interrupting_command {
             self.handle_command(command).await;
         }
         Ok(Next::Again)
@@ -474,15 +494,16 @@ impl VmTask {
             handshake,
         } = arrival;
         let epoch = assignment.epoch;
-        let live = machine.is_some();
+        let is_live = machine.is_some();
         if let Some(machine) = &machine {
             self.open_console(&**machine).await;
         } else if handshake.guest_off {
             self.leave_off(assignment)?;
         }
         self.machine = machine;
+        // A live guest keeps the configuration that it ran with on the source, if the source has sent it.
         let running = match &assignment.spec {
-            Some(spec) if live => Some(LiveConfig {
+            Some(spec) if is_live => Some(LiveConfig {
                 movable: spec.movable,
                 ..handshake.running.unwrap_or_else(|| LiveConfig::inherited(spec))
             }),
@@ -492,18 +513,19 @@ impl VmTask {
         self.save_progress(Progress {
             resets: handshake.resets,
             running,
-            paused_by_agent: live,
+            paused_by_agent: is_live,
             incoming: Some(Incoming {
                 epoch,
                 at_ms: Some(fencing::boot_ms()),
                 // A stopped VM has no guest to resume.
-                paused_ms: if live { None } else { Some(0) },
+                paused_ms: if is_live { None } else { Some(0) },
             }),
             ..Progress::default()
         })?;
         self.node.fail_points.reach("agent.migrate.arrived").await;
         // If the acknowledgement is lost, the source keeps the guest and this copy is deleted.
-        if let Err(error) = source.respond(None).await {
+        let no_error = None;
+        if let Err(error) = source.respond(no_error).await {
             tracing::warn!(vm = %self.id, epoch, error = %chain(&error), "cannot confirm the arrival to the source node");
         }
         Ok(())
@@ -518,6 +540,7 @@ impl VmTask {
         let Some(spec) = &assignment.spec else {
             return Ok(());
         };
+        // A movable VM is one that HA may restart elsewhere, so it must not run on a node that is fenced.
         if spec.movable {
             self.node.check_fencing_allows_start(&self.id)?;
         }
@@ -564,7 +587,8 @@ impl VmTask {
         Ok(())
     }
 
-    fn report_arrival(&self, assignment: &Assignment) {
+    /// Reports the state of an incoming migration for which this node is not listening.
+    fn report_incoming(&self, assignment: &Assignment) {
         self.node
             .observations
             .put(&self.id, self.incoming_observation(assignment, String::new()));
@@ -591,6 +615,7 @@ mod tests {
 
     #[test]
     fn a_migration_continues_only_in_its_epoch_and_until_the_vm_is_deleted() {
+        // The assignment has epoch 5, which is that of an incoming migration. The outgoing one gets epoch 6.
         let mut assignment = crate::vm_tests::vm_assignment(Power::On);
         assert!(!is_migrating_out(&assignment, 6));
         assert!(!is_migrating_in(&assignment, 5));

@@ -1,9 +1,12 @@
 //! Receives a migrating VM's disks and memory on the target node. The guest stays paused; `migration`
 //! journals its arrival and resumes it.
+//!
+//! The source first sends a `Handshake` that describes the VM, and then the disk files. In a live migration,
+//! QEMU then *mirrors* the layers that the guest writes to, while it sends the memory.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn};
-use plasmavmc_hypervisor::{DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec, VolumeDisk};
+use plasmavmc_hypervisor::{DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec};
 
 use super::machine_spec::{MachineDisks, machine_spec};
 use super::transfer::{self, Handshake, SourceConnection};
@@ -20,8 +23,9 @@ pub(super) struct MigrationReceiver<'a> {
     pub(super) id: &'a MachineId,
     pub(super) assignment: &'a Assignment,
     pub(super) hypervisor: &'a dyn Hypervisor,
-    /// The root disk to fill, if the guest does not boot from a shared volume.
-    pub(super) overlay: Option<DiskSpec>,
+    /// The root disk to fill, or `None` if the guest boots from a volume.
+    pub(super) root_disk: Option<DiskSpec>,
+    /// The medium in each CD-ROM drive.
     pub(super) media: Vec<Option<plasmavmc_hypervisor::Medium>>,
 }
 
@@ -37,13 +41,13 @@ impl MigrationReceiver<'_> {
     pub(super) async fn receive(
         &self,
         mut listener: Listener,
-        from: &MigrateIn,
+        migrate_in: &MigrateIn,
         ports: Vec<Port>,
     ) -> Result<ReceivedGuest, VmError> {
         let (stream, handshake) = listener.accept().await?;
         let mut source = SourceConnection(stream);
-        let loading = Box::pin(self.load(listener, from, &mut source, &handshake, ports));
-        match copies::within_reserve(self.node, &from.volumes, loading).await {
+        let loading = Box::pin(self.load(listener, migrate_in, &mut source, &handshake, ports));
+        match copies::within_reserve(self.node, &migrate_in.volumes, loading).await {
             Ok(machine) => Ok(ReceivedGuest {
                 machine,
                 source,
@@ -71,22 +75,26 @@ impl MigrationReceiver<'_> {
     async fn load(
         &self,
         mut listener: Listener,
-        from: &MigrateIn,
+        migrate_in: &MigrateIn,
         source: &mut SourceConnection,
         handshake: &Handshake,
         mut ports: Vec<Port>,
     ) -> Result<Option<Box<dyn Machine>>, VmError> {
         self.check_handshake(handshake)?;
         self.node.history.import(self.id, &handshake.usage_history);
+
+        // Receive the files in the VM's own directory.
         if let Some(files) = &handshake.files {
             let root = self.hypervisor.root_disk(self.id);
             let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;
-            source.receive_files(files, &root, self.overlay.as_ref()).await?;
+            source
+                .receive_files(files, &root, self.root_disk.as_ref())
+                .await?;
         }
 
         // Receive the files of the local volumes.
         let offered_volumes = handshake.volumes.iter().map(|(id, _)| id.as_str());
-        let expected_volumes = from.volumes.iter().map(|copy| copy.volume_id.as_str());
+        let expected_volumes = migrate_in.volumes.iter().map(|copy| copy.volume_id.as_str());
         if !offered_volumes.eq(expected_volumes) {
             return Err(VmError::Spec(
                 "the nodes disagree about the volumes to copy; upgrade all nodes first".into(),
@@ -94,7 +102,7 @@ impl MigrationReceiver<'_> {
         }
         // The new copies stay claimed until this function returns.
         let mut claims = Vec::new();
-        for ((_, files), copy) in handshake.volumes.iter().zip(&from.volumes) {
+        for ((_, files), copy) in handshake.volumes.iter().zip(&migrate_in.volumes) {
             let target = copies::begin(self.node, copy).await?;
             source
                 .receive_files(files, &copies::layered(&target.disk), None)
@@ -102,23 +110,25 @@ impl MigrationReceiver<'_> {
             claims.push(target);
         }
 
-        // For a live migration, start a machine that waits for the guest's state.
+        // Only a live migration has a `migration_spec`. Start a machine that waits for the guest's state.
         let Some(migration_spec) = &handshake.migration_spec else {
             return Ok(None);
         };
+        // The guest has cached its gateway's MAC address, so the address must not change.
         if let Some(primary) = ports.first_mut() {
             primary.guest.gateway_mac = handshake.gateway_mac;
         }
         let is_guest_running = false;
         let (attachment, nics) = self.node.network.attach_all(&ports, is_guest_running).await?;
-        let mut spec = self.spec(attachment, handshake.running.as_ref())?;
+        let mut spec = self.receiving_spec(attachment, handshake.running.as_ref())?;
         spec.hardware.nics = nics;
         let (mut machine, mut stream) = self.hypervisor.receive_migration(&spec, migration_spec).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
 
-        // The source opens one more connection for each disk that QEMU mirrors.
-        let mirrored = handshake.mirrored_disks(self.overlay.is_some());
-        // An inlet is a local connection to QEMU, which accepts the mirror's writes.
+        // The source opens one more connection for each disk that QEMU mirrors. Each is relayed to an
+        // *inlet*, a local connection on which QEMU accepts the mirror's writes.
+        let has_root_disk = self.root_disk.is_some();
+        let mirrored = handshake.mirrored_disks(has_root_disk);
         let inlets = match machine.mirrors() {
             Some(mirrors) if !mirrored.is_empty() => mirrors.open_incoming(&mirrored).await?,
             _ => Vec::new(),
@@ -145,7 +155,11 @@ impl MigrationReceiver<'_> {
 
     /// Builds the specification of the receiving machine. Its volumes are not claimed, because the source
     /// still holds them.
-    fn spec(&self, attachment: Attachment, running: Option<&LiveConfig>) -> Result<MachineSpec, VmError> {
+    fn receiving_spec(
+        &self,
+        attachment: Attachment,
+        running: Option<&LiveConfig>,
+    ) -> Result<MachineSpec, VmError> {
         let spec = self.assignment.spec.clone();
         let mut spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         if let Some(running) = running {
@@ -153,36 +167,35 @@ impl MigrationReceiver<'_> {
             // comes from the hypervisor's description of the machine.
             spec.settings_json.clone_from(&running.settings_json);
         }
-        let spec = &spec;
-        let volumes = &self.node.volumes;
-        let boot = spec
-            .boot_volume
-            .as_ref()
-            .map(|boot| volumes.disk(boot))
-            .transpose()?;
-        let boot_disk_spec = |boot: &VolumeDisk| DiskSpec {
-            image: boot.path.clone(),
-            format: ImageFormat::Qcow2,
-            size_bytes: 0,
+        let boot_volume = match &spec.boot_volume {
+            Some(volume) => Some(self.node.volumes.disk(volume)?),
+            None => None,
         };
-        let disk = self.overlay.clone().or_else(|| boot.as_ref().map(boot_disk_spec));
-        let disk = disk.ok_or_else(|| VmError::Spec("the guest has no disk".into()))?;
-        let data_volumes = spec.volumes.iter().map(|volume| volumes.disk(volume));
-        let data_volumes = data_volumes.collect::<Result<_, _>>()?;
+        let root = if let Some(root_disk) = &self.root_disk {
+            root_disk.clone()
+        } else if let Some(volume) = &boot_volume {
+            DiskSpec {
+                image: volume.path.clone(),
+                format: ImageFormat::Qcow2,
+                size_bytes: 0,
+            }
+        } else {
+            return Err(VmError::Spec("the guest has no disk".into()));
+        };
+        let mut volumes = Vec::new();
+        for volume in &spec.volumes {
+            volumes.push(self.node.volumes.disk(volume)?);
+        }
+        let disks = MachineDisks {
+            root,
+            boot_volume,
+            volumes,
+        };
+        let hardware = crate::hardware::from_spec(&spec, &self.media)?;
+        let accelerator = self.hypervisor.accelerator().kind;
         Ok(MachineSpec {
-            hardware: crate::hardware::from_spec(spec, &self.media)?,
-            ..machine_spec(
-                self.id,
-                self.assignment,
-                spec,
-                MachineDisks {
-                    root: disk,
-                    boot_volume: boot,
-                    volumes: data_volumes,
-                },
-                attachment,
-                self.hypervisor.accelerator().kind,
-            )
+            hardware,
+            ..machine_spec(self.id, self.assignment, &spec, disks, attachment, accelerator)
         })
     }
 }

@@ -1,4 +1,6 @@
 //! Reconciles a running guest's network ports and secondary NICs with its assignment.
+//!
+//! A *port* is the host's side of one NIC. The network module's `Guest` describes the NIC behind a port.
 
 use std::time::Duration;
 
@@ -20,13 +22,14 @@ impl VmTask {
     pub(super) fn ports(&self, assignment: &Assignment) -> Result<Vec<Port>, VmError> {
         let spec = assignment.spec.as_ref();
         let spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
-        let mut guests = vec![(Guest::from_spec(&self.id, spec)?, &spec.security_groups)];
+        let mut nics = vec![(Guest::from_spec(&self.id, spec)?, &spec.security_groups)];
         for nic in &spec.secondary_nics {
-            guests.push((Guest::from_nic(&self.id, spec, nic)?, &nic.security_groups));
+            nics.push((Guest::from_nic(&self.id, spec, nic)?, &nic.security_groups));
         }
-        let ports = guests.into_iter().map(|(guest, groups)| Port {
+        let ports = nics.into_iter().map(|(guest, groups)| Port {
             guest: Guest {
                 id: port_id(&self.port(), guest.options.index),
+                // The ports of an incoming VM stay on standby until the migration is committed.
                 standby: assignment.migrate_in.is_some(),
                 ..guest
             },
@@ -42,7 +45,7 @@ impl VmTask {
         wait_for_unplug: bool,
     ) -> Result<(), VmError> {
         let ports = self.ports(assignment)?;
-        let primary = self.port();
+        let primary_port = self.port();
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
@@ -50,23 +53,28 @@ impl VmTask {
         let is_stale = |id: &NicId| !ports.iter().any(|port| port.nic_id() == *id);
         let mut present = machine.nics().await?;
         let stale: Vec<NicId> = present.iter().copied().filter(is_stale).collect();
+        // Remove the port even if the unplug request fails.
         for id in stale {
             let unplug_result = machine.unplug_nic(id).await;
-            network.detach_nic(&primary, id.index).await?;
+            network.detach_nic(&primary_port, id.index).await?;
             unplug_result?;
         }
-        let secondary = network.update_all(&primary, &ports).await?;
-        let deadline = Instant::now()
-            + if wait_for_unplug {
-                UNPLUG_TIMEOUT
-            } else {
-                Duration::ZERO
-            };
+        let secondary_nics = network.update_all(&primary_port, &ports).await?;
+
+        // The guest releases a NIC in its own time.
+        let timeout = if wait_for_unplug {
+            UNPLUG_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
+        let deadline = Instant::now() + timeout;
         while present.iter().any(is_stale) && Instant::now() < deadline {
             tokio::time::sleep(UNPLUG_POLL_INTERVAL).await;
             present = machine.nics().await?;
         }
-        for nic in &secondary {
+
+        // A NIC cannot be plugged while a stale one still occupies its index.
+        for nic in &secondary_nics {
             if !present.iter().any(|id| id.index == nic.id.index) {
                 machine.plug_nic(nic).await?;
                 tracing::info!(vm = %self.id, index = nic.id.index, "plugged a NIC");

@@ -1,8 +1,8 @@
 //! Pauses, resumes and resets a running guest.
 //!
-//! Both pause and reset are level-triggered. A guest is paused for as long as its assignment says so. The
-//! assignment also counts the resets requested since the VM was created, and the journal counts those
-//! completed.
+//! Both pause and reset are level-triggered. A guest is paused for as long as its *assignment* (the control
+//! plane's desired state) says so. The assignment also counts the resets requested since the VM was created,
+//! and the agent's durable *journal* counts those completed.
 //!
 //! ```text
 //!   requested > completed:  journal "pending" ─> pause ─> reset ─> journal "completed" ─> resume
@@ -23,20 +23,22 @@ use crate::journal::Progress;
 
 /// QEMU's run state after a failed disk write.
 const IO_ERROR: &str = "io-error";
-/// QEMU's run state after a completed outgoing migration. Unless the guest was handed over, it must be
-/// resumed on this node.
+/// QEMU's run state after a completed outgoing migration. A guest that was handed over to another node never
+/// reaches this module, so this state means that the migration failed and the guest must be resumed.
 const POST_MIGRATE: &str = "postmigrate";
 
 /// The status of a guest.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GuestStatus {
-    /// The guest is running or paused. `reason` is the status reason to report.
+    /// The guest's process exists. `paused` means paused as the assignment requests; any other pause shows
+    /// only in `reason`, the status text to report.
     Alive { paused: bool, reason: String },
     /// The guest has exited.
     Ended,
 }
 
-/// Performs the reset that is journaled as pending.
+/// Performs the reset that is journaled as pending. `in_place` says that the hypervisor resets a guest
+/// without starting a new process.
 pub(crate) async fn reset(
     progress: &Progress,
     machine: &mut dyn Machine,
@@ -45,7 +47,7 @@ pub(crate) async fn reset(
     let is_process_replaced = !in_place
         && progress
             .pending_reset
-            .is_some_and(|(_, pid)| pid != machine.info().pid);
+            .is_some_and(|(_, pid_before_reset)| pid_before_reset != machine.info().pid);
     if is_process_replaced {
         return Ok(());
     }
@@ -71,21 +73,39 @@ pub(crate) enum CpuAction {
 }
 
 /// Chooses the action from the desired state, the actual state and whether the agent paused the guest.
-pub(crate) fn cpu_action(paused: bool, state: RunState, paused_by_agent: bool) -> CpuAction {
-    let report_alive = |paused, reason: String| CpuAction::Report(GuestStatus::Alive { paused, reason });
+pub(crate) fn cpu_action(should_pause: bool, state: RunState, paused_by_agent: bool) -> CpuAction {
+    if state.crash_reason().is_some() {
+        return CpuAction::Report(GuestStatus::Ended);
+    }
+    let report_alive = |reason: String| {
+        CpuAction::Report(GuestStatus::Alive {
+            paused: should_pause,
+            reason,
+        })
+    };
+    let is_suspended = state.is_suspended();
     match state {
-        _ if state.crash_reason().is_some() => CpuAction::Report(GuestStatus::Ended),
-        RunState::Running if paused => CpuAction::Pause,
+        RunState::Running if should_pause => CpuAction::Pause,
         RunState::Running if paused_by_agent => CpuAction::ClearPaused,
-        RunState::Running => report_alive(false, String::new()),
-        // QEMU pauses a guest whose disk fails or is full. Resuming retries the writes, so the guest recovers once
-        // there is space.
-        RunState::Paused(run_state) if run_state == IO_ERROR && paused => report_alive(true, disk_error()),
-        RunState::Paused(run_state) if run_state == IO_ERROR => CpuAction::Retry,
-        RunState::Paused(_) if paused => report_alive(true, String::new()),
-        _ if state.is_suspended() => CpuAction::Resume,
-        RunState::Paused(run_state) if paused_by_agent || run_state == POST_MIGRATE => CpuAction::Resume,
-        RunState::Paused(run_state) => report_alive(false, format!("the guest is paused: {run_state}")),
+        RunState::Running => report_alive(String::new()),
+        // QEMU pauses a guest whose disk fails or is full. Resuming retries the writes, so the guest recovers
+        // once there is space.
+        RunState::Paused(run_state) if run_state == IO_ERROR => {
+            if should_pause {
+                report_alive(disk_error())
+            } else {
+                CpuAction::Retry
+            }
+        }
+        RunState::Paused(run_state) => {
+            if should_pause {
+                report_alive(String::new())
+            } else if is_suspended || paused_by_agent || run_state == POST_MIGRATE {
+                CpuAction::Resume
+            } else {
+                report_alive(format!("the guest is paused: {run_state}"))
+            }
+        }
         RunState::PoweredOff | RunState::Gone => CpuAction::Report(GuestStatus::Ended),
     }
 }
@@ -101,7 +121,14 @@ mod tests {
 
     #[test]
     fn a_suspended_guest_is_woken_unless_it_should_be_paused() {
-        let action = |paused| cpu_action(paused, RunState::Paused("suspended".to_owned()), false);
+        let paused_by_agent = false;
+        let action = |should_pause| {
+            cpu_action(
+                should_pause,
+                RunState::Paused("suspended".to_owned()),
+                paused_by_agent,
+            )
+        };
         assert_eq!(action(false), CpuAction::Resume);
         assert!(matches!(
             action(true),

@@ -2,7 +2,7 @@
 //! and never silently recreated.
 //!
 //! The control plane stores the list of expected files, because this node's journal may be lost together with
-//! the disks.
+//! the disks. The list arrives in the *assignment*, the control plane's desired state of the VM.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,10 +27,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of the last inspection of the VM's disks.
 #[derive(Debug, Default)]
 pub(super) struct DiskPresence {
+    /// The epoch of the inspected assignment. It rises when the VM changes node, which voids the report.
     epoch: u64,
     report: DiskReport,
-    /// A disk is absent, and only the possibly outdated assignment from the journal says that it was never
-    /// created.
+    /// A disk is absent, and the assignment says that it has yet to be created. But that assignment may be
+    /// outdated, and the disk lost, so nothing is created until the control plane has sent a current one.
     unconfirmed: bool,
 }
 
@@ -43,6 +44,7 @@ impl DiskPresence {
         self.unconfirmed
     }
 
+    /// Returns the message about the first missing disk, if there is one.
     pub(super) fn missing(&self) -> Option<&String> {
         self.report.missing.first()
     }
@@ -63,35 +65,37 @@ impl VmTask {
     /// Checks the VM's root disk, firmware state and volumes, and stores the result in `self.presence`.
     pub(super) fn inspect_disks(&mut self, assignment: &Assignment, hypervisor: &dyn Hypervisor) {
         let Some(spec) = &assignment.spec else { return };
-        let mut files: BTreeSet<String> = assignment
+        let mut expected_files: BTreeSet<String> = assignment
             .disks
             .iter()
             .flat_map(|plan| plan.files.clone())
             .collect();
 
-        // Check the files in the VM's directory. `is_incomplete` means that a disk has yet to be created.
+        // Check the files in the VM's directory.
         let mut checks = Vec::new();
-        let mut is_incomplete = false;
+        let mut has_uncreated_disk = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
+            // The control plane's list lags behind, so also expect a root disk that this task has seen.
             let was_reported = self
                 .presence
                 .report(assignment)
                 .is_some_and(|last| last.files.iter().any(|file| file == ROOT_FILE));
             if spec.boot_volume.is_none() {
                 if was_reported || root.exists() {
-                    files.insert(ROOT_FILE.to_owned());
+                    expected_files.insert(ROOT_FILE.to_owned());
                 }
-                if files.contains(ROOT_FILE) {
+                if expected_files.contains(ROOT_FILE) {
                     checks.push(check_layers(&root));
                 } else {
-                    is_incomplete = true;
+                    has_uncreated_disk = true;
                 }
             }
-            checks.push(self.inspect_state(root.parent().unwrap_or(&root), spec, &mut files));
+            checks.push(self.inspect_state(root.parent().unwrap_or(&root), spec, &mut expected_files));
         }
         let mut missing: Vec<String> = checks
             .iter()
-            .filter_map(|check| Some(chain(check.as_ref().err()?)))
+            .filter_map(|check| check.as_ref().err())
+            .map(|error| chain(error))
             .collect();
         let mut missing_disks = MissingDisks {
             own_files: !missing.is_empty(),
@@ -108,7 +112,7 @@ impl VmTask {
             }
             if let Err(error) = self.node.volumes.check_present(volume) {
                 missing_disks.volume_ids.push(volume.volume_id.clone());
-                // Servers of release 42771329 search the message for the volume's id.
+                // An older control plane ignores `volume_ids`, and searches the message for the volume's id.
                 let id = &volume.volume_id;
                 let message = chain(&error);
                 missing.push(if message.contains(id) {
@@ -117,7 +121,7 @@ impl VmTask {
                     format!("volume {id}: {message}")
                 });
             }
-            is_incomplete |=
+            has_uncreated_disk |=
                 volume.class != crate::ceph::CLASS && self.node.volumes.is_new(volume).unwrap_or(false);
         }
 
@@ -130,37 +134,37 @@ impl VmTask {
         self.presence = DiskPresence {
             epoch: assignment.epoch,
             report: DiskReport {
-                files: files.into_iter().collect(),
+                files: expected_files.into_iter().collect(),
                 missing,
                 missing_disks: Some(missing_disks),
             },
-            unconfirmed: is_incomplete && !is_current && self.machine.is_none(),
+            unconfirmed: has_uncreated_disk && !is_current && self.machine.is_none(),
         };
     }
 
-    /// Updates the state files listed in `files`, and fails if a required one is missing. The file of a
-    /// disabled device may be missing.
+    /// Adds the existing state files to `expected_files`, and fails if a required one is missing. The file of
+    /// a disabled device may be missing.
     fn inspect_state(
         &self,
         directory: &Path,
         spec: &VmSpec,
-        files: &mut BTreeSet<String>,
+        expected_files: &mut BTreeSet<String>,
     ) -> Result<(), VolumeError> {
         let present: BTreeSet<String> = state_files::list(directory)
             .iter()
             .map(|file| file.name.to_owned())
             .collect();
-        let absent: Vec<String> = files
+        let absent: Vec<String> = expected_files
             .difference(&present)
             .filter(|file| *file != ROOT_FILE)
             .cloned()
             .collect();
-        files.extend(present);
+        expected_files.extend(present);
         let marker = directory.join(STATE_RESET_MARKER);
-        // The state was reset on purpose, so stop expecting the absent files. The marker stays until the
-        // control plane's list has caught up.
+        // The marker says that the state was reset on purpose, so stop expecting the absent files. It stays
+        // until the control plane's list has caught up, and while an import may still be replacing the files.
         if marker.exists() {
-            files.retain(|file| !absent.contains(file));
+            expected_files.retain(|file| !absent.contains(file));
             if absent.is_empty() && !self.disk_lease.is_active() {
                 // If this fails, the next inspection retries.
                 let _ = durable::remove_file(&marker);
@@ -171,9 +175,11 @@ impl VmTask {
     }
 
     /// Keeps a guest off while a disk is missing. There is no backoff, so that the guest starts as soon as
-    /// the disk is back.
+    /// the disk is back. Returns `None` if the guest may start.
     pub(super) fn wait_for_disks(&mut self, assignment: &Assignment) -> Option<Next> {
-        let error = self.presence.check().err()?;
+        let Err(error) = self.presence.check() else {
+            return None;
+        };
         let state = if self.presence.missing().is_some() {
             VmState::Failed
         } else {

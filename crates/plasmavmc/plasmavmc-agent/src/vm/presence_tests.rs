@@ -1,5 +1,9 @@
 //! Tests of when a disk may be created, moved or retired, and when it counts as lost. They call single steps
 //! of the VM's task without running it.
+//!
+//! An *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
+//! *epoch* rises when the VM changes node. After a restart, the agent has only the assignment from its
+//! journal, which may be outdated. It is *confirmed* once the control plane has sent it again.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,8 +27,11 @@ const TPM_STATE: &str = "tpm2-00.permall";
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
+    /// The disks exist, or may be created.
     Usable,
+    /// A disk is absent, and may not be created on the strength of this assignment.
     Unconfirmed,
+    /// A disk that once existed is lost or damaged.
     Missing,
 }
 
@@ -41,6 +48,7 @@ fn recovered_task(node: &Arc<Node>, assignment: &Assignment) -> VmTask {
     VmTask::new(node.clone(), mailbox)
 }
 
+/// Delivers the assignment as the control plane does.
 fn confirm(node: &Node, assignment: &Assignment) {
     node.vms.assign(assignment.clone(), &node.observations).unwrap();
 }
@@ -92,13 +100,11 @@ async fn a_root_disk_is_created_only_from_the_latest_confirmed_assignment() {
         generation: 2,
         ..vm_assignment(Power::On)
     };
+    let earlier = vm_assignment(Power::On);
     let mut task = recovered_task(&node, &latest);
     assert_eq!(inspect(&mut task, &latest), Verdict::Unconfirmed);
     confirm(&node, &latest);
-    assert_eq!(
-        inspect(&mut task, &vm_assignment(Power::On)),
-        Verdict::Unconfirmed
-    );
+    assert_eq!(inspect(&mut task, &earlier), Verdict::Unconfirmed);
     assert_eq!(inspect(&mut task, &latest), Verdict::Usable);
 }
 
@@ -110,6 +116,7 @@ async fn only_a_volume_that_would_be_created_waits_for_confirmation() {
     let present = new_volume(VOLUME);
     let absent = new_volume(OTHER_VOLUME);
     node.volumes.prepare(&present, None).await.unwrap();
+    // Each case is a boot volume and the other volumes. No assignment is confirmed yet.
     let cases = [
         (with_volumes(None, vec![]), Verdict::Usable),
         (with_volumes(None, vec![present.clone()]), Verdict::Usable),
@@ -121,6 +128,8 @@ async fn only_a_volume_that_would_be_created_waits_for_confirmation() {
         let mut task = recovered_task(&node, assignment);
         assert_eq!(inspect(&mut task, assignment), *expected, "{assignment:?}");
     }
+
+    // Once the assignment is confirmed, the absent volume may be created.
     for (assignment, _) in &cases {
         confirm(&node, assignment);
         let mut task = recovered_task(&node, assignment);
@@ -136,6 +145,7 @@ async fn a_root_disk_is_missing_even_before_the_control_plane_has_listed_it() {
     confirm(&node, &assignment);
     let mut task = recovered_task(&node, &assignment);
     let root = create_root(dir.path()).await;
+    // The assignment lists no files, but the task remembers the disk from this inspection.
     assert_eq!(inspect(&mut task, &assignment), Verdict::Usable);
     fs::write(&root, "damaged").unwrap();
     assert_eq!(inspect(&mut task, &assignment), Verdict::Missing);
@@ -145,6 +155,7 @@ async fn a_root_disk_is_missing_even_before_the_control_plane_has_listed_it() {
     assert_eq!(report.files, ["root"]);
     assert!(report.missing_disks.unwrap().own_files);
 
+    // The report is valid only in the epoch of the inspection.
     let next_epoch = Assignment {
         epoch: assignment.epoch + 1,
         ..vm_assignment(Power::On)
@@ -158,6 +169,7 @@ async fn a_lost_volume_is_reported_by_its_id() {
     let node = node_with_disks(dir.path()).await;
     create_root(dir.path()).await;
     node.volumes.prepare(&new_volume(VOLUME), None).await.unwrap();
+    // The control plane says that both volumes exist, but only the first was created.
     let [present, lost] = [VOLUME, OTHER_VOLUME].map(|volume_id| Volume {
         exists: true,
         ..new_volume(volume_id)
@@ -189,15 +201,18 @@ async fn a_reset_allows_absent_firmware_state_only_until_there_is_new_state() {
         ..vm_assignment(Power::On)
     };
     assignment.spec.as_mut().unwrap().settings_json = r#"{"tpm":true}"#.to_owned();
+    // The assignment lists TPM state that the directory lacks.
     let mut task = recovered_task(&node, &assignment);
     assert_eq!(inspect(&mut task, &assignment), Verdict::Missing);
 
+    // The reset marker excuses the absent state, and does so in the second inspection too.
     expect_state_reset(directory).unwrap();
     for _ in 0..2 {
         assert_eq!(inspect(&mut task, &assignment), Verdict::Usable);
         assert_eq!(task.presence.report(&assignment).unwrap().files, ["root"]);
     }
 
+    // New state ends the excuse, so losing it again is an error.
     state_files::write(directory, TPM_STATE, b"keys").unwrap();
     assert_eq!(inspect(&mut task, &assignment), Verdict::Usable);
     state_files::clear(directory).unwrap();
@@ -234,12 +249,16 @@ async fn a_move_is_attempted_once_and_only_from_a_confirmed_assignment() {
     let node = node_with_disks(dir.path()).await;
     let root = create_root(dir.path()).await;
     let latest = assignment_with_move(2);
+    // The assignment is not confirmed yet.
     assert!(!attempts_move(&mut recovered_task(&node, &latest), &latest).await);
 
+    // Without the root disk, only the latest assignment may create one, so an earlier one starts no move.
     confirm(&node, &latest);
     fs::remove_file(root).unwrap();
     let mut task = recovered_task(&node, &latest);
     assert!(!attempts_move(&mut task, &assignment_with_move(1)).await);
+
+    // The latest assignment starts the move, but only once.
     assert!(attempts_move(&mut task, &latest).await);
     assert!(!attempts_move(&mut task, &latest).await);
 }
@@ -252,6 +271,8 @@ async fn a_held_move_is_decided_only_by_a_later_assignment_without_it() {
         generation,
         ..vm_assignment(Power::Off)
     };
+    // A move is held when its copy is complete and awaits the control plane's decision. The move below has
+    // been held since generation 2.
     for (assignment, is_held) in [
         (without_move(2), true),
         (assignment_with_move(3), true),
@@ -267,6 +288,7 @@ async fn a_held_move_is_decided_only_by_a_later_assignment_without_it() {
         let next = Box::pin(task.resolve_disk_move(&assignment, &*hypervisor))
             .await
             .unwrap();
+        // `Some` means that the task keeps waiting.
         assert_eq!(next.is_some(), is_held, "{assignment:?}");
         assert_eq!(task.progress.held_move.is_some(), is_held, "{assignment:?}");
     }
@@ -283,6 +305,7 @@ async fn an_incoming_migration_keeps_only_a_disk_received_in_its_epoch() {
     };
     for (epoch, is_kept) in [(assignment.epoch, true), (assignment.epoch - 1, false)] {
         let mut task = recovered_task(&node, &assignment);
+        // The journal says that the disk arrived in `epoch`, and that the guest has not resumed.
         task.progress.incoming = Some(Incoming {
             epoch,
             at_ms: Some(1),

@@ -1,5 +1,8 @@
 //! Tracks a VM's hypervisor process: adopts one that an earlier agent left running, and applies the restart
 //! policy when it exits.
+//!
+//! The *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
+//! *epoch* rises when the VM changes node.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Power, Restart, VmSpec};
@@ -24,12 +27,13 @@ impl VmTask {
     ) -> Result<(), VmError> {
         match hypervisor.adopt(&self.id).await? {
             AdoptOutcome::Running(mut machine) => {
-                // Cancel any outgoing migration that the previous agent process left behind.
-                let is_arriving = assignment.migrate_in.is_some()
-                    || self
-                        .progress
-                        .incoming
-                        .is_some_and(|incoming| incoming.paused_ms.is_none());
+                // Cancel any outgoing migration that the previous agent process left behind. A guest that is
+                // arriving, or was handed over completely, must keep waiting for the control plane instead.
+                let awaits_resume = self
+                    .progress
+                    .incoming
+                    .is_some_and(|incoming| incoming.paused_ms.is_none());
+                let is_arriving = assignment.migrate_in.is_some() || awaits_resume;
                 if !is_arriving
                     && self.progress.handed_over.is_none()
                     && let Err(error) = machine.cancel_migration().await
@@ -40,11 +44,13 @@ impl VmTask {
                 if let Some(spec) = &assignment.spec
                     && !assignment.delete
                 {
+                    // If the journal lacks the guest's running configuration, derive it from the assignment.
                     if self.progress.running.is_none() {
                         self.save_running(LiveConfig::inherited(spec))?;
                     }
                     let ports = self.ports(assignment)?;
-                    self.node.network.attach_all(&ports, true).await?;
+                    let is_guest_running = true;
+                    self.node.network.attach_all(&ports, is_guest_running).await?;
                 }
                 self.open_console(&*machine).await;
                 self.machine = Some(machine);
@@ -54,18 +60,17 @@ impl VmTask {
                 epoch,
                 generation,
             } => {
-                self.crash_reason = matches!(ended, ExitReason::Crashed | ExitReason::HostRebooted)
-                    .then_some(PROCESS_FAILED_REASON);
+                let has_crashed = matches!(ended, ExitReason::Crashed | ExitReason::HostRebooted);
+                self.crash_reason = has_crashed.then_some(PROCESS_FAILED_REASON);
+                // A request that was made after this guest started overrides the restart policy.
                 let has_newer_request =
                     epoch != assignment.epoch || generation < power_generation(assignment);
-                if self.crash_reason.is_some()
-                    && !has_newer_request
-                    && restart_policy(assignment) == Restart::Never
-                {
+                if has_crashed && !has_newer_request && restart_policy(assignment) == Restart::Never {
                     self.leave_off(assignment)?;
                 }
                 tracing::info!(vm = %self.id, ?ended, "found an exited guest");
-                // Otherwise the next guest would inherit this one's traffic counters and be billed twice.
+                // Remove the ports, or the next guest would inherit their traffic counters, and the same
+                // traffic would be billed twice.
                 self.node.network.detach(&self.port()).await?;
             }
             AdoptOutcome::Absent => {}
@@ -77,14 +82,15 @@ impl VmTask {
     /// Cleans up after a guest that has exited or belongs to an older epoch.
     pub(super) async fn reap_machine(&mut self, assignment: &Assignment) -> Result<(), VmError> {
         let port = self.port();
-        let outdated = self.is_outdated(assignment);
+        let needs_restart = self.is_outdated(assignment);
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
         let state = machine.status().await?;
-        let stale = machine.info().epoch != assignment.epoch;
+        let is_from_other_epoch = machine.info().epoch != assignment.epoch;
         let crash = state.crash_reason();
-        if !stale && crash.is_none() && matches!(state, RunState::Running | RunState::Paused(_)) {
+        let is_alive = crash.is_none() && matches!(state, RunState::Running | RunState::Paused(_));
+        if is_alive && !is_from_other_epoch {
             if let Err(error) = machine.trim_logs() {
                 tracing::warn!(%error, vm = %self.id, "cannot truncate the console log");
             }
@@ -102,20 +108,26 @@ impl VmTask {
         } else {
             StopOutcome::PoweredOff
         };
-        tracing::info!(vm = %self.id, ?ended, stale, crash, "the guest exited");
+        tracing::info!(vm = %self.id, ?ended, stale = is_from_other_epoch, crash, "the guest exited");
         self.node.network.detach(&self.port()).await?;
         self.crash_reason = (ended == ExitReason::Crashed).then(|| crash.unwrap_or(PROCESS_FAILED_REASON));
+
+        // The assignment has replaced this guest anyway, so the restart policy does not apply.
+        if is_from_other_epoch || needs_restart {
+            return Ok(());
+        }
+        // Neither does it apply to a shutdown that the agent asked for.
+        if ended == ExitReason::PoweredOff && was_button_pressed {
+            return Ok(());
+        }
 
         // Apply the restart policy. Returning an error restarts the guest after a backoff.
         let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
         match (ended, restart_policy(assignment)) {
-            // The assignment has replaced this guest anyway, so the policy does not apply.
-            _ if stale || outdated => Ok(()),
-            (ExitReason::PoweredOff, _) if was_button_pressed => Ok(()),
             (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never)
             | (ExitReason::Crashed, Restart::Never) => self.leave_off(assignment),
             (ExitReason::PoweredOff, Restart::Always) if should_run => Err(VmError::GuestPoweredOff),
-            (ExitReason::Crashed, _) if should_run => {
+            (ExitReason::Crashed, Restart::OnFailure | Restart::Always) if should_run => {
                 Err(crash.map_or(VmError::ProcessExited, VmError::Crashed))
             }
             _ => Ok(()),

@@ -13,7 +13,8 @@ const PRELAUNCH: &str = "prelaunch";
 
 impl VmTask {
     /// Confirms that this node still owns the RBD volumes of a guest that has just started. QEMU starts such
-    /// a guest paused. Journaling the pause as the agent's own lets the power step resume it.
+    /// a guest paused. The agent resumes only guests that it paused itself, so it then records the pause as
+    /// its own, and a later step resumes the guest.
     pub(super) async fn confirm_rbd_volumes(&mut self, assignment: &Assignment) -> Result<(), VmError> {
         let (Some(ceph), Some(machine)) = (&self.node.volumes.ceph, &mut self.machine) else {
             return Ok(());
@@ -26,7 +27,8 @@ impl VmTask {
         for volume in volumes_of(assignment.spec.as_ref()) {
             ceph.confirm(volume).await.map_err(VolumeError::from)?;
         }
-        self.save_paused(true)
+        let paused_by_agent = true;
+        self.save_paused(paused_by_agent)
     }
 
     /// Fences the source node of a live migration. The source has already stopped writing, so the guest can

@@ -24,13 +24,16 @@ impl VmTask {
             let assignment = self.desired.borrow_and_update().clone();
             self.node.start_queue.update(&self.id, &assignment);
             let next = self.advance(&assignment).await;
-            self.update_start_queue(&assignment, matches!(next, Ok(Next::Queued)));
+            let is_queued = matches!(next, Ok(Next::Queued));
+            self.update_start_queue(&assignment, is_queued);
             let wake_at = match next {
                 Ok(Next::Queued) => Instant::now() + start_turn::POLL_INTERVAL,
                 Ok(Next::Again) => continue,
+                // Work on snapshots may need an earlier wake-up.
                 Ok(Next::Wait(until)) => self.snapshots.wake_at(until),
                 Ok(Next::Gone) => {
                     self.remove_guest_records();
+                    // Withdraw all of this VM's reports of blocked snapshot merges.
                     self.node.blocked_merges.retain(&self.id, &[]);
                     self.report(&assignment, VmState::Gone, String::new());
                     let is_unregistered = self.node.vms.retire(&self.id, &mut self.desired);
@@ -46,26 +49,29 @@ impl VmTask {
 
             let wake_at = self.watch_guest(wake_at).await;
             tokio::select! {
-                changed = self.desired.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    self.retry_at = None;
-                    self.failures = 0;
-                }
-                Some(command) = self.commands.recv() => self.handle_command(command).await,
-                () = self.disk_lease.wait_for_release() => {}
-                () = machine_changed(&mut self.machine) => {}
-                () = tokio::time::sleep_until(wake_at) => {}
-                () = tasks.stopping() => return,
-            }
+                            changed = self.desired.changed() => {
+                                if changed.is_err() {
+                                    return;
+                                }
+            // A new assignment ends the back-off.
+                                self.retry_at = None;
+                                self.failures = 0;
+                            }
+                            Some(command) = self.commands.recv() => self.handle_command(command).await,
+                            () = self.disk_lease.wait_for_release() => {}
+                            () = machine_changed(&mut self.machine) => {}
+                            () = tokio::time::sleep_until(wake_at) => {}
+                            () = tasks.stopping() => return,
+                        }
         }
     }
 
     /// Compares the assignment with the actual state and takes one step.
     async fn advance(&mut self, assignment: &Assignment) -> Result<Next, VmError> {
-        if let Some(at) = self.retry_at.filter(|at| *at > Instant::now()) {
-            return Ok(Next::Wait(at));
+        if let Some(retry_at) = self.retry_at
+            && retry_at > Instant::now()
+        {
+            return Ok(Next::Wait(retry_at));
         }
         let hypervisor = self.hypervisor(assignment)?;
         if !self.is_adopted {
@@ -103,6 +109,7 @@ impl VmTask {
         // Find out whether the guest and its disks still exist.
         self.reap_machine(assignment).await?;
         self.inspect_disks(assignment, &*hypervisor);
+        // A VM with a missing disk cannot be migrated.
         if let Some(migration) = &assignment.migrate_out
             && let Some(missing) = self.presence.missing()
         {
@@ -115,7 +122,8 @@ impl VmTask {
         }
         if self.machine.is_none() {
             self.cdrom_delay = None;
-            // Acknowledge pending resets before starting, so that a guest that has just booted is not reset.
+            // Without a guest, requested resets count as done. Otherwise the next guest would be reset just
+            // after it has booted.
             self.save_progress(self.progress.without_guest(assignment))?;
             if assignment.power() != Power::On || self.shutdown_hold.is_some() {
                 self.hotplug.clear(assignment);
@@ -164,6 +172,7 @@ impl VmTask {
             return Ok(next);
         }
 
+        // The assignment says `On`, but the guest stopped by itself, and its restart policy keeps it off.
         if self.is_left_off(assignment) {
             self.hotplug.clear(assignment);
             let (cause, reason) = match self.crash_reason {
@@ -178,9 +187,11 @@ impl VmTask {
         self.start(assignment, hypervisor).await
     }
 
+    /// Reports the VM as stopped, and grows its volumes as assigned. A missing disk overrides `reason`.
     async fn stay_stopped(&mut self, assignment: &Assignment, cause: StateCause, reason: String) -> Next {
         let reason = self.presence.missing().cloned().unwrap_or(reason);
-        // Slow storage must not delay the report of a stop.
+        // Report before growing, so that slow storage cannot delay the report of a stop. Report again if
+        // growing has produced results.
         self.report_cause(assignment, VmState::Stopped, cause, reason.clone());
         let has_volume_results = Box::pin(self.grow_stopped_volumes(assignment)).await;
         if has_volume_results {

@@ -1,4 +1,6 @@
 //! Starts a VM's replication task, and promotes its replica after a failover.
+//!
+//! A *replica* is a copy of the VM's disks on another node. To *promote* it is to make it the VM's disks.
 
 use hearth_service::tasks::Kind;
 use plasmavmc_client::agent::Assignment;
@@ -13,8 +15,9 @@ use crate::trash::Disposal;
 impl VmTask {
     /// Promotes the replica if the assignment requests it, and starts the replication task once.
     ///
-    /// The replica is never promoted under a guest of the current epoch or during a transfer. Any older VM
-    /// directory on this node is moved to the trash first.
+    /// The replica is never promoted once the guest has started in the current epoch (that is, since the VM
+    /// was assigned to this node), or during an export or import. Any older VM directory on this node is
+    /// moved to the trash first.
     pub(super) async fn reconcile_replication(
         &mut self,
         assignment: &Assignment,
@@ -31,7 +34,9 @@ impl VmTask {
             .machine
             .as_ref()
             .is_some_and(|machine| machine.info().epoch == assignment.epoch);
-        if !plan.promote.is_empty()
+        // `plan.promote` is the id of the replica to promote.
+        let is_promotion_requested = !plan.promote.is_empty();
+        if is_promotion_requested
             && !has_started
             && !self.disk_lease.is_active()
             && let Some(root) = hypervisor.root_disk(&self.id)

@@ -8,10 +8,13 @@ use super::VmTask;
 use crate::node::Node;
 
 impl VmTask {
+    /// Reports the state of a VM that is not paused. `reason` is the status text, and may be empty.
     pub(super) fn report(&self, assignment: &Assignment, state: VmState, reason: String) {
-        self.report_guest(assignment, state, false, reason);
+        let paused = false;
+        self.report_guest(assignment, state, paused, reason);
     }
 
+    /// Like [`Self::report`], with a machine-readable cause of the state.
     pub(super) fn report_cause(
         &self,
         assignment: &Assignment,
@@ -19,7 +22,8 @@ impl VmTask {
         cause: StateCause,
         reason: String,
     ) {
-        let mut observation = self.build_observation(assignment, state, false, reason);
+        let paused = false;
+        let mut observation = self.build_observation(assignment, state, paused, reason);
         observation.set_cause(cause);
         self.node.observations.put(&self.id, observation);
     }
@@ -36,7 +40,7 @@ impl VmTask {
         paused: bool,
         mut reason: String,
     ) -> Observed {
-        let info = self.machine.as_ref().map(|m| m.info());
+        let info = self.machine.as_ref().map(|machine| machine.info());
         let mut observed_generation = assignment.generation;
         if let Some(delay) = &self.cdrom_delay
             && state == VmState::Running
@@ -51,13 +55,14 @@ impl VmTask {
             vm_id: self.id.to_string(),
             epoch: assignment.epoch,
             observed_generation,
+            // The sequence number is assigned when the observation is stored.
             seq: 0,
             state: state.into(),
             reason: self.guest_link.reason(state, reason),
             cause: StateCause::Other.into(),
-            pid: info.map_or(0, |i| i.pid),
-            started_at_unix_ms: info.map_or(0, |i| i.started_at_unix_ms),
-            accelerator: info.map_or_else(String::new, |i| i.accelerator.clone()),
+            pid: info.map_or(0, |info| info.pid),
+            started_at_unix_ms: info.map_or(0, |info| info.started_at_unix_ms),
+            accelerator: info.map_or_else(String::new, |info| info.accelerator.clone()),
             paused,
             resets: self.progress.resets,
             volumes,
@@ -71,6 +76,7 @@ impl VmTask {
         }
     }
 
+    /// Reads the usage counters. If that fails, the previous reading is kept.
     pub(super) fn update_meter(&mut self) {
         if let Some(machine) = &self.machine {
             self.meter = read_meter(&self.node, &self.port(), machine.info()).or(self.meter);
@@ -82,6 +88,7 @@ impl VmTask {
 pub(super) fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Meter, Instant)> {
     let traffic = node.network.traffic(port);
     let meter = Meter {
+        // The start time identifies the process to which the counters belong.
         run: info.started_at_unix_ms,
         cpu_ms: cpu_time_ms(info.pid)?,
         received_bytes: traffic.received_bytes,

@@ -1,4 +1,7 @@
 //! The step for a guest that runs and should keep running: applies resets, live changes and pauses.
+//!
+//! The *assignment* is the control plane's desired state of the VM. The agent resumes only guests that it
+//! paused itself, so `save_paused` records durably whether it has done so.
 
 use std::time::Duration;
 
@@ -14,13 +17,17 @@ use crate::error::VmError;
 const METER_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 impl VmTask {
+    /// `reset_in_place` says that the hypervisor resets a guest without starting a new process.
     pub(super) async fn keep_running(
         &mut self,
         assignment: &Assignment,
         reset_in_place: bool,
     ) -> Result<Next, VmError> {
         self.stopping = None;
-        if self.meter.is_none_or(|(_, at)| at.elapsed() >= METER_INTERVAL) {
+        if self
+            .meter
+            .is_none_or(|(_, read_at)| read_at.elapsed() >= METER_INTERVAL)
+        {
             self.update_meter();
         }
         if let Some(spec) = &assignment.spec {
@@ -36,7 +43,7 @@ impl VmTask {
             return Ok(Next::Again);
         };
 
-        // Update the CDs and volumes.
+        // Update the CDs and volumes. `recheck_after` is set while a volume operation needs polling.
         let recheck_after = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
             // Do not list RBD disks needlessly: during a Ceph outage, that would freeze the guest.
@@ -56,14 +63,15 @@ impl VmTask {
         match power::cpu_action(assignment.paused, state, self.progress.paused_by_agent) {
             CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
             CpuAction::Report(GuestStatus::Alive { paused, reason }) => {
-                // Keep the crash reason while the guest is paused. Otherwise nothing would show that it was
-                // restarted and lost its memory.
+                // A guest that was restarted after a crash and then paused keeps the crash reason. Otherwise
+                // nothing would show that the paused guest has lost its memory.
                 if !paused {
                     self.crash_reason = None;
                 }
                 let restart_reason = self
                     .crash_reason
                     .map(|crash_reason| format!("{crash_reason}; the guest was restarted"));
+                // Report the most important of the possible reasons.
                 let reason = self.ceph_outage(assignment).or(restart_reason).unwrap_or(reason);
                 self.report_guest(assignment, VmState::Running, paused, reason);
             }
@@ -95,10 +103,14 @@ impl VmTask {
             return Ok(Next::Wait(Instant::now()));
         }
         let idle = self.idle();
-        Ok(recheck_after.map_or(idle, |recheck_after| Next::Wait(Instant::now() + recheck_after)))
+        match recheck_after {
+            Some(delay) => Ok(Next::Wait(Instant::now() + delay)),
+            None => Ok(idle),
+        }
     }
 
-    /// Resets the guest if a reset is pending.
+    /// Resets the guest if the assignment requests more resets than have been done. The reset is journaled
+    /// before and after, so that a restarted agent can complete it.
     async fn reset_when_due(&mut self, assignment: &Assignment, reset_in_place: bool) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());

@@ -24,14 +24,17 @@ impl VmTask {
             .spec
             .as_ref()
             .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
+        // Cancel any background merge of snapshot layers, because the guest is about to open them.
         self.stop_reclaiming(Duration::ZERO).await?;
         self.node.fail_points.reach("agent.start.journaled").await;
         if let Some(next) = self.wait_for_disks(assignment) {
             return Ok(next);
         }
+        // A movable VM is one that HA may restart elsewhere, so it may run only where it can be fenced.
         if spec.movable {
             self.node.check_fencing_allows_start(&self.id)?;
         }
+        // Wait for the VM's turn in the node's start order.
         if self.must_wait(assignment) {
             return Ok(Next::Queued);
         }
@@ -41,13 +44,13 @@ impl VmTask {
         let ports = self.ports(assignment)?;
         let node = self.node.clone();
         let prepare_disks = async {
-            Ok((
-                hardware::fetch_media(&node, spec).await?,
-                disks::rescue_disk(&node, spec).await?,
-                disks::root_disk(&node, spec).await?,
-            ))
+            let media = hardware::fetch_media(&node, spec).await?;
+            let rescue = disks::rescue_disk(&node, spec).await?;
+            let (root, boot_volume) = disks::root_disk(&node, spec).await?;
+            Ok::<_, VmError>((media, rescue, root, boot_volume))
         };
-        let (media, rescue, (disk, boot_volume)) = tokio::select! {
+        let wait_for_next_poll = || Next::Wait(Instant::now() + POLL_INTERVAL);
+        let (media, rescue, root, boot_volume) = tokio::select! {
             prepared = prepare_disks => match prepared {
                 Ok(prepared) => prepared,
                 Err(error) => {
@@ -57,16 +60,17 @@ impl VmTask {
                     return Err(error);
                 }
             },
-            () = self.node.tasks.stopping() => return Ok(Next::Wait(Instant::now() + POLL_INTERVAL)),
-            // The download may take minutes; a new assignment interrupts it.
+            () = self.node.tasks.stopping() => return Ok(wait_for_next_poll()),
+            // The download may take minutes, so a new assignment interrupts it. The assignment is marked as
+            // unread again for the task's main loop. An error means that the channel is closed.
             changed = self.desired.changed() => {
                 self.desired.mark_changed();
-                return Ok(if changed.is_ok() { Next::Again } else { Next::Wait(Instant::now() + POLL_INTERVAL) });
+                return Ok(if changed.is_ok() { Next::Again } else { wait_for_next_poll() });
             }
         };
         self.node.fail_points.reach("agent.start.image").await;
+        // Repeat the checks from above, because the download may have taken minutes.
         if spec.movable {
-            // Check again: the download may have taken minutes.
             self.node.check_fencing_allows_start(&self.id)?;
         }
         self.inspect_disks(assignment, hypervisor);
@@ -76,35 +80,31 @@ impl VmTask {
 
         // Claim the volumes and set up the network.
         let volumes = self.prepare_volumes(&spec.volumes).await?;
-        let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
+        let is_guest_running = false;
+        let (attachment, nics) = self.node.network.attach_all(&ports, is_guest_running).await?;
         self.node.fail_points.reach("agent.start.network").await;
 
         // Journal the guest's configuration, then launch the hypervisor.
         self.report(assignment, VmState::Starting, String::new());
         let all_disks = MachineDisks {
-            root: disk,
+            root,
             boot_volume: boot_volume.as_ref().map(|ready| ready.disk.clone()),
             volumes: volumes.iter().map(|ready| ready.disk.clone()).collect(),
         };
+        let hardware = Hardware {
+            nics,
+            ..hardware::from_spec(spec, &media)?
+        };
+        let accelerator = hypervisor.accelerator().kind;
         let machine_spec = MachineSpec {
             rescue,
-            hardware: Hardware {
-                nics,
-                ..hardware::from_spec(spec, &media)?
-            },
-            ..machine_spec(
-                &self.id,
-                assignment,
-                spec,
-                all_disks,
-                attachment,
-                hypervisor.accelerator().kind,
-            )
+            hardware,
+            ..machine_spec(&self.id, assignment, spec, all_disks, attachment, accelerator)
         };
         self.hotplug.invalidate();
         self.save_running(LiveConfig::started(spec))?;
         let start_result = hypervisor.start(&machine_spec).await;
-        // Release the volume locks, which the guest holds by now.
+        // Release the agent's locks on the volumes. If the guest has started, it now holds its own.
         drop((boot_volume, volumes));
         match start_result {
             Ok(machine) => {
@@ -114,7 +114,8 @@ impl VmTask {
                 Ok(Next::Again)
             }
             Err(error) => {
-                // The start may have found a guest left by an earlier task.
+                // The start may have failed because a guest of an earlier task still runs. Make the next step
+                // look for such a guest, and leave it its network ports.
                 self.is_adopted = false;
                 if !matches!(error, HypervisorError::AlreadyRunning(_))
                     && let Err(error) = self.node.network.detach(&self.port()).await

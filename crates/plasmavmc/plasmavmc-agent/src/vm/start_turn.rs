@@ -35,12 +35,14 @@ impl VmTask {
         if assignment.delete || assignment.power() != Power::On || self.is_left_off(assignment) {
             queue.remove(&self.id);
         } else if let Some(machine) = &self.machine {
-            // Use the process's start time, because part of an adopted guest's delay has already passed.
-            let started_since_epoch =
-                Duration::from_millis(u64::try_from(machine.info().started_at_unix_ms).unwrap_or(0));
-            let uptime = (UNIX_EPOCH + started_since_epoch).elapsed().unwrap_or_default();
+            // The VMs behind this one wait for a delay after its start. Count from the process's start time,
+            // because the guest may have been started by an earlier agent process.
+            let started_at_unix_ms = u64::try_from(machine.info().started_at_unix_ms).unwrap_or(0);
+            let start_time = UNIX_EPOCH + Duration::from_millis(started_at_unix_ms);
+            let uptime = start_time.elapsed().unwrap_or_default();
             match now.checked_sub(uptime) {
                 Some(started_at) => queue.mark_started(&self.id, started_at),
+                // The start is too long ago for an `Instant`, so no VM needs to wait for it.
                 None => queue.remove(&self.id),
             }
         } else if !is_queued {

@@ -26,6 +26,7 @@ impl VmTask {
             return Ok(Next::Again);
         };
         let now = Instant::now();
+        // A shutdown of the node sets its own timeout.
         let grace = if let Some(hold) = &self.shutdown_hold {
             hold.grace
         } else if assignment.power() == Power::OffForced {
@@ -68,9 +69,9 @@ impl VmTask {
             }
             machine.press_power_button().await?;
         }
-        let wait = stopping.deadline.min(stopping.press_at);
+        let wake_at = stopping.deadline.min(stopping.press_at);
         self.report(assignment, VmState::Stopping, String::new());
-        Ok(Next::Wait(wait))
+        Ok(Next::Wait(wake_at))
     }
 
     /// Kills the guest, and removes the VM's directory and network ports. The removal is journaled last, so
@@ -88,6 +89,7 @@ impl VmTask {
         self.node.fail_points.reach("agent.delete.ended").await;
 
         let disposal = retire::disposal(assignment, &self.progress);
+        // A VM in the trash keeps its snapshots, because it may be restored.
         if disposal == crate::trash::Disposal::Destroy {
             Box::pin(self.release_snapshots(assignment)).await;
         }
@@ -104,6 +106,7 @@ impl VmTask {
         Ok(Next::Gone)
     }
 
+    /// Tells those who wait for the node's shutdown how the guest has stopped.
     pub(super) fn notify_stopped(&mut self) {
         if let Some(hold) = &mut self.shutdown_hold {
             for done in hold.waiters.drain(..) {

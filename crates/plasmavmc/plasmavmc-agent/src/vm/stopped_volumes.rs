@@ -11,13 +11,16 @@ impl VmTask {
     /// Measures the volumes that may be smaller than assigned, and grows them. A failure is reported with the
     /// volume and retried at the next poll. Returns whether any volume was processed.
     pub(super) async fn grow_stopped_volumes(&mut self, assignment: &Assignment) -> bool {
+        // Leave the volumes alone during a shutdown of the node, an export or import, or a migration.
         if self.shutdown_hold.is_some() || self.disk_lease.is_active() || assignment.migrate_out.is_some() {
             return false;
         }
         let mut has_tried = false;
         for volume in self.hotplug.possibly_too_small(assignment) {
-            let Some(size) = self.grow_stopped_volume(volume).await.transpose() else {
-                continue;
+            let size = match self.grow_stopped_volume(volume).await {
+                Ok(None) => continue,
+                Ok(Some(size_bytes)) => Ok(size_bytes),
+                Err(error) => Err(error),
             };
             if let Err(error) = &size {
                 tracing::warn!(volume = volume.volume_id, error = %chain(error), "cannot grow the volume; retrying");
@@ -37,6 +40,7 @@ impl VmTask {
             return Ok(None);
         }
         node.volumes.check_present(volume)?;
+        // If the volume is a copy that a move or migration has just made, mark the copy as final.
         node.volumes.confirm_copy(volume).await?;
         // Read the size without claiming or locking the volume, because most volumes need no change.
         let disk = node.volumes.disk(volume)?;
@@ -47,7 +51,9 @@ impl VmTask {
         if size_bytes.is_none_or(|bytes| bytes >= volume.size_bytes) {
             return Ok(size_bytes);
         }
+        // Cancel any background merge. Preparing the volume then grows it to its assigned size.
         self.yield_disks().await;
-        Ok(Some(node.volumes.prepare(volume, None).await?.size_bytes))
+        let grown = node.volumes.prepare(volume, None).await?;
+        Ok(Some(grown.size_bytes))
     }
 }

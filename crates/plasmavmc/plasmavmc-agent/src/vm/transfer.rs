@@ -8,10 +8,12 @@
 //!     <──────────────────────────────────────── Response    complete and journaled
 //! ```
 //!
-//! If the handshake lists files, the target first responds that it accepts them, and the source sends them.
-//! For a stopped VM, only the final response follows. For a running guest, the active layer of each local
-//! disk is mirrored over a separate connection, which the source opens with the same handshake after the
-//! first response.
+//! Disk files are sent between the handshake and the "ready" response. For each *manifest* (a list of one
+//! disk's files) in the handshake, the target sends an extra response, and the source then sends the files.
+//! For a stopped VM, only the final response follows.
+//!
+//! A running guest keeps writing to the active layer of each local disk, so QEMU mirrors that layer. The
+//! source opens one more connection for each mirror, with the same handshake, after the "ready" response.
 //!
 //! The end of the stream is explicit, so a truncated transfer is never mistaken for a complete one. The
 //! target listens only while it expects a guest.
@@ -41,17 +43,22 @@ use crate::node::Node;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 /// How long the peer may take to start a machine or to load the last chunks.
 const MACHINE_TIMEOUT: Duration = Duration::from_secs(90);
+/// How often the hypervisor is asked whether a fully sent migration is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often progress is read during the transfer. It is short because a guest with a local disk stays paused
+/// from its last page until the next poll.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The first message from the source.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Handshake {
     pub(crate) vm_id: String,
-    /// The epoch of the migration.
+    /// The fencing token under which the VM will run on the target.
     pub(crate) epoch: u64,
     /// The hypervisor's description of the running machine; `None` for a stopped VM.
     #[serde(rename = "portrait")]
     pub(crate) migration_spec: Option<MigrationSpec>,
+    /// The files in the VM's own directory, if any are sent.
     #[serde(default)]
     pub(crate) files: Option<Manifest>,
     /// The files of the local volumes. They are sent after the VM's own files.
@@ -94,6 +101,7 @@ impl Handshake {
 pub(crate) struct LocalDisks {
     /// The root disk's location in the VM's directory, which is set even if the VM boots from a volume.
     pub(crate) root: Option<LayeredDisk>,
+    /// Whether a root disk exists at `root`, which is so unless the VM boots from a volume.
     pub(crate) has_root_disk: bool,
     /// The local volumes, in the same order as in the handshake.
     pub(crate) volumes: Vec<LayeredDisk>,
@@ -102,6 +110,7 @@ pub(crate) struct LocalDisks {
 /// The target's reply to each step, with the features that it supports.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Response {
+    /// The reason why the target refuses the step; `None` if it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
     /// Whether the target recreates a guest's NoCloud CD-ROM. Older agents omit this field, and their QEMU
@@ -125,6 +134,7 @@ async fn read_response(reader: &mut (impl AsyncRead + Unpin)) -> Result<Response
 }
 
 impl Response {
+    /// Returns a response that announces all features of this build.
     fn new(refused: Option<String>) -> Self {
         Self {
             refused,
@@ -148,7 +158,8 @@ impl Response {
 }
 
 /// Sends a running guest or, if `machine` is `None`, the files of a stopped VM. After a successful live
-/// migration, the guest is paused on both nodes.
+/// migration, the guest is paused on both nodes. `report_progress` receives the bytes sent and the bytes
+/// left.
 pub(crate) async fn send(
     node: &Node,
     mut machine: Option<&mut (dyn Machine + 'static)>,
@@ -169,7 +180,7 @@ pub(crate) async fn send(
         handshake.files = Some(Manifest::for_stopped_vm(root)?);
     }
 
-    // Send the handshake and the files. For a stopped VM, nothing else follows.
+    // Send the handshake, and then each manifest's files from the disk that they belong to.
     let connect = || copy::dial(node, &target.node, &target.address, &handshake);
     let mut stream = connect().await?;
     let mut sent_bytes = 0;
@@ -193,6 +204,7 @@ pub(crate) async fn send(
         read_response(&mut stream),
     )
     .await?;
+    // For a stopped VM, that response was the final one.
     let (Some(machine), Some(migration_spec)) = (machine, &handshake.migration_spec) else {
         return Ok(TransferStats {
             sent_bytes,
@@ -217,7 +229,10 @@ pub(crate) async fn send(
     let relays = FuturesUnordered::new();
     for mut connection in connections {
         let outlet = &outlet;
-        relays.push(async move { copy_bidirectional(&mut outlet.accept().await?.0, &mut connection).await });
+        relays.push(async move {
+            let (mut from_qemu, _) = outlet.accept().await?;
+            copy_bidirectional(&mut from_qemu, &mut connection).await
+        });
     }
     let work = async {
         let mirrors = machine.mirrors().ok_or(MigrationError::Lost)?;
@@ -229,12 +244,12 @@ pub(crate) async fn send(
         })
         .await
     };
-    run_with_relays(relays.count(), work).await
+    run_with_relays(relays, work).await
 }
 
 async fn send_files(
     files: &Manifest,
-    root: &LayeredDisk,
+    disk: &LayeredDisk,
     stream: &mut PeerStream,
     report_progress: ProgressCallback<'_>,
 ) -> Result<u64, MigrationError> {
@@ -248,12 +263,11 @@ async fn send_files(
         return Err(MigrationError::NoFileTransfer);
     }
     let (mut reader, mut writer) = split(stream);
-    let send_result = files.send(root, &mut writer, report_progress).await;
+    let send_result = files.send(disk, &mut writer, report_progress).await;
     if matches!(send_result, Err(MigrationError::Disconnected)) {
         // The target may have sent the reason before disconnecting, such as a full disk.
-        if let Ok(Err(refused @ MigrationError::Refused(_))) =
-            timeout(HANDSHAKE_TIMEOUT, read_response(&mut reader)).await
-        {
+        let last_response = timeout(HANDSHAKE_TIMEOUT, read_response(&mut reader)).await;
+        if let Ok(Err(refused @ MigrationError::Refused(_))) = last_response {
             return Err(refused);
         }
     }
@@ -262,12 +276,15 @@ async fn send_files(
 
 /// Drives the disk `relays` while `work` runs, and returns the result of `work`. A broken relay is not an
 /// error here, because the hypervisor reports it.
-async fn run_with_relays<T>(relays: impl Future, work: impl Future<Output = T>) -> T {
+async fn run_with_relays<T>(relays: FuturesUnordered<impl Future>, work: impl Future<Output = T>) -> T {
+    // Counting the relays polls each of them to its end and discards the results.
+    let all_relays = relays.count();
     tokio::pin!(work);
     tokio::select! {
         output = &mut work => return output,
-        _ = relays => {}
+        _ = all_relays => {}
     }
+    // The relays have ended first, so let the work finish alone.
     work.await
 }
 
@@ -292,8 +309,7 @@ async fn send_guest_state(
         let mut last_sent_bytes = 0;
         let mut last_remaining_bytes = 0;
         loop {
-            // Poll often: a guest with a local disk stays paused from its last page until the next poll.
-            sleep(4 * POLL_INTERVAL).await;
+            sleep(PROGRESS_INTERVAL).await;
             match machine.migration_progress().await {
                 Ok(MigrationProgress::InProgress {
                     sent_bytes,
@@ -303,6 +319,7 @@ async fn send_guest_state(
                     last_remaining_bytes = remaining_bytes;
                 }
                 Ok(MigrationProgress::Failed(reason)) => return MigrationError::Aborted(reason),
+                // Otherwise the previous figures are sampled again.
                 _ => {}
             }
             if let Err(error) = monitor.sample(last_sent_bytes, last_remaining_bytes) {
@@ -385,11 +402,11 @@ impl SourceConnection {
     pub(crate) async fn receive_files(
         &mut self,
         files: &Manifest,
-        root: &LayeredDisk,
+        disk: &LayeredDisk,
         image: Option<&plasmavmc_hypervisor::DiskSpec>,
     ) -> Result<(), MigrationError> {
         self.respond(None).await?;
-        files.receive(root, image, &mut self.0).await
+        files.receive(disk, image, &mut self.0).await
     }
 
     /// Like [`Self::receive_memory`], but also relays the disk mirror connections to the machine.
@@ -402,7 +419,7 @@ impl SourceConnection {
         for (mut connection, mut inlet) in mirrors {
             relays.push(async move { copy_bidirectional(&mut connection, &mut inlet).await });
         }
-        run_with_relays(relays.count(), self.receive_memory(machine)).await
+        run_with_relays(relays, self.receive_memory(machine)).await
     }
 
     /// Copies all chunks to the receiving machine.
@@ -438,6 +455,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_round_trip_and_end_with_an_empty_chunk() {
+        // Three full chunks and a short one.
         let guest: Vec<u8> = (0..3 * MAX_CHUNK_BYTES + 17)
             .map(|n| n.to_le_bytes()[0])
             .collect();
@@ -459,6 +477,7 @@ mod tests {
 
     #[test]
     fn an_older_agent_is_rejected_only_for_guests_with_devices_that_it_lacks() {
+        // The response of an older agent has none of the feature fields.
         let older: Response = serde_json::from_str("{}").unwrap();
         let with_cdrom: MigrationSpec =
             serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
@@ -482,6 +501,7 @@ mod tests {
         let message = read_response(&mut &wire[..]).await.unwrap_err().to_string();
         assert_eq!(message, "the other node: no room");
         assert!(read_response(&mut &wire[..wire.len() - 1]).await.is_err());
+        // A length prefix that announces a message of 4 GiB.
         let long = u32::MAX.to_be_bytes();
         assert!(read_response(&mut &long[..]).await.is_err());
     }

@@ -1,5 +1,8 @@
 //! Linked clones. The clone's task claims its empty disks and asks the source VM's task to fill them, because
 //! only that task knows when the source's layers are not being modified.
+//!
+//! A linked clone shares the frozen layers of its source. To *claim* a volume is to lock it as its owner. A
+//! *capture* is the frozen contents of all of a VM's disks at one point in time.
 
 use std::time::Duration;
 
@@ -24,18 +27,22 @@ impl VmTask {
         spec: &VmSpec,
         source: &CloneSource,
     ) -> Result<(), VmError> {
-        // Each pair has the id of a volume of the clone, and that of its source.
+        // The map leads from each volume of the clone to its source volume. Split it into two lists in the
+        // same order.
         let mut pairs: Vec<_> = source.volume_ids.clone().into_iter().collect();
         pairs.sort();
         let (volumes, source_volumes): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
         let disks = self.claim_disks(spec, &volumes).await?;
+        // The disks record the last completed clone by its id, which is that of the new VM.
         if disks.has_applied(self.id.as_str())? {
             return Ok(());
         }
         self.report(assignment, VmState::Preparing, String::new());
         let request = Box::new(CloneRequest {
+            // The temporary capture of the source is named after the new VM.
             id: snapshot_id(self.id.as_str())?,
             snapshot: match source.snapshot_id.as_str() {
+                // Without a snapshot, the source's current state is cloned.
                 "" => None,
                 id => Some(snapshot_id(id)?),
             },
@@ -60,6 +67,7 @@ impl VmTask {
         done: oneshot::Sender<Result<(), String>>,
     ) {
         let result = self.link_clone(request, &done).await;
+        // After a failure, settle any unfinished snapshot in QEMU and postpone background merges.
         if result.is_err() {
             self.yield_disks().await;
         }
@@ -73,18 +81,23 @@ impl VmTask {
         done: &oneshot::Sender<Result<(), String>>,
     ) -> Result<(), VmError> {
         let assignment = self.desired.borrow().clone();
+        // The reasons complete the clone's message "cannot clone its source VM: ...".
         let refuse = |reason: &str| Err(VmError::Spec(reason.to_owned()));
         let spec = match &assignment.spec {
             Some(spec) if self.is_adopted && !assignment.delete => spec,
             _ => return refuse("it is not ready"),
         };
-        if self.disk_lease.is_active() && request.snapshot.is_none() {
+        let needs_capture = request.snapshot.is_none();
+        if needs_capture && self.disk_lease.is_active() {
             return refuse("a backup or transfer of it is in progress");
         }
+
+        // Cancel any background merge, and make sure that the source disks exist.
         self.stop_reclaiming(Duration::ZERO).await?;
         self.inspect_disks(&assignment, &*self.hypervisor(&assignment)?);
         self.create_missing_disks(spec, &request.source_volumes).await?;
         let disks = self.claim_disks(spec, &request.source_volumes).await?;
+
         let linking = async {
             let capture = match &request.snapshot {
                 Some(id) => disks
@@ -106,7 +119,9 @@ impl VmTask {
             link(&disks, &capture, request).await
         };
         let link_result = linking.await;
-        link_result.and(disks.delete(&request.id).await)
+        // Remove the temporary capture whether or not linking succeeded. A linking error takes precedence.
+        let cleanup_result = disks.delete(&request.id).await;
+        link_result.and(cleanup_result)
     }
 }
 

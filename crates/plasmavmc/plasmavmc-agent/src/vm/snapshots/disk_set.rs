@@ -26,7 +26,8 @@ const APPLIED_FILE: &str = "applied";
 /// Prefix of the names of firmware state files in a snapshot's directory.
 const STATE_PREFIX: &str = "state-";
 
-/// The disks of a VM, the boot disk first. Volumes stay claimed in their epochs until this is dropped.
+/// The disks of a VM, the boot disk first. Its volumes stay claimed (locked by this node as their owner)
+/// until this is dropped.
 #[derive(Debug)]
 pub(super) struct DiskSet {
     pub(super) disks: Vec<Storage>,
@@ -42,7 +43,7 @@ pub(super) struct DiskSet {
 pub(super) struct Capture {
     /// The name of the RBD snapshots, and of the pins if there are any.
     pub(super) id: DiskId,
-    /// The frozen layer of each disk that is a file.
+    /// One element for each disk: the frozen layer of a file, or `None` for an RBD image.
     pub(super) layers: Vec<Option<LayerName>>,
 }
 
@@ -57,15 +58,14 @@ fn unsupported() -> VmError {
 
 /// Returns the boot volume, if there is one, followed by the volumes with these ids.
 fn select_volumes<'a>(spec: &'a VmSpec, ids: &[String]) -> Result<Vec<&'a Volume>, VmError> {
-    let find = |id: &String| {
-        let attached = spec.volumes.iter().find(|volume| volume.volume_id == *id);
-        attached.ok_or_else(|| VmError::Spec(format!("volume {id} is not attached to the VM")))
-    };
-    spec.boot_volume
-        .iter()
-        .map(Ok)
-        .chain(ids.iter().map(find))
-        .collect()
+    let mut volumes = Vec::from_iter(&spec.boot_volume);
+    for id in ids {
+        let Some(volume) = spec.volumes.iter().find(|volume| volume.volume_id == *id) else {
+            return Err(VmError::Spec(format!("volume {id} is not attached to the VM")));
+        };
+        volumes.push(volume);
+    }
+    Ok(volumes)
 }
 
 /// Returns the location of a volume's data, without claiming the volume.
@@ -161,27 +161,34 @@ impl DiskSet {
         id: &DiskId,
         machine: Option<&mut (dyn Machine + 'static)>,
     ) -> Result<Capture, VmError> {
+        // Save the firmware state.
         for (name, bytes) in state_files::read(&self.vm_dir)? {
-            let path = self
-                .metadata_disk
-                .create_snapshot_dir(id)?
-                .join(format!("{STATE_PREFIX}{name}"));
+            let snapshot_dir = self.metadata_disk.create_snapshot_dir(id)?;
+            let path = snapshot_dir.join(format!("{STATE_PREFIX}{name}"));
             durable::write(&path, &bytes, 0o600).map_err(io_error("write", &path))?;
         }
 
         // QEMU freezes the files that the guest has open, in one transaction.
         let mut live_layers = Vec::new();
         if let Some(machine) = machine {
-            // A volume that has only just been attached may not be open in the guest yet.
+            // The root disk, which has no volume id, is always open. A volume that has only just been
+            // attached may not be open yet.
             let plugged = machine.disks().await?;
-            let is_open = |id: &DiskId| plugged.iter().any(|disk| disk.id == *id);
-            let open = self
+            let is_plugged = |id: &DiskId| plugged.iter().any(|disk| disk.id == *id);
+            let open_files: Vec<LayeredDisk> = self
                 .files()
-                .filter(|file| file.volume.as_ref().is_none_or(is_open));
-            let open: Vec<LayeredDisk> = open.cloned().collect();
-            let layers = machine.layers().ok_or_else(unsupported)?.freeze(&open).await?;
-            live_layers.extend(open.into_iter().zip(layers));
+                .filter(|file| file.volume.as_ref().is_none_or(is_plugged))
+                .cloned()
+                .collect();
+            let frozen = machine
+                .layers()
+                .ok_or_else(unsupported)?
+                .freeze(&open_files)
+                .await?;
+            live_layers.extend(open_files.into_iter().zip(frozen));
         }
+
+        // Freeze the remaining files and the RBD images one by one.
         let mut layers = Vec::new();
         for disk in &self.disks {
             layers.push(match disk {
@@ -214,16 +221,23 @@ impl DiskSet {
         let mut layers = Vec::new();
         for disk in &self.disks {
             match disk {
-                Storage::File(file) => match file.read_pin(id)? {
-                    Some(pin) if check_layers(&file.dir().join(pin.layer.as_str())).is_ok() => {
-                        layers.push(Some(pin.layer))
+                Storage::File(file) => {
+                    let Some(pin) = file.read_pin(id)? else {
+                        return Ok(None);
+                    };
+                    let layer_path = file.dir().join(pin.layer.as_str());
+                    if check_layers(&layer_path).is_err() {
+                        return Ok(None);
                     }
-                    _ => return Ok(None),
-                },
-                Storage::Rbd(image, _) if image.snapshots().await?.iter().any(|name| name == id.as_str()) => {
+                    layers.push(Some(pin.layer));
+                }
+                Storage::Rbd(image, _) => {
+                    let snapshots = image.snapshots().await?;
+                    if !snapshots.iter().any(|name| name == id.as_str()) {
+                        return Ok(None);
+                    }
                     layers.push(None);
                 }
-                Storage::Rbd(..) => return Ok(None),
             }
         }
         Ok(Some(Capture {
@@ -240,6 +254,7 @@ impl DiskSet {
                 Storage::Rbd(image, _) => image.remove_snapshot(id.as_str()).await?,
             }
         }
+        // If the VM boots from RBD, the metadata disk is not among `disks`.
         Ok(self.metadata_disk.unpin(id)?)
     }
 
@@ -249,6 +264,7 @@ impl DiskSet {
             match (disk, layer) {
                 (Storage::File(file), Some(layer)) => file.roll_back(layer).await?,
                 (Storage::Rbd(image, volume), _) => {
+                    // Lock out all Ceph clients that may still write to the image.
                     if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
                         ceph.fence(volume)
                             .await
@@ -272,7 +288,8 @@ impl DiskSet {
                 .file_name()
                 .and_then(|name| name.to_str()?.strip_prefix(STATE_PREFIX));
             if let Some(name) = name {
-                state_files::write(vm_dir, name, &fs::read(&path).map_err(io_error("read", &path))?)?;
+                let bytes = fs::read(&path).map_err(io_error("read", &path))?;
+                state_files::write(vm_dir, name, &bytes)?;
             }
         }
         Ok(())

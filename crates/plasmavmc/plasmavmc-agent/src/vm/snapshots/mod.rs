@@ -1,4 +1,5 @@
-//! Creates, deletes and rolls back to a VM's snapshots according to its assignment.
+//! Creates, deletes and rolls back to a VM's snapshots according to its assignment, the control plane's
+//! desired state of the VM.
 //!
 //! ```text
 //!   create:    freeze the guest ─> copy firmware state ─> freeze all disks at once ─> thaw ─> pin each disk's layer
@@ -6,7 +7,8 @@
 //!   delete:    unpin ─> reclaim
 //! ```
 //!
-//! A pin is a file that keeps a frozen layer from being merged. `reclaim` merges the layers without one.
+//! A *pin* is a file that keeps a frozen layer from being merged. To *reclaim* is to merge the layers without
+//! a pin in the background; `stop_reclaiming` cancels that before the disks are changed.
 //!
 //! Nothing is journaled. A snapshot exists when all its disks have it; an interrupted one is taken again from
 //! the beginning.
@@ -48,7 +50,7 @@ fn find_snapshot<'a>(assignment: &'a Assignment, id: &str) -> Option<&'a Snapsho
 
 impl VmTask {
     /// Performs the assigned clone, rollback and snapshot operations. Runs before the guest is started or its
-    /// state is reported.
+    /// state is reported. Returns `Some` to end the current reconcile step early.
     pub(super) async fn advance_snapshots(
         &mut self,
         assignment: &Assignment,
@@ -56,6 +58,8 @@ impl VmTask {
         let Some(spec) = &assignment.spec else {
             return Ok(None);
         };
+        // A new epoch means that the VM was assigned to this node anew, so earlier results are void. A merge
+        // may still be running, so its state is kept.
         if self.snapshots.epoch != assignment.epoch {
             self.snapshots = Snapshots {
                 epoch: assignment.epoch,
@@ -69,6 +73,7 @@ impl VmTask {
         {
             return Ok(None);
         }
+        // A disk is absent, and the control plane has not yet confirmed that it may be created.
         if self.presence.is_unconfirmed() {
             return Ok(None);
         }
@@ -83,10 +88,8 @@ impl VmTask {
             // Run another step, so that the new disks are inspected before they are reported.
             return Ok(Some(Next::Again));
         }
-        if let Some(rollback) = plan
-            .rollback
-            .as_ref()
-            .filter(|next| next.id != self.snapshots.last_rollback.id)
+        if let Some(rollback) = &plan.rollback
+            && rollback.id != self.snapshots.last_rollback.id
             && let Some(next) = self.roll_back(assignment, spec, rollback).await?
         {
             return Ok(Some(next));
@@ -122,18 +125,24 @@ impl VmTask {
         Ok(None)
     }
 
+    /// Takes one snapshot towards its goal: `Create` it, `Keep` it (check that it still exists), or `Delete`
+    /// it.
     async fn advance_snapshot(&mut self, spec: &VmSpec, snapshot: &SnapshotSpec) -> Result<(), VmError> {
         let id = snapshot_id(&snapshot.id)?;
         let status = self.snapshots.status(&snapshot.id);
         let deleting = snapshot.goal() == SnapshotGoal::Delete;
-        // Whether the goal needs no more work here. An unpinned snapshot only waits for its merge.
-        let done = match status {
-            _ if self.snapshots.unpinned.contains(&snapshot.id) => true,
+        // An unpinned snapshot only waits for its merge.
+        if self.snapshots.unpinned.contains(&snapshot.id) {
+            return Ok(());
+        }
+        let needs_no_work = match status {
             SnapshotStatus::Pending => false,
             SnapshotStatus::Ready | SnapshotStatus::Failed => !deleting,
             SnapshotStatus::Deleted => true,
         };
-        if done || (snapshot.goal() == SnapshotGoal::Keep && self.presence.missing().is_some()) {
+        // While a disk is missing, a snapshot that is to be kept would wrongly appear to be lost.
+        let cannot_check = snapshot.goal() == SnapshotGoal::Keep && self.presence.missing().is_some();
+        if needs_no_work || cannot_check {
             return Ok(());
         }
 
@@ -142,8 +151,8 @@ impl VmTask {
             self.create_missing_disks(spec, &snapshot.volume_ids).await?;
         }
         let mut volume_ids = snapshot.volume_ids.clone();
-        // Skip lost volumes when deleting. Such a volume can be detached only after its snapshots are
-        // deleted.
+        // Skip lost volumes when deleting. Otherwise the deletion would fail forever, and a lost volume can
+        // be detached only after its snapshots are deleted.
         for volume in &spec.volumes {
             if deleting && self.node.volumes.check_present(volume).is_err() {
                 volume_ids.retain(|id| *id != volume.volume_id);
@@ -191,24 +200,28 @@ impl VmTask {
         let freeze = self.freeze_guest().await;
         let Some(machine) = self.machine.as_mut() else {
             // No guest is writing, so the capture counts as consistent.
-            return Ok((disks.capture(id, None).await?, true));
+            let consistent = true;
+            return Ok((disks.capture(id, None).await?, consistent));
         };
         // A QMP transaction covers only file-backed disks, so the guest must be paused to include RBD images.
         if disks.has_rbd() && machine.status().await? == RunState::Running {
+            // Record the pause first, so that a restarted agent resumes the guest.
             self.save_paused(true)?;
             if let Some(machine) = self.machine.as_mut() {
                 machine.pause().await?;
-                let capture = disks.capture(id, Some(&mut **machine)).await;
+                let capture_result = disks.capture(id, Some(&mut **machine)).await;
                 machine.resume().await?;
                 self.save_paused(false)?;
-                return Ok((capture?, freeze.thaw().await == Consistency::FileSystem));
+                let capture = capture_result?;
+                let consistent = freeze.thaw().await == Consistency::FileSystem;
+                return Ok((capture, consistent));
             }
         }
-        let capture = disks
+        let capture_result = disks
             .capture(id, self.machine.as_mut().map(|machine| &mut **machine as _))
             .await;
         let consistent = freeze.thaw().await == Consistency::FileSystem;
-        Ok((capture?, consistent))
+        Ok((capture_result?, consistent))
     }
 
     /// Rolls the disks back to a snapshot, stopping the guest first. After an error, the guest stays off
@@ -223,49 +236,50 @@ impl VmTask {
         let snapshot = find_snapshot(assignment, &rollback.snapshot_id);
         let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
         let disks = match self.claim_disks(spec, volumes).await {
+            Ok(disks) => disks,
             Err(VmError::Volume(error)) if error.is_lost() => {
-                self.snapshots.last_rollback = FinishedRollback {
-                    id: rollback.id.clone(),
-                    error: chain(&error),
-                };
+                self.finish_rollback(rollback, chain(&error));
                 return Ok(None);
             }
-            disks => disks?,
+            Err(error) => return Err(error),
         };
 
-        let mut refusal = String::new();
         if !disks.has_applied(&rollback.id)? {
-            match disks.find(&snapshot_id(&rollback.snapshot_id)?).await? {
-                None => {
-                    let reason = self
-                        .presence
-                        .missing()
-                        .map_or(MISSING_DATA_MESSAGE, String::as_str);
-                    refusal = format!("cannot roll back to the snapshot: {reason}");
-                }
-                Some(_) if self.machine.is_some() => {
-                    // Kill the guest without a clean shutdown, since anything that it wrote would be
-                    // discarded.
-                    let now = Instant::now();
-                    self.stopping = Some(GracefulShutdown {
-                        deadline: now,
-                        press_at: now,
-                    });
-                    return self.stop(assignment).await.map(Some);
-                }
-                Some(capture) => {
-                    disks.roll_back(&capture, &self.node).await?;
-                    self.node.fail_points.reach("agent.rollback.replaced").await;
-                    disks.mark_applied(&rollback.id)?;
-                    tracing::info!(vm = %self.id, snapshot = rollback.snapshot_id, "rolled back");
-                }
+            let Some(capture) = disks.find(&snapshot_id(&rollback.snapshot_id)?).await? else {
+                let reason = self
+                    .presence
+                    .missing()
+                    .map_or(MISSING_DATA_MESSAGE, String::as_str);
+                let refusal = format!("cannot roll back to the snapshot: {reason}");
+                self.finish_rollback(rollback, refusal);
+                return Ok(None);
+            };
+            if self.machine.is_some() {
+                // Anything that the guest still writes would be discarded, so it needs no clean shutdown.
+                // A deadline that has already passed makes `stop` kill it.
+                let now = Instant::now();
+                self.stopping = Some(GracefulShutdown {
+                    deadline: now,
+                    press_at: now,
+                });
+                return Ok(Some(self.stop(assignment).await?));
             }
+            disks.roll_back(&capture, &self.node).await?;
+            self.node.fail_points.reach("agent.rollback.replaced").await;
+            disks.mark_applied(&rollback.id)?;
+            tracing::info!(vm = %self.id, snapshot = rollback.snapshot_id, "rolled back");
         }
+        let no_error = String::new();
+        self.finish_rollback(rollback, no_error);
+        Ok(None)
+    }
+
+    /// Records the outcome of a rollback, which is then not attempted again.
+    fn finish_rollback(&mut self, rollback: &Rollback, error: String) {
         self.snapshots.last_rollback = FinishedRollback {
             id: rollback.id.clone(),
-            error: refusal,
+            error,
         };
-        Ok(None)
     }
 
     /// Deletes the snapshots of a deleted VM from its volumes, which outlive the VM.
@@ -344,8 +358,9 @@ mod tests {
     #[test]
     fn recheck_resets_ready_and_lost_snapshots_but_not_failed_ones() {
         let mut snapshots = Snapshots::default();
-        snapshots.record_status("ready", SnapshotStatus::Ready, String::new(), false);
-        snapshots.record_status("failed", SnapshotStatus::Failed, String::new(), false);
+        let consistent = false;
+        snapshots.record_status("ready", SnapshotStatus::Ready, String::new(), consistent);
+        snapshots.record_status("failed", SnapshotStatus::Failed, String::new(), consistent);
         snapshots.record_lost("lost");
         snapshots.recheck();
         assert_eq!(snapshots.status("ready"), SnapshotStatus::Pending);

@@ -4,7 +4,8 @@
 //! A merge can take hours, so any other operation on the VM cancels it, and it is restarted afterwards.
 //!
 //! A *pin* is a file with which a snapshot keeps a layer. QEMU is *settled* when it is known to have no
-//! unfinished snapshot and no merge that this task does not track.
+//! unfinished snapshot and no merge that this task does not track. The *assignment* is the control plane's
+//! desired state of the VM.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use plasmavmc_hypervisor::kvm::layers::{LayeredDisk, Step};
 use plasmavmc_hypervisor::space::RESERVE_BYTES;
 use plasmavmc_hypervisor::{HypervisorError, RunState};
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::disk_set::storage;
@@ -33,8 +35,8 @@ impl VmTask {
     pub(in crate::vm) async fn cancel_stale_merges(&mut self, desired: &Assignment) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         let version = (desired.epoch, desired.generation);
-        let is_unchanged = reclaim.assignment == version;
-        reclaim.assignment = version;
+        let is_unchanged = reclaim.assignment_version == version;
+        reclaim.assignment_version = version;
         if is_unchanged && reclaim.settled {
             return Ok(());
         }
@@ -55,8 +57,9 @@ impl VmTask {
     pub(in crate::vm) async fn stop_reclaiming(&mut self, pause: Duration) -> Result<(), VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         reclaim.not_before = Some(Instant::now() + pause);
-        reclaim.failed.clear();
+        reclaim.failed_disks.clear();
         if let Some(Merge::Offline { cancel, result }) = reclaim.merge.take() {
+            // Dropping the sender cancels the merge.
             drop(cancel);
             // Wait for the task to end. Its result is irrelevant, because the next step is derived from the
             // files.
@@ -97,43 +100,47 @@ impl VmTask {
             tracing::warn!(vm = %self.id, error, "cannot merge the disk's layers; retrying later");
             let reclaim = &mut self.snapshots.reclaim;
             reclaim.merge = None;
-            let disk = reclaim.disk.take();
+            let failed_disk = reclaim.current_disk.take();
             // Save the list of failed disks, because `stop_reclaiming` clears it.
-            let mut failed = std::mem::take(&mut reclaim.failed);
+            let mut failed_disks = std::mem::take(&mut reclaim.failed_disks);
             let settled = self.stop_reclaiming(RECLAIM_INTERVAL).await.is_ok();
             if !settled {
                 return false;
             }
-            let Some(disk) = disk else {
+            // If the error does not belong to one disk, there is nothing to skip, so give up for now.
+            let Some(disk) = failed_disk else {
                 return false;
             };
 
             // Report the failed disk, and continue with the others without a pause.
             let cause = format!("VM {}: {error}", spec.name);
             self.node.blocked_merges.insert(&self.id, &disk, cause);
-            failed.push(disk);
+            failed_disks.push(disk);
             let reclaim = &mut self.snapshots.reclaim;
-            reclaim.failed = failed;
+            reclaim.failed_disks = failed_disks;
             reclaim.not_before = None;
         }
     }
 
     /// Polls the current merge, and returns whether it has ended.
     async fn has_merge_ended(&mut self) -> Result<bool, VmError> {
-        let has_ended = match (
-            &mut self.snapshots.reclaim.merge,
-            self.machine.as_mut().and_then(|machine| machine.layers()),
-        ) {
-            (Some(Merge::InQemu), Some(layers)) => layers.merge_is_done().await?,
-            (Some(Merge::Offline { result, .. }), _) => match result.try_recv() {
-                Ok(merge_result) => merge_result.map(|()| true)?,
-                // An empty channel means that the merge still runs; a closed one, that its task has ended.
-                Err(error) => error == oneshot::error::TryRecvError::Closed,
+        match &mut self.snapshots.reclaim.merge {
+            None => Ok(true),
+            Some(Merge::InQemu) => match self.machine.as_mut().and_then(|machine| machine.layers()) {
+                Some(layers) => Ok(layers.merge_is_done().await?),
+                // The merge ended together with the guest.
+                None => Ok(true),
             },
-            // There is no merge, or it ended together with the guest.
-            _ => true,
-        };
-        Ok(has_ended)
+            Some(Merge::Offline { result, .. }) => match result.try_recv() {
+                Ok(merge_result) => {
+                    merge_result?;
+                    Ok(true)
+                }
+                Err(TryRecvError::Empty) => Ok(false),
+                // The merge's task has ended without a result.
+                Err(TryRecvError::Closed) => Ok(true),
+            },
+        }
     }
 
     /// Starts the next merge once the current one has ended. Returns whether one is in progress.
@@ -169,22 +176,22 @@ impl VmTask {
         }
         // Every disk has now been merged or has failed. Only the failed ones stay in the health report.
         let reclaim = &mut self.snapshots.reclaim;
-        self.node
-            .blocked_merges
-            .retain(&self.id, &std::mem::take(&mut reclaim.failed));
+        let failed_disks = std::mem::take(&mut reclaim.failed_disks);
+        self.node.blocked_merges.retain(&self.id, &failed_disks);
         reclaim.not_before = Some(Instant::now() + RECLAIM_INTERVAL);
         Ok(false)
     }
 
-    /// Removes a disk's unused layers and starts its next merge. Returns whether a merge was started.
+    /// Removes a disk's unused layers and starts its next merge. `volume` is `None` for the root disk.
+    /// Returns whether a merge was started.
     async fn reclaim_disk(&mut self, disk: &LayeredDisk, volume: Option<&Volume>) -> Result<bool, VmError> {
         let reclaim = &mut self.snapshots.reclaim;
         let directory = disk.dir().to_owned();
-        if reclaim.failed.contains(&directory) {
+        if reclaim.failed_disks.contains(&directory) {
             return Ok(false);
         }
         // `Self::reclaim` attributes any error from here on to this disk.
-        reclaim.disk = Some(directory);
+        reclaim.current_disk = Some(directory);
         // Stale snapshots were left by a VM that used the volume earlier, or by an interrupted clone.
         let mut stale = Vec::new();
         for id in disk.snapshots()? {
@@ -195,6 +202,7 @@ impl VmTask {
         if stale.is_empty() && disk.tree()?.next_step().is_none() {
             return Ok(false);
         }
+        // Lock the volume only now that there is work to do.
         let claim = match volume {
             Some(volume) => Some(self.node.volumes.claim(volume).await?),
             None => None,
@@ -202,22 +210,22 @@ impl VmTask {
         stale.iter().try_for_each(|id| disk.unpin(id))?;
 
         // Remove unused layers until the next step is a merge.
-        let (step, on_chain) = loop {
+        let (step, is_off_chain) = loop {
             let tree = disk.tree()?;
             match tree.next_step() {
                 None => return Ok(false),
                 Some(step @ Step::Remove(_)) => disk.apply(&step).await?,
                 Some(step) => {
-                    let off_chain =
+                    // After a rollback, snapshots can form a branch that is not below the active layer.
+                    let is_off_chain =
                         matches!(&step, Step::Commit { child, .. } if !tree.chain().contains(&child));
-                    break (step, !off_chain);
+                    break (step, is_off_chain);
                 }
             }
         };
         tracing::info!(vm = %self.id, volume = ?disk.volume, ?step, "merging layers");
-        // A running guest has its backing chain open, so QEMU must merge those layers. `qemu-img` merges
-        // others.
-        if on_chain
+        // A running guest has its backing chain open, so QEMU must merge the layers of that chain.
+        if !is_off_chain
             && let Some(machine) = &mut self.machine
             && let Some(layers) = machine.layers()
         {
@@ -227,13 +235,13 @@ impl VmTask {
             return Ok(is_started);
         }
 
+        // `qemu-img` merges all other layers, in a task that holds the volume's lock until it ends.
         let (cancel, cancelled) = oneshot::channel::<()>();
         let (done, result) = oneshot::channel();
         let disk = disk.clone();
         self.node.tasks.spawn("merge", Kind::Background, async move {
-            let merge_result = disk
-                .apply_until(&step, async { cancelled.await.unwrap_or(()) })
-                .await;
+            let cancellation = async { cancelled.await.unwrap_or(()) };
+            let merge_result = disk.apply_until(&step, cancellation).await;
             drop(claim);
             // The VM's task may have ended.
             let _ = done.send(merge_result);

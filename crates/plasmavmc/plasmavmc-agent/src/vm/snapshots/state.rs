@@ -23,47 +23,52 @@ pub(super) struct FinishedRollback {
     pub(super) error: String,
 }
 
-/// The state of the VM's snapshots in the current epoch.
+/// The state of the VM's snapshots in one epoch, that is, since the VM was last assigned to this node.
 #[derive(Debug, Default)]
 pub(in crate::vm) struct Snapshots {
     pub(super) epoch: u64,
     pub(super) observed: BTreeMap<String, SnapshotSeen>,
     /// The snapshots in `observed` that failed because their data is not on the disks.
     pub(super) lost: BTreeSet<String>,
-    /// Snapshots that have been unpinned. They are reported as deleted once their space has been reclaimed.
+    /// Snapshots whose layers have been released for merging. They are reported as deleted once their space
+    /// has been reclaimed.
     pub(super) unpinned: Vec<String>,
     pub(super) last_rollback: FinishedRollback,
+    /// Whether the disks have been created as clones of those of the source VM.
     pub(super) cloned: bool,
     pub(super) reclaim: ReclaimState,
 }
 
 impl Snapshots {
+    /// Returns the report for the control plane, or `None` if the assignment has no snapshot plan.
     pub(in crate::vm) fn report(&self, assignment: &Assignment) -> Option<SnapshotReport> {
         let plan = assignment.snapshots.as_ref()?;
+        if self.epoch != assignment.epoch {
+            return Some(SnapshotReport::default());
+        }
         let observations = plan
             .snapshots
             .iter()
             .filter_map(|spec| self.observed.get(&spec.id));
-        let report = SnapshotReport {
+        Some(SnapshotReport {
             snapshots: observations.cloned().collect(),
             rollback_id: self.last_rollback.id.clone(),
             rollback_error: self.last_rollback.error.clone(),
             cloned: self.cloned,
-        };
-        Some(if self.epoch == assignment.epoch {
-            report
-        } else {
-            SnapshotReport::default()
         })
     }
 
     /// Returns whether an assigned clone or rollback has yet to replace the disks.
     pub(in crate::vm) fn replaces_disks(&self, assignment: &Assignment) -> bool {
-        assignment.snapshots.as_ref().is_some_and(|plan| {
-            let rollback = plan.rollback.as_ref();
-            (plan.clone_source.is_some() && !self.cloned)
-                || rollback.is_some_and(|next| next.id != self.last_rollback.id)
-        })
+        let Some(plan) = &assignment.snapshots else {
+            return false;
+        };
+        let is_clone_pending = plan.clone_source.is_some() && !self.cloned;
+        let is_rollback_pending = plan
+            .rollback
+            .as_ref()
+            .is_some_and(|rollback| rollback.id != self.last_rollback.id);
+        is_clone_pending || is_rollback_pending
     }
 
     /// Forgets the ready and lost snapshots, so that they are looked up again. Call this when the disks have
@@ -82,10 +87,17 @@ impl Snapshots {
     }
 
     pub(super) fn record_lost(&mut self, id: &str) {
-        self.record_status(id, SnapshotStatus::Failed, MISSING_DATA_MESSAGE.to_owned(), false);
+        let consistent = false;
+        self.record_status(
+            id,
+            SnapshotStatus::Failed,
+            MISSING_DATA_MESSAGE.to_owned(),
+            consistent,
+        );
         self.lost.insert(id.to_owned());
     }
 
+    /// `consistent` says that the guest's file systems were at rest when the snapshot was taken.
     pub(super) fn record_status(
         &mut self,
         id: &str,
@@ -123,17 +135,19 @@ pub(super) struct ReclaimState {
     /// Whether QEMU is known to have no unfinished snapshot, and no merge other than `merge`.
     pub(super) settled: bool,
     /// The epoch and generation of the last assignment.
-    pub(super) assignment: (u64, u64),
+    pub(super) assignment_version: (u64, u64),
+    /// The earliest time at which the next merge may start.
     pub(super) not_before: Option<Instant>,
     /// The directory of the disk that is being reclaimed.
-    pub(super) disk: Option<PathBuf>,
+    pub(super) current_disk: Option<PathBuf>,
     /// The directories of the disks that failed in this round. They are skipped so that they do not block the
     /// others.
-    pub(super) failed: Vec<PathBuf>,
+    pub(super) failed_disks: Vec<PathBuf>,
 }
 
 #[derive(Debug)]
 pub(super) enum Merge {
+    /// The running guest's QEMU process does the merge.
     InQemu,
     /// `qemu-img` runs in a task, which ends when `cancel` is dropped.
     Offline {
