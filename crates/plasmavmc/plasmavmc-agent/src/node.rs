@@ -38,15 +38,18 @@ pub(crate) struct Node {
     pub(crate) fail_points: FailPoints,
     pub(crate) volumes: Volumes,
     pub(crate) storage: crate::storage::Storage,
+    /// The listening socket for copies from other nodes.
     pub(crate) port: Arc<crate::copy::listener::Port>,
     pub(crate) vms: VmTable,
     pub(crate) start_queue: StartQueue,
     pub(crate) session: Arc<crate::session::SessionState>,
     pub(crate) blocked_merges: crate::blocked_merges::BlockedMerges,
     pub(crate) trash: crate::trash::Trash,
-    /// Identifies this run of the agent.
+    /// A random ID of this agent process, by which the control plane can tell it from an earlier one.
     pub(crate) incarnation: String,
+    /// The running guests, as seen through their guest agents.
     pub(crate) guests: crate::guest::Guests,
+    /// The recorded resource usage of the node and its VMs.
     pub(crate) history: crate::usage::History,
     /// The node's certificate.
     pub(crate) identity: Option<Identity>,
@@ -119,7 +122,8 @@ impl Node {
         })
     }
 
-    /// Fails if fencing forbids a highly available guest to start now.
+    /// Fails if a highly available guest must not start now, because fencing could not stop it if this node
+    /// were cut off from the cluster.
     pub(crate) fn check_fencing_allows_start(&self, id: &MachineId) -> Result<(), FencingError> {
         fencing::check_start(self.config.guard_dir.as_deref(), self.vms.assigned_ms(id))
     }
@@ -127,7 +131,8 @@ impl Node {
     /// Handles a VM that is no longer assigned. If it has been removed, its observation is dropped. Otherwise
     /// it is left untouched, because only an explicit deletion may destroy data.
     pub(crate) fn handle_unassigned(&self, id: &MachineId) {
-        if !self.observations.remove_if_gone(id) {
+        let is_gone = self.observations.remove_if_gone(id);
+        if !is_gone {
             tracing::warn!(vm = %id, "the VM is no longer assigned to this node; leaving it untouched");
         }
     }
@@ -157,11 +162,8 @@ impl Node {
     /// Opens a VNC connection to a guest.
     pub(crate) async fn open_vnc(&self, vm_id: &str) -> Result<Box<dyn ConsoleStream>, String> {
         let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
-        let spec = self.vms.spec(&id);
-        let hypervisor = self
-            .registry
-            .get(&spec.ok_or("this VM is not on this node")?.hypervisor)
-            .map_err(|e| chain(&e))?;
+        let spec = self.vms.spec(&id).ok_or("this VM is not on this node")?;
+        let hypervisor = self.registry.get(&spec.hypervisor).map_err(|e| chain(&e))?;
         hypervisor
             .screen(&id)
             .await
@@ -170,6 +172,7 @@ impl Node {
 
     /// The node's capacity and capabilities.
     pub(crate) fn status(&self) -> NodeStatus {
+        // A configured value of 0 means that the guests may use the whole host.
         let host_cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
         let vcpus = match self.config.vcpus {
             0 => u32::try_from(host_cpus).unwrap_or(u32::MAX),
@@ -185,11 +188,8 @@ impl Node {
         } else {
             Vec::new()
         };
-        let accelerator = self
-            .registry
-            .get(DEFAULT_HYPERVISOR)
-            .ok()
-            .map(|h| h.accelerator());
+        let qemu = self.registry.get(DEFAULT_HYPERVISOR).ok();
+        let accelerator = qemu.map(|qemu| qemu.accelerator());
         NodeStatus {
             vcpus,
             memory_bytes: memory_mib << 20,
@@ -202,22 +202,24 @@ impl Node {
             hypervisors: self.registry.iter().map(|h| h.name().to_owned()).collect(),
             cells,
             images: self.images.cached_digests(),
-            host: self
-                .registry
-                .get(DEFAULT_HYPERVISOR)
-                .ok()
-                .and_then(|qemu| crate::host::info(&**qemu)),
-            // The first entry is the data directory's pool, whose size is `disk_bytes`.
-            pools: self
-                .volumes
-                .pool_usage()
-                .into_iter()
-                .skip(1)
-                .filter(|pool| pool.error.is_empty())
-                .map(|pool| (pool.name, pool.total_bytes))
-                .collect(),
+            host: qemu.and_then(|qemu| crate::host::info(&**qemu)),
+            pools: self.extra_pool_sizes().collect(),
             storage_classes: self.volumes.classes(),
-            network: (self.network.has_firewall()).then(|| self.network.host_status().borrow().clone()),
+            network: if self.network.has_firewall() {
+                Some(self.network.host_status().borrow().clone())
+            } else {
+                None
+            },
         }
+    }
+
+    /// Returns the name and size of each usable pool, except for the data directory's, whose size is reported
+    /// as `disk_bytes`.
+    fn extra_pool_sizes(&self) -> impl Iterator<Item = (String, u64)> {
+        // The data directory's pool is listed first.
+        let extra_pools = self.volumes.pool_usage().into_iter().skip(1);
+        extra_pools
+            .filter(|pool| pool.error.is_empty())
+            .map(|pool| (pool.name, pool.total_bytes))
     }
 }

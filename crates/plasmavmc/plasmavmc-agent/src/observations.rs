@@ -12,6 +12,7 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub(crate) struct Observations {
     latest: Mutex<BTreeMap<MachineId, Observed>>,
+    /// Counts the changes, in order to wake subscribers.
     version: watch::Sender<u64>,
 }
 
@@ -26,13 +27,15 @@ impl Observations {
     /// Stores an observation with the VM's next sequence number, unless it equals the previous one.
     pub(crate) fn put(&self, id: &MachineId, mut observed: Observed) {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = latest.get(id);
-        observed.seq = last.map_or(1, |o| o.seq);
-        if last == Some(&observed) {
-            return;
-        }
-        if last.is_some() {
+        if let Some(previous) = latest.get(id) {
+            // Compare everything but the sequence number.
+            observed.seq = previous.seq;
+            if observed == *previous {
+                return;
+            }
             observed.seq += 1;
+        } else {
+            observed.seq = 1;
         }
         tracing::info!(vm = %id, epoch = observed.epoch, state = observed.state().as_str_name(),
             reason = %observed.reason, "observed");
@@ -56,6 +59,7 @@ impl Observations {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Whether a highly available guest runs. The observations call such a guest `movable`.
     pub(crate) fn has_ha_guests(&self) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest

@@ -2,6 +2,7 @@
 //! nor the journal.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_service::tasks::{Tasks, chain};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::command::StopOutcome;
 use crate::journal::{Entry, Journal};
 use crate::lifecycle::{ANNOUNCE_TIMEOUT, announce};
+use crate::node::DEFAULT_HYPERVISOR;
 use crate::shutdown::{self, POWER_BUTTON_INTERVAL, ShutdownLimits};
 use crate::{AgentError, Config, lock_data_dir, session, start_error};
 
@@ -42,15 +44,17 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     };
     let registry = &HypervisorRegistry::open(&host, &config.agent.hypervisors).await?;
     let entries = &BTreeMap::from_iter(entries);
-    let vms: Vec<_> = entries
-        .iter()
-        .filter_map(|(id, entry)| Some((id.clone(), entry.assignment.clone()?)))
-        .collect();
-    let assignments: Vec<Assignment> = vms.iter().map(|(_, vm)| vm.clone()).collect();
+    let mut assigned_vms = Vec::new();
+    for (id, entry) in entries {
+        if let Some(assignment) = &entry.assignment {
+            assigned_vms.push((id.clone(), assignment.clone()));
+        }
+    }
 
+    // An incarnation identifies one run of the agent to the cluster. This command counts as a run of its own.
     let incarnation = uuid::Uuid::now_v7().to_string();
-    // The cluster needs to know about the shutdown only if HA guests are running. Without an identity, it is
-    // not contacted.
+    // The cluster needs to know about the shutdown only if highly available (HA) guests are running, which it
+    // might otherwise restart elsewhere. The hypervisor calls these guests "movable".
     let has_ha_guests =
         plasmavmc_hypervisor::movable_machines(&host.data_dir).is_ok_and(|guests| !guests.is_empty());
     let identity = if has_ha_guests {
@@ -58,29 +62,41 @@ pub async fn stop_guests(config: Config, limits: ShutdownLimits) -> Result<StopR
     } else {
         None
     };
+    // The cluster cannot be contacted without the node's certificate.
+    let contacts_cluster = identity.is_some();
+
     let request = Shutdown {
         incarnation: incarnation.clone(),
         whole_node: true,
     };
+    // Yields whether an announcement was attempted and failed.
     let announcement = async {
-        identity.is_none()
-            || announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_TIMEOUT).await
+        if !contacts_cluster {
+            return false;
+        }
+        let is_recorded = announce(&config.agent.hubs, identity.as_ref(), &request, ANNOUNCE_TIMEOUT).await;
+        !is_recorded
     };
-    let stop_all = shutdown::stop_in_order(&vms, limits, |id, grace| async move {
-        let result = stop_guest(registry, &id, entries.get(&id)?, grace).await;
-        result
-            .inspect_err(|error| tracing::error!(vm = %id, error = %chain(error), "cannot stop the guest"))
-            .ok()
+    let stop_all = shutdown::stop_in_order(&assigned_vms, limits, |id, grace| {
+        stop_guest_or_log(registry, entries, id, grace)
     });
-    let (is_announced, outcomes) = tokio::select! {
-        both = futures::future::join(announcement, stop_all) => both,
-        never = hold_session(&config, identity.clone(), incarnation) => match never {},
+
+    // Announce the shutdown while the guests stop. `hold_session` never returns, so the session is held until
+    // both are done.
+    let (has_announcement_failed, outcomes) = tokio::select! {
+    both = futures::future::join(announcement, stop_all) => both,
+    never = hold_session(&config, identity.clone(), incarnation) => match never {},
     };
-    Ok(shutdown::report(outcomes, &assignments, is_announced))
+    let assignments: Vec<Assignment> = assigned_vms
+        .iter()
+        .map(|(_, assignment)| assignment.clone())
+        .collect();
+    Ok(shutdown::report(outcomes, &assignments, !has_announcement_failed))
 }
 
-/// Holds the node's session with `is_stopping` set, as the agent would, so that control-plane nodes delay
-/// their own shutdown until the guests have stopped.
+/// Holds the node's session, its lease in the cluster's store, with `is_stopping` set, as the agent would.
+/// Control-plane nodes then delay their own shutdown until the guests have stopped. Without an identity, this
+/// only waits.
 async fn hold_session(
     config: &Config,
     identity: Option<Identity>,
@@ -94,17 +110,29 @@ async fn hold_session(
             session.has_ha_guests = true;
             session.is_stopping = true;
         });
-        session::hold(
-            client,
-            config.agent.node.to_string(),
-            incarnation,
-            state.into(),
-            None,
-            Tasks::new(),
-        )
-        .await;
+        let node = config.agent.node.to_string();
+        // This command does not serve the node's external addresses, which is the task of the edge.
+        let edge = None;
+        session::hold(client, node, incarnation, Arc::new(state), edge, Tasks::new()).await;
     }
     std::future::pending().await
+}
+
+/// Stops the guest of a journaled VM. If that fails, logs the error and returns `None`.
+async fn stop_guest_or_log(
+    registry: &HypervisorRegistry,
+    entries: &BTreeMap<MachineId, Entry>,
+    id: MachineId,
+    grace: Duration,
+) -> Option<StopOutcome> {
+    let entry = entries.get(&id)?;
+    match stop_guest(registry, &id, entry, grace).await {
+        Ok(outcome) => Some(outcome),
+        Err(error) => {
+            tracing::error!(vm = %id, error = %chain(&error), "cannot stop the guest");
+            None
+        }
+    }
 }
 
 /// Presses the guest's power button until it shuts down, and kills it once `grace` has passed.
@@ -114,25 +142,26 @@ async fn stop_guest(
     entry: &Entry,
     grace: Duration,
 ) -> Result<StopOutcome, HypervisorError> {
-    let vm = entry.assignment.as_ref();
+    let assignment = entry.assignment.as_ref();
     let progress = &entry.progress;
-    let hypervisor = vm
-        .and_then(|vm| vm.spec.as_ref())
-        .map_or("", |spec| &spec.hypervisor);
+    let spec = assignment.and_then(|assignment| assignment.spec.as_ref());
+    let hypervisor = spec.map_or(DEFAULT_HYPERVISOR, |spec| spec.hypervisor.as_str());
     let AdoptOutcome::Running(mut machine) = registry.get(hypervisor)?.adopt(id).await? else {
         return Ok(StopOutcome::WasOff);
     };
-    // Never resume a migrating guest, because it may already be running on the other node.
+
     let is_migrating = progress.handed_over.is_some()
-        || vm.is_some_and(|vm| vm.migrate_in.is_some() || vm.migrate_out.is_some());
+        || assignment
+            .is_some_and(|assignment| assignment.migrate_in.is_some() || assignment.migrate_out.is_some());
     let deadline = Instant::now() + grace;
     while Instant::now() < deadline {
         let state = machine.status().await?;
+        // A paused guest cannot react to the button, so it is resumed if the agent paused it or if it is
+        // suspended. A migrating guest is never resumed, because it may already run on the other node.
+        let may_resume = !is_migrating && (progress.paused_by_agent || state.is_suspended());
         match state {
             RunState::Running => {}
-            RunState::Paused(_) if !is_migrating && (progress.paused_by_agent || state.is_suspended()) => {
-                machine.resume().await?
-            }
+            RunState::Paused(_) if may_resume => machine.resume().await?,
             _ => break,
         }
         machine.press_power_button().await?;
@@ -144,8 +173,10 @@ async fn stop_guest(
             }
         }
     }
-    Ok(match machine.end().await? {
-        ExitReason::PoweredOff => StopOutcome::PoweredOff,
-        _ => StopOutcome::Forced,
-    })
+
+    // `end` kills the guest if it is still there.
+    match machine.end().await? {
+        ExitReason::PoweredOff => Ok(StopOutcome::PoweredOff),
+        _ => Ok(StopOutcome::Forced),
+    }
 }

@@ -1,5 +1,7 @@
-//! The node's lease in Chainfire. It shows that the node is alive, independently of the agent's connection to
-//! the control plane. [`Edge`], which serves the external addresses, announces them only under the lease.
+//! The node's session: a key in Chainfire, the cluster's store, that is held under a lease. It shows that the
+//! node is alive, independently of the agent's connection to the control plane.
+//!
+//! [`Edge`] serves the cluster's external addresses on this node, and announces them only under the lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,14 +31,17 @@ pub(crate) struct SessionState {
 }
 
 impl SessionState {
-    /// Keeps `has_ha_guests` up to date. Never returns while `observations` exists.
+    /// Keeps the published flag `has_ha_guests` up to date. Never returns while `observations` exists.
     pub(crate) async fn track_ha_guests(&self, observations: &crate::observations::Observations) {
         let mut changed = observations.subscribe();
+        // Run the loop once at the start.
         changed.mark_changed();
         while changed.changed().await.is_ok() {
             let has_ha_guests = observations.has_ha_guests();
             self.published.send_if_modified(|session| {
-                std::mem::replace(&mut session.has_ha_guests, has_ha_guests) != has_ha_guests
+                let is_modified = session.has_ha_guests != has_ha_guests;
+                session.has_ha_guests = has_ha_guests;
+                is_modified
             });
         }
     }
@@ -53,6 +58,7 @@ struct SessionRecord<'a> {
     format: u32,
     node: &'a str,
     boot_id: String,
+    /// Identifies this run of the agent.
     incarnation: &'a str,
     agent_version: &'a str,
     has_ha_guests: bool,
@@ -109,17 +115,21 @@ async fn hold_until_lost(
 ) -> chainfire_client::Result<()> {
     let lease = client.lease_grant(LEASE_TTL_S).await?;
     let mut published = state.published.subscribe();
-    let first = encode(*published.borrow_and_update());
-    client.put_with_lease(key, first, lease.id()).await?;
+    let first_value = encode(*published.borrow_and_update());
+    client.put_with_lease(key, first_value, lease.id()).await?;
     tracing::info!(key, lease = lease.id(), "node lease acquired");
     if let Some(edge) = edge {
         edge.set_lease(true);
     }
     state.has_lease.store(true, Ordering::Relaxed);
+
+    // Writes the key again whenever the flags change. This never ends, because `state` keeps the sender
+    // alive.
     let publish = async {
         while published.changed().await.is_ok() {
-            let next = encode(*published.borrow_and_update());
-            if client.put_with_lease(key, next, lease.id()).await.is_err() {
+            let value = encode(*published.borrow_and_update());
+            if client.put_with_lease(key, value, lease.id()).await.is_err() {
+                // Make the next iteration retry the write.
                 published.mark_changed();
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -130,6 +140,7 @@ async fn hold_until_lost(
         () = renewal.lost() => {}
         () = publish => {}
     }
+
     state.has_lease.store(false, Ordering::Relaxed);
     if let Some(edge) = edge {
         edge.set_lease(false);

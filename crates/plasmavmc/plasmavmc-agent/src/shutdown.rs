@@ -27,8 +27,8 @@ pub struct ShutdownLimits {
 /// How each guest was stopped; `None` if stopping it failed.
 pub(crate) type Outcomes = BTreeMap<MachineId, Option<StopOutcome>>;
 
-/// Calls `stop` for each VM, passing its grace period, once the VMs of its project that start later have
-/// stopped. A VM stops waiting for them when the total timeout draws near.
+/// Calls `stop` for each VM, with its grace period. Each VM first waits until the VMs of its project with a
+/// later start order have stopped, but gives up waiting when the total timeout draws near.
 pub(crate) async fn stop_in_order<F: Future<Output = Option<StopOutcome>>>(
     vms: &[(MachineId, Assignment)],
     limits: ShutdownLimits,
@@ -39,27 +39,32 @@ pub(crate) async fn stop_in_order<F: Future<Output = Option<StopOutcome>>>(
         .iter()
         .map(|(id, vm)| (id.clone(), StartPosition::from_assignment(vm)))
         .collect();
-    let remaining = &watch::Sender::new(positions.clone());
+    let not_stopped = &watch::Sender::new(positions.clone());
     let stop = &stop;
     let stops = positions.into_iter().map(|(id, position)| async move {
         let timeout = position.shutdown_timeout.unwrap_or(limits.guest);
         // Slow guests must not use up the time of those that stop after them, which are often the databases.
-        let wait_until = deadline - timeout.min(limits.total / 2);
-        let mut others = remaining.subscribe();
+        // This VM therefore reserves its own timeout, up to half of the total.
+        let reserved = timeout.min(limits.total / 2);
+        let mut receiver = not_stopped.subscribe();
         let later_vms_stopped =
-            others.wait_for(|others| !others.values().any(|other| position.is_before(other)));
-        drop(timeout_at(wait_until, later_vms_stopped).await);
+            receiver.wait_for(|others| !others.values().any(|other| position.is_before(other)));
+        // The VM is stopped whether or not the wait times out.
+        drop(timeout_at(deadline - reserved, later_vms_stopped).await);
 
         let grace = timeout.min(deadline.saturating_duration_since(Instant::now()));
         let outcome = stop(id.clone(), grace).await;
-        remaining.send_modify(|remaining| drop(remaining.remove(&id)));
+        not_stopped.send_modify(|vms| {
+            vms.remove(&id);
+        });
         (id, outcome)
     });
     futures::future::join_all(stops).await.into_iter().collect()
 }
 
-/// Summarizes a shutdown. If it could not be announced, the report also lists the HA guests whose root disk
-/// is local.
+/// Summarizes a shutdown. If the control plane could not be told of it, the report also lists the highly
+/// available (`movable`) VMs whose root disk is local, because the control plane may not wait for this node
+/// to return.
 pub(crate) fn report(outcomes: Outcomes, vms: &[Assignment], is_announced: bool) -> StopReport {
     let mut report = StopReport::default();
     for (id, outcome) in outcomes {
@@ -89,9 +94,9 @@ mod tests {
     use super::*;
     use crate::start_order::tests::vm;
 
-    /// Returns the guests and their grace periods, in the order in which they stop. `app` hangs until
-    /// `awaited` has stopped.
-    async fn stop_order(awaited: &str, total: Duration) -> Vec<(String, u64)> {
+    /// Returns the guests and their grace periods in seconds, in the order in which they stop. `app` hangs
+    /// until the guest `app_waits_for` has stopped.
+    async fn stop_order(app_waits_for: &str, total: Duration) -> Vec<(String, u64)> {
         let vms = [
             vm("a/db", r#""start_order":1,"shutdown_timeout_s":100"#),
             vm("a/app", r#""start_order":2,"shutdown_timeout_s":900"#),
@@ -106,7 +111,7 @@ mod tests {
                 total,
             },
             |id, grace| async move {
-                while id.as_str() == "app" && !log.borrow().iter().any(|(name, _)| name == awaited) {
+                while id.as_str() == "app" && !log.borrow().iter().any(|(name, _)| name == app_waits_for) {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
                 log.borrow_mut().push((id.to_string(), grace.as_secs()));
@@ -121,6 +126,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_project_stops_in_reverse() {
+        // `other` is in another project, so it stops while `app` hangs. `plain` has no start order, so it
+        // starts last and stops first.
         let finished = stop_order("other", Duration::from_secs(3600)).await;
         assert_eq!(
             format!("{finished:?}"),
@@ -130,13 +137,9 @@ mod tests {
 
     #[tokio::test]
     async fn guest_is_stopped_out_of_order_when_time_runs_out() {
-        assert_eq!(
-            stop_order("db", Duration::from_millis(200))
-                .await
-                .last()
-                .unwrap()
-                .0,
-            "app"
-        );
+        // `db` should stop after `app`, which hangs until `db` has stopped. Only the timeout resolves that.
+        let finished = stop_order("db", Duration::from_millis(200)).await;
+        let (last_guest, _) = finished.last().unwrap();
+        assert_eq!(last_guest, "app");
     }
 }

@@ -27,6 +27,7 @@ pub(crate) struct StartPosition {
     pub(crate) order: u32,
     pub(crate) shutdown_timeout: Option<Duration>,
     name: String,
+    /// How long later VMs wait after this one has started.
     delay: Duration,
 }
 
@@ -45,6 +46,7 @@ impl StartPosition {
         }
     }
 
+    /// Whether this VM starts before `other`. VMs of different projects are not ordered.
     pub(crate) fn is_before(&self, other: &Self) -> bool {
         self.order < other.order && self.project == other.project
     }
@@ -52,9 +54,17 @@ impl StartPosition {
 
 #[derive(Debug, Clone, Copy)]
 enum StartState {
-    Starting { since: Instant },
-    Waiting { since: Instant },
-    Started { at: Instant },
+    /// The VM is preparing or trying to start, and is not held up by the start order.
+    Starting {
+        since: Instant,
+    },
+    /// The VM is ready, and waits only for an earlier VM.
+    Waiting {
+        since: Instant,
+    },
+    Started {
+        at: Instant,
+    },
 }
 
 #[derive(Debug)]
@@ -91,7 +101,10 @@ impl StartQueue {
     pub(crate) fn update(&self, id: &MachineId, vm: &Assignment) {
         if let Some(entry) = self.lock().get_mut(id) {
             entry.position = StartPosition::from_assignment(vm);
-            entry.had_turn |= entry.power_generation != power_generation(vm);
+            let is_user_request = entry.power_generation != power_generation(vm);
+            if is_user_request {
+                entry.had_turn = true;
+            }
         }
     }
 
@@ -100,10 +113,8 @@ impl StartQueue {
     }
 
     pub(crate) fn mark_started(&self, id: &MachineId, at: Instant) {
-        if let Some(entry) = self
-            .lock()
-            .get_mut(id)
-            .filter(|entry| !matches!(entry.state, StartState::Started { .. }))
+        if let Some(entry) = self.lock().get_mut(id)
+            && !matches!(entry.state, StartState::Started { .. })
         {
             entry.state = StartState::Started { at };
             entry.had_turn = true;
@@ -112,10 +123,8 @@ impl StartQueue {
 
     /// Records that something other than the start order prevents the VM from starting.
     pub(crate) fn mark_unable_to_start(&self, id: &MachineId, now: Instant) {
-        if let Some(entry) = self
-            .lock()
-            .get_mut(id)
-            .filter(|entry| matches!(entry.state, StartState::Waiting { .. }))
+        if let Some(entry) = self.lock().get_mut(id)
+            && matches!(entry.state, StartState::Waiting { .. })
         {
             entry.state = StartState::Starting { since: now };
         }
@@ -125,7 +134,11 @@ impl StartQueue {
     /// it may start, and updates its state accordingly.
     pub(crate) fn blocker(&self, id: &MachineId, now: Instant) -> Option<String> {
         let mut entries = self.lock();
-        let entry = entries.get(id).filter(|entry| !entry.had_turn)?;
+        // A VM that is not in the queue may start.
+        let entry = entries.get(id)?;
+        if entry.had_turn {
+            return None;
+        }
         let ready_since = match entry.state {
             StartState::Waiting { since } => since,
             _ => now,
@@ -133,8 +146,9 @@ impl StartQueue {
         let earlier = entries
             .values()
             .filter(|other| other.position.is_before(&entry.position));
-        // An earlier VM blocks while it is trying to start (for a limited time), while it waits itself, and
-        // during its start delay.
+        // An earlier VM blocks while it is trying to start, while it waits itself, and during its start
+        // delay. The first case is limited, counting from when it began to try or this VM became ready,
+        // whichever is later.
         let blocking = earlier.filter(|other| match other.state {
             StartState::Starting { since } => now < since.max(ready_since) + MAX_BLOCKED_WAIT,
             StartState::Waiting { .. } => true,
@@ -143,6 +157,7 @@ impl StartQueue {
         let blocker = blocking
             .max_by_key(|other| other.position.order)
             .map(|other| other.position.name.clone());
+
         let entry = entries.get_mut(id)?;
         entry.had_turn = blocker.is_none();
         entry.state = if entry.had_turn {
@@ -199,6 +214,7 @@ pub(crate) mod tests {
         let boot = Instant::now();
         let queue = StartQueue::new(vms.iter().map(|(id, vm)| (id, vm)), boot);
         let mut started = [None; 4];
+        // Step a simulated clock past the latest time that any test expects.
         for second in 0..9000 {
             let now = boot + Duration::from_secs(second);
             for (index, (id, _)) in vms.iter().enumerate() {
@@ -218,6 +234,8 @@ pub(crate) mod tests {
 
     #[test]
     fn ha_vms_keep_their_order_when_the_quorum_comes_late() {
+        // Highly available VMs become ready only once the cluster has a quorum, here after two hours and in
+        // reverse order. The time before that must not count against `MAX_BLOCKED_WAIT`.
         assert_eq!(start_times([7260, 7230, 7200, 0]), [7260, 7860, 7870, 0]);
     }
 

@@ -23,13 +23,13 @@ pub(super) struct Rates {
     pub(super) from_guest: u64,
 }
 
-/// The `ifb` device of a tap.
+/// Returns the name of a tap's `ifb` device: the tap's name with `hvi` in place of its prefix `hv`.
 pub(super) fn ifb_name(tap: &str) -> String {
     format!("hvi{}", tap.get(2..).unwrap_or(tap))
 }
 
-/// Returns the `tc` commands that create a tap's qdiscs and remove an older agent's limits. A command fails
-/// if it has nothing to do, so callers ignore errors.
+/// Returns the `tc` commands that create a tap's qdiscs and remove an older agent's limits, whose redirect
+/// filter had priority 1. A command fails if it has nothing to do, so callers ignore errors.
 pub(super) fn qdiscs(tap: &str) -> String {
     format!(
         "qdisc replace dev {tap} root handle 1: htb default 1\nqdisc add dev {tap} ingress\n\
@@ -53,7 +53,8 @@ pub(super) fn facts(tap: &str, rates: Rates) -> Vec<Fact> {
     facts
 }
 
-fn bucket(device: &str, parent: &str, bits_per_second: u64) -> String {
+/// Returns the `tc` command that puts a token bucket on `device`. `parent` is `root` or `parent CLASS`.
+fn token_bucket_command(device: &str, parent: &str, bits_per_second: u64) -> String {
     let burst = (bits_per_second / 8 / BURSTS_PER_SECOND).max(MIN_BURST_BYTES);
     format!(
         "qdisc replace dev {device} {parent} tbf rate {bits_per_second}bit burst {burst} latency {LATENCY}\n"
@@ -62,14 +63,11 @@ fn bucket(device: &str, parent: &str, bits_per_second: u64) -> String {
 
 /// Removes a tap's limits, if it has any.
 pub(super) async fn clear(tap: &str) {
-    ip::try_all(
-        "tc",
-        &format!(
-            "{}class del dev {tap} classid 1:1\nfilter del dev {tap} ingress prio 2\n",
-            qdiscs(tap)
-        ),
-    )
-    .await;
+    // Class 1:1 holds the limit towards the guest. The filter with priority 2 redirects to the `ifb` device.
+    let mut script = qdiscs(tap);
+    script += &format!("class del dev {tap} classid 1:1\nfilter del dev {tap} ingress prio 2\n");
+    ip::try_all("tc", &script).await;
+
     let ifb = ifb_name(tap);
     if nix::net::if_::if_nametoindex(ifb.as_str()).is_ok() {
         ip::try_all("ip", &format!("link del {ifb}\n")).await;
@@ -84,7 +82,7 @@ pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
         script += &format!(
             "class replace dev {tap} parent 1: classid 1:1 htb rate 200gbit burst 256m cburst 256m quantum 65536\n"
         );
-        script += &bucket(tap, "parent 1:1", rates.to_guest);
+        script += &token_bucket_command(tap, "parent 1:1", rates.to_guest);
     }
     if rates.from_guest > 0 {
         let ifb = ifb_name(tap);
@@ -95,7 +93,8 @@ pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
             tracing::debug!(%error, ifb, "IPv6 stays on");
         }
         ip::batch(&format!("link set {ifb} up\n")).await?;
-        script += &bucket(&ifb, "root", rates.from_guest);
+        script += &token_bucket_command(&ifb, "root", rates.from_guest);
+        // `match u32 0 0` matches every packet.
         script += &format!(
             "filter replace dev {tap} ingress protocol all prio 2 handle 800::1 u32 match u32 0 0 \
              action mirred egress redirect dev {ifb}\n"

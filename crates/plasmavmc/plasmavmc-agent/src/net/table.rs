@@ -5,7 +5,10 @@
 //! interrupted. Parts inherited from a previous agent process stay in place until this process has taken over
 //! or removed their guests.
 //!
-//! The header of `rules` explains the names of a guest's chains, such as `speaks` and `calls`.
+//! A base chain `at_NAME` looks up a packet's device in a verdict map, and jumps to that device's chain
+//! `DEVICE_MAP`. Maps and chains are named after what the guest does: `speaks` checks its packets for
+//! spoofing, `calls` filters its traffic to the host, `answers` handles the host's packets to it, and
+//! `receives` is its ingress filter. The header of `rules` has the full list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,7 +44,8 @@ pub(super) enum Part {
     Ingress(String),
     /// The rules for connections from a security group's members.
     Egress(String),
-    /// The rules for the peer `outside`, identified by the name of the group's ingress or egress chain.
+    /// A security group's rules whose peer is `outside`, identified by the name of the group's ingress or
+    /// egress chain.
     Outside(String),
     /// A guest's chains and counters, identified by its tap device.
     Guest(String),
@@ -80,7 +84,8 @@ pub(super) fn name_of(node: &str) -> String {
     format!("hearth_{}", node.replace('-', "_"))
 }
 
-/// Returns the rule text of a guest's part.
+/// Returns the rule text of a guest's part. `groups` are the names of its security groups; `None` allows all
+/// traffic. `shared` are the address ranges of the shared network.
 pub(super) fn guest_text(
     table: &str,
     guest: &GuestRules,
@@ -88,26 +93,30 @@ pub(super) fn guest_text(
     shared: &[IpNet],
 ) -> String {
     let tap = &guest.tap;
-    let mut inet = String::new();
-    let mut arp = String::new();
+    let mut inet_objects = String::new();
+    let mut arp_objects = String::new();
     let mut map_elements = String::new();
     for reason in DROP_REASONS {
-        let counters = if reason == "arp" { &mut arp } else { &mut inet };
+        let counters = if reason == "arp" {
+            &mut arp_objects
+        } else {
+            &mut inet_objects
+        };
         counters.push_str(&format!("counter {tap}_{reason} {{ }}\n"));
     }
-    inet.push_str(&format!(
+    inet_objects.push_str(&format!(
         "chain {tap}_speaks6 {{\n{}}}\n",
         guest.anti_spoofing_rules6()
     ));
     for (map, rules) in guest.chains(groups, shared) {
-        inet.push_str(&format!("chain {tap}_{map} {{\n{rules}}}\n"));
+        inet_objects.push_str(&format!("chain {tap}_{map} {{\n{rules}}}\n"));
         map_elements.push_str(&format!(
             "add element inet {table} {map} {{ \"{tap}\" : jump {tap}_{map} }}\n"
         ));
     }
-    arp.push_str(&format!("chain {tap}_speaks {{\n{}}}\n", guest.arp()));
+    arp_objects.push_str(&format!("chain {tap}_speaks {{\n{}}}\n", guest.arp()));
     format!(
-        "table inet {table} {{\n{inet}}}\ntable arp {table} {{\n{arp}}}\n{map_elements}\
+        "table inet {table} {{\n{inet_objects}}}\ntable arp {table} {{\n{arp_objects}}}\n{map_elements}\
          add element arp {table} speaks {{ \"{tap}\" : jump {tap}_speaks }}\n"
     )
 }
@@ -126,15 +135,13 @@ impl Part {
             Self::Ingress(group) => vec![("inet", format!("{group}_ingress"))],
             Self::Egress(group) => vec![("inet", format!("{group}_egress"))],
             Self::Guest(tap) => {
-                let chains = guest_maps()
-                    .into_iter()
-                    .map(|map| ("inet", format!("{tap}_{map}")));
+                let mut chains = Vec::new();
+                for map in guest_maps() {
+                    chains.push(("inet", format!("{tap}_{map}")));
+                }
+                chains.push(("inet", format!("{tap}_speaks6")));
+                chains.push(("arp", format!("{tap}_speaks")));
                 chains
-                    .chain([
-                        ("inet", format!("{tap}_speaks6")),
-                        ("arp", format!("{tap}_speaks")),
-                    ])
-                    .collect()
             }
             Self::Tunnel(device) => {
                 let chains = TUNNEL_MAPS.map(|(family, map)| (family, format!("{device}_{map}")));
@@ -145,6 +152,9 @@ impl Part {
     }
 
     /// Returns the nft commands that create this part, or replace its contents with `text`.
+    ///
+    /// The form of `text` depends on the part: a list of addresses for members, the body of one chain for a
+    /// group's rules, and a complete script for a guest or a tunnel. A link has no text.
     pub(super) fn write_script(&self, table: &str, text: &str) -> String {
         let mut script = String::new();
         for (family, chain) in self.chains() {
@@ -183,6 +193,8 @@ impl Part {
     /// Returns the nft commands that remove this part.
     fn removal_script(&self, table: &str) -> String {
         let mut script = String::new();
+        // Sets and links have no chains. For the other parts, first remove the map entries that jump to their
+        // chains.
         match self {
             Self::Members(group) => return format!("delete set inet {table} {group}_members\n"),
             Self::Members6(group) => return format!("delete set inet {table} {group}_members6\n"),
@@ -243,14 +255,15 @@ fn base_chains_script(table: &str) -> String {
         "iifname",
         "speaks",
     );
+    script += &super::gate::proof_of_presence(table);
+    // The last rule drops tunnel packets that arrive on a device other than the links between the nodes.
+    script += &format!(
+        "add rule inet {table} at_marks {RESTORE_MARK_RULE}\n\
+         add set inet {table} links {{ type ifname; }}\n\
+         add rule inet {table} at_calls iifname != @links udp dport {} drop\n",
+        layout::TUNNEL_PORT
+    );
     script
-        + &super::gate::proof_of_presence(table)
-        + &format!(
-            "add rule inet {table} at_marks {RESTORE_MARK_RULE}\n\
-             add set inet {table} links {{ type ifname; }}\n\
-             add rule inet {table} at_calls iifname != @links udp dport {} drop\n",
-            layout::TUNNEL_PORT
-        )
 }
 
 /// Returns nft commands that remove the tables, and succeed even if the tables do not exist.
@@ -270,7 +283,8 @@ impl Table {
             name,
         };
         let listing = run(&["-j", "-t", "list", "table", "inet", &table.name], "").await?;
-        if listing.status.success() {
+        let table_exists = listing.status.success();
+        if table_exists {
             table.applied = parts_in(&listing.stdout)
                 .into_iter()
                 .map(|part| (part, None))
@@ -312,7 +326,8 @@ impl Table {
     /// the tap.
     pub(super) fn mark_removed(&mut self, tap: &str) {
         if let Some(text) = self.applied.get_mut(&Part::Guest(tap.to_owned())) {
-            // A part that has a text no longer counts as inherited.
+            // Replace the `None` that marks an inherited part with an empty text. The part then counts as
+            // this process's own, and the next update removes it because it is not desired.
             text.get_or_insert_default();
         }
     }
@@ -367,16 +382,14 @@ impl Table {
         mut desired: BTreeMap<Part, Option<String>>,
     ) -> BTreeMap<Part, Option<String>> {
         let is_guest = |part: &Part| matches!(part, Part::Guest(_));
-        let inherited_guests = self
-            .applied
-            .iter()
-            .filter(|(part, text)| is_guest(part) && text.is_none());
-        if inherited_guests
-            .clone()
-            .any(|(part, _)| !desired.contains_key(part))
-        {
+        let has_inherited_guest = self.applied.iter().any(|(part, text)| {
+            let is_inherited = text.is_none();
+            is_guest(part) && is_inherited && !desired.contains_key(part)
+        });
+        if has_inherited_guest {
             for (part, text) in &self.applied {
-                if !is_guest(part) || text.is_none() {
+                let is_inherited = text.is_none();
+                if !is_guest(part) || is_inherited {
                     desired.entry(part.clone()).or_insert_with(|| text.clone());
                 }
             }
@@ -395,9 +408,10 @@ impl Table {
         }
         let mut script = String::new();
         for (part, text) in next {
-            if let Some(text) = text
-                && self.applied.get(part) != Some(&Some(text.clone()))
-            {
+            // An inherited part has no text, and stays as it is.
+            let Some(text) = text else { continue };
+            let applied_text = self.applied.get(part).and_then(Option::as_ref);
+            if applied_text != Some(text) {
                 script.push_str(&part.write_script(&self.name, text));
             }
         }
@@ -423,8 +437,8 @@ impl Table {
         if !self.is_used() {
             return Ok(Some(Drops::new()));
         }
-        // Check only one counter in each table, because the rules of an older agent version lack some of the
-        // others.
+        // The rules of an older agent version lack some counters. Check only one counter in each table: `mac`
+        // in the `inet` table and `arp` in the `arp` table.
         let is_complete = |drops: &Drops| {
             self.applied.keys().all(|part| match part {
                 Part::Guest(tap) => drops
@@ -433,9 +447,16 @@ impl Table {
                 _ => true,
             })
         };
-        match recent.filter(is_complete) {
-            Some(recent) => Ok(Some(recent)),
-            None => Ok(Some(counters(&self.name).await?).filter(is_complete)),
+        if let Some(recent) = recent
+            && is_complete(&recent)
+        {
+            return Ok(Some(recent));
+        }
+        let current = counters(&self.name).await?;
+        if is_complete(&current) {
+            Ok(Some(current))
+        } else {
+            Ok(None)
         }
     }
 }
@@ -447,6 +468,7 @@ pub(super) async fn counters(table: &str) -> Result<Drops, NetError> {
         .map_err(|error| NetError::Nft(format!("the counters cannot be read: {error}")))?;
     let mut drops = Drops::new();
     for counter in objects(&listing, "counter").filter(|counter| string_field(counter, "table") == table) {
+        // A counter is named `TAP_REASON`.
         let Some((tap, name)) = string_field(counter, "name").split_once('_') else {
             continue;
         };
@@ -478,22 +500,26 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
         return BTreeSet::new();
     };
     let chains = objects(&parsed, "chain").filter_map(|chain| {
-        let (owner, rest) = string_field(chain, "name").split_once('_')?;
-        match rest {
+        let (owner, suffix) = string_field(chain, "name").split_once('_')?;
+        match suffix {
             "ingress" => Some(Part::Ingress(owner.to_owned())),
             "egress" => Some(Part::Egress(owner.to_owned())),
             "ingress_outside" => Some(Part::Outside(format!("{owner}_ingress"))),
             "egress_outside" => Some(Part::Outside(format!("{owner}_egress"))),
+            // Each guest is recognized by its `receives` chain, and each tunnel by its `answers` chain.
             // `at_receives` is a base chain, not a guest's.
             "receives" if owner != "at" => Some(Part::Guest(owner.to_owned())),
             "answers" if owner.starts_with(layout::TUNNEL_PREFIX) => Some(Part::Tunnel(owner.to_owned())),
             _ => None,
         }
     });
-    let sets = objects(&parsed, "set").filter_map(|set| match string_field(set, "name").split_once('_')? {
-        (group, "members") => Some(Part::Members(group.to_owned())),
-        (group, "members6") => Some(Part::Members6(group.to_owned())),
-        _ => None,
+    let sets = objects(&parsed, "set").filter_map(|set| {
+        let (group, suffix) = string_field(set, "name").split_once('_')?;
+        match suffix {
+            "members" => Some(Part::Members(group.to_owned())),
+            "members6" => Some(Part::Members6(group.to_owned())),
+            _ => None,
+        }
     });
     chains.chain(sets).collect()
 }
@@ -528,7 +554,7 @@ pub(super) async fn apply(script: &str) -> Result<(), NetError> {
 
 /// Runs `nft` with `input` on its standard input. The caller must check the exit status.
 pub(super) async fn run(arguments: &[&str], input: &str) -> Result<Output, NetError> {
-    let io = |action| move |source: io::Error| NetError::Io { action, source };
+    let io_error = |action| move |source: io::Error| NetError::Io { action, source };
     let mut child = Command::new("nft")
         .args(arguments)
         .stdin(Stdio::piped())
@@ -536,15 +562,15 @@ pub(super) async fn run(arguments: &[&str], input: &str) -> Result<Output, NetEr
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(io("start `nft` (package nftables)"))?;
+        .map_err(io_error("start `nft` (package nftables)"))?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin
             .write_all(input.as_bytes())
             .await
-            .map_err(io("talk to `nft`"))?;
+            .map_err(io_error("talk to `nft`"))?;
     }
     tokio::time::timeout(NFT_TIMEOUT, child.wait_with_output())
         .await
         .map_err(|_| NetError::Nft(format!("not done after {} s", NFT_TIMEOUT.as_secs())))?
-        .map_err(io("wait for `nft`"))
+        .map_err(io_error("wait for `nft`"))
 }

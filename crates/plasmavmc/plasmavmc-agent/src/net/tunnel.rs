@@ -1,10 +1,11 @@
 //! Tunnels that extend guest networks across nodes, with one VXLAN (RFC 7348) for each network.
 //!
 //! On a tunnel, each node answers ARP requests for its own guests (proxy ARP). It does the same on the
-//! cluster link for the shared network while that network is not tunneled.
+//! cluster link (the interface with the node's cluster address) for the shared network, which all projects
+//! use, while that network is not tunneled.
 //!
-//! VXLAN has no authentication. Unless the overlay is encrypted, any host that can forge a node's address can
-//! impersonate any guest.
+//! VXLAN has no authentication. Unless the tunnels are encrypted, any host that can forge a node's address
+//! can impersonate any guest.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,15 +24,18 @@ use super::layout::{self, SHARED_NETWORK, Subnet, TUNNEL_PREFIX, mark, tunnel_de
 use super::overlay::Transport;
 use super::sysctl::write_sysctl;
 
+/// The existing tunnels by network number. A tunnel has its subnet once this process has fully configured it,
+/// and `None` if it is half configured or was left by a previous agent process.
+type ExistingTunnels = BTreeMap<u16, Option<Subnet>>;
+
 /// The tunnel devices of this node.
 #[derive(Debug)]
 pub(super) struct Tunnels {
     netlink: Handle,
     link: ClusterLink,
     transport: Transport,
-    /// The existing tunnels by network number, with their subnet once this process has fully configured them.
     /// `None` until the devices left by a previous agent process have been listed.
-    existing: Option<BTreeMap<u16, Option<Subnet>>>,
+    existing: Option<ExistingTunnels>,
 }
 
 fn netlink_error(action: &'static str) -> impl FnOnce(rtnetlink::Error) -> NetError {
@@ -48,7 +52,8 @@ fn tunnel_sysctls(network: u16) -> Vec<(String, &'static str)> {
     // address.
     settings.push((format!("net/ipv4/conf/{name}/src_valid_mark"), "1"));
     if network == SHARED_NETWORK {
-        // Hosts and floating IPs reach guests through it, and replies take another route.
+        // Hosts and floating IPs reach guests through this tunnel, but the replies take another route. The
+        // reverse-path filter must therefore be loose.
         settings.push((format!("net/ipv4/conf/{name}/rp_filter"), "2"));
     }
     settings
@@ -82,7 +87,9 @@ impl Tunnels {
     pub(super) fn facts(&self) -> Vec<Fact> {
         let mut facts = Vec::new();
         for (&network, subnet) in self.existing.iter().flatten() {
-            let Some((first, prefix)) = *subnet else { continue };
+            let Some((base_address, prefix)) = *subnet else {
+                continue;
+            };
             let name = tunnel_device(network);
             facts.push(Fact::Up(name.clone()));
             facts.extend(
@@ -93,7 +100,7 @@ impl Tunnels {
             if self.link.address.is_ipv4() {
                 facts.push(Fact::Address(name.clone(), self.link.address));
             }
-            if let Ok(to) = ipnet::IpNet::new(first.into(), prefix) {
+            if let Ok(to) = ipnet::IpNet::new(base_address.into(), prefix) {
                 facts.push(Fact::Route(layout::table(network), to, name));
             }
             facts.extend(self.transport.facts(network));
@@ -101,8 +108,8 @@ impl Tunnels {
         facts
     }
 
-    /// Creates or updates the tunnels of the given networks, and deletes all others unless `keep_unlisted` is set. The
-    /// caller sets it while inherited guests may still need them.
+    /// Creates or updates the tunnels of the given networks, and deletes all others unless `keep_unlisted` is
+    /// set. The caller sets it while guests of a previous agent process may still need their tunnels.
     pub(super) async fn set(
         &mut self,
         desired: &BTreeMap<u16, Subnet>,
@@ -123,13 +130,14 @@ impl Tunnels {
 
     async fn reconcile(
         &self,
-        existing: &mut BTreeMap<u16, Option<Subnet>>,
+        existing: &mut ExistingTunnels,
         desired: &BTreeMap<u16, Subnet>,
         keep_unlisted: bool,
     ) -> Result<(), NetError> {
         for (network, subnet) in desired {
-            if existing.get(network) != Some(&Some(*subnet)) {
-                // Record the tunnel first, so that one that is left half configured can still be deleted.
+            let is_configured = existing.get(network) == Some(&Some(*subnet));
+            if !is_configured {
+                // Record the tunnel first, so that it can still be deleted if `create` fails halfway.
                 existing.insert(*network, None);
                 self.create(*network, *subnet).await?;
                 existing.insert(*network, Some(*subnet));
@@ -153,14 +161,14 @@ impl Tunnels {
     }
 
     /// Lists the networks that have a tunnel device in the kernel.
-    async fn list_existing(&self) -> Result<BTreeMap<u16, Option<Subnet>>, NetError> {
+    async fn list_existing(&self) -> Result<ExistingTunnels, NetError> {
         let links = self.netlink.link().get().execute();
         let links: Vec<_> = links
             .try_collect()
             .await
             .map_err(netlink_error("list the devices"))?;
-        let names = links.iter().flat_map(|link| &link.attributes);
-        let networks = names.filter_map(|attribute| match attribute {
+        let attributes = links.iter().flat_map(|link| &link.attributes);
+        let networks = attributes.filter_map(|attribute| match attribute {
             LinkAttribute::IfName(name) => name.strip_prefix(TUNNEL_PREFIX)?.parse().ok(),
             _ => None,
         });
@@ -168,7 +176,7 @@ impl Tunnels {
     }
 
     async fn create(&self, network: u16, subnet: Subnet) -> Result<(), NetError> {
-        let (first, prefix) = subnet;
+        let (base_address, prefix) = subnet;
         let name = tunnel_device(network);
         self.transport.connect(network).await?;
         let index = if_nametoindex(name.as_str()).map_err(|error| NetError::Io {
@@ -178,9 +186,9 @@ impl Tunnels {
         for (path, value) in tunnel_sysctls(network) {
             write_sysctl(&path, value)?;
         }
-        let up = LinkUnspec::new_with_index(index).up().build();
-        let up = self.netlink.link().set(up).execute().await;
-        up.map_err(netlink_error("bring up the tunnel of a network"))?;
+        let link_up = LinkUnspec::new_with_index(index).up().build();
+        let brought_up = self.netlink.link().set(link_up).execute().await;
+        brought_up.map_err(netlink_error("bring up the tunnel of a network"))?;
         if self.link.address.is_ipv4() {
             // ARP requests need a source address that the other nodes do not have themselves.
             let address = self.netlink.address().add(index, self.link.address, 32).replace();
@@ -188,7 +196,7 @@ impl Tunnels {
             added.map_err(netlink_error("assign an address to the tunnel of a network"))?;
         }
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(first, prefix)
+            .destination_prefix(base_address, prefix)
             .output_interface(index)
             .scope(RouteScope::Link)
             .table_id(layout::table(network))
@@ -203,7 +211,8 @@ impl Tunnels {
 }
 
 /// Returns the nftables rules of a tunnel. They assign its packets to the network's mark and conntrack zone,
-/// and keep them from reaching this node's own services.
+/// and keep them from reaching this node's own services. The chain `speaks` sees the packets from the tunnel,
+/// `answers` the host's packets into it, and `calls` the packets from the tunnel to the host.
 pub(super) fn rules_text(table: &str, device: &str, network: u16) -> String {
     let mark = mark(network);
     format!(

@@ -14,13 +14,18 @@ use super::seed;
 /// every address or ports below 1024 need a privilege.
 const FALLBACK_PORT_OFFSET: u16 = 10_000;
 
-/// The settings of user-mode networking. Its only state is the seed drives.
+/// The settings of user-mode networking. Its only state is the seed drives, which hold the guests' cloud-init
+/// data.
 #[derive(Debug)]
 pub(crate) struct UserNetwork {
+    /// The directory of the seed drives.
     seeds: PathBuf,
+    /// The guest ports to forward.
     ports: Vec<u16>,
+    /// Whether guests may open connections to the outside.
     pub(super) outbound: bool,
-    /// In a restore drill, guests of routed networks run here too, with only NIC 0 and no forwarded ports.
+    /// Whether this node is part of a restore drill, an isolated trial restore of a cluster. Guests of routed
+    /// networks then run here too, with only NIC 0 and no forwarded ports.
     pub(super) is_drill: bool,
 }
 
@@ -34,6 +39,8 @@ impl UserNetwork {
         }
     }
 
+    /// Prepares a guest's NIC and seed drive. `running` is true if the guest already runs, as after an agent
+    /// restart.
     pub(crate) async fn attach(&self, guest: &Guest, running: bool) -> Result<Attachment, NetError> {
         let is_routed = !guest.address.is_loopback();
         if is_routed && !self.is_drill {
@@ -69,34 +76,38 @@ impl UserNetwork {
         seed::remove(&self.seeds, id).map_err(NetError::io("remove the seed drive"))
     }
 
+    /// Chooses a free host port for each forwarded guest port. A guest port is left out if there is none.
     fn forwards(&self, guest: &Guest) -> Vec<Forward> {
         let mut forwards = Vec::new();
         for &port in &self.ports {
             let preferred = SocketAddrV4::new(guest.address, port);
-            let shifted = port
-                .checked_add(FALLBACK_PORT_OFFSET)
-                .map(|p| SocketAddrV4::new(guest.address, p));
-            match [Some(preferred), shifted]
-                .into_iter()
-                .flatten()
-                .find(|host| TcpListener::bind(host).is_ok())
-            {
-                Some(host) => {
-                    if host != preferred {
-                        tracing::warn!(vm = %guest.id, wanted = %preferred, %host, "the port is in use; forwarding another one to the guest");
-                    }
-                    forwards.push(Forward {
-                        host,
-                        guest_port: port,
-                    });
-                }
-                None => {
-                    tracing::warn!(vm = %guest.id, wanted = %preferred, "the port is in use; it is not forwarded to the guest")
-                }
+            let Some(host) = free_host_address(preferred) else {
+                tracing::warn!(vm = %guest.id, wanted = %preferred, "the port is in use; it is not forwarded to the guest");
+                continue;
+            };
+            if host != preferred {
+                tracing::warn!(vm = %guest.id, wanted = %preferred, %host, "the port is in use; forwarding another one to the guest");
             }
+            forwards.push(Forward {
+                host,
+                guest_port: port,
+            });
         }
         forwards
     }
+}
+
+/// Returns `preferred` if it can be bound, and otherwise its fallback if that can be bound.
+fn free_host_address(preferred: SocketAddrV4) -> Option<SocketAddrV4> {
+    if TcpListener::bind(preferred).is_ok() {
+        return Some(preferred);
+    }
+    let fallback_port = preferred.port().checked_add(FALLBACK_PORT_OFFSET)?;
+    let fallback = SocketAddrV4::new(*preferred.ip(), fallback_port);
+    if TcpListener::bind(fallback).is_ok() {
+        return Some(fallback);
+    }
+    None
 }
 
 #[cfg(test)]
@@ -107,6 +118,7 @@ mod tests {
 
     #[test]
     fn port_in_use_falls_back_to_offset_port() {
+        // An address derived from the process ID keeps parallel test runs apart.
         let pid_bytes = std::process::id().to_be_bytes();
         let mut guest = guest("vm");
         guest.address = Ipv4Addr::new(127, 79, pid_bytes[2], pid_bytes[3]);

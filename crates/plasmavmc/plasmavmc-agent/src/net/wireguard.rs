@@ -1,4 +1,4 @@
-//! The WireGuard device through which tunnels run when the overlay is encrypted.
+//! The WireGuard device through which the tunnels between nodes (the overlay) run when they are encrypted.
 //!
 //! The private key is created on the node, and is only ever passed to `wg`. Inside WireGuard, each node has
 //! an IPv6 address derived from its name, so no route of the host is affected.
@@ -36,6 +36,7 @@ pub(super) async fn require_kernel() -> Result<(), NetError> {
     if ip::exists(DEVICE) {
         return Ok(());
     }
+    // Probe for support by creating the device and deleting it again.
     let created = ip::batch(&format!("link add name {DEVICE} type wireguard\n")).await;
     created.map_err(|_| NetError::Host("the kernel has no WireGuard".to_owned()))?;
     ip::delete(&[DEVICE]).await
@@ -49,29 +50,37 @@ pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
         let key = key.map_err(|error| NetError::Host(format!("{error}; install wireguard-tools")))?;
         durable::write(&path, key.as_bytes(), 0o600).map_err(NetError::io("store the WireGuard key"))?;
     }
-    Ok(ip::run("wg pubkey", &private_key(data_dir)?)
-        .await?
-        .trim()
-        .to_owned())
+    let public_key = ip::run("wg pubkey", &private_key(data_dir)?).await?;
+    Ok(public_key.trim().to_owned())
 }
 
 fn private_key(data_dir: &Path) -> Result<String, NetError> {
     std::fs::read_to_string(data_dir.join(KEY_FILE)).map_err(NetError::io("read the WireGuard key"))
 }
 
-/// Returns a peer's section of the `wg` configuration, or `None` if its key or address is invalid.
-fn peer_section(peer: &OverlayPeer) -> Option<String> {
-    let key = peer.public_key.strip_suffix('=')?;
+/// Whether `text` is a key of 32 bytes in base64: 43 characters and a `=`.
+fn is_valid_key(text: &str) -> bool {
+    let Some(digits) = text.strip_suffix('=') else {
+        return false;
+    };
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || c == '+' || c == '/';
-    // The last character holds four bits only; `wg` would reject the whole configuration for any other.
-    let is_key = key.len() == 43
-        && key.chars().all(is_base64)
-        && key.ends_with(|c: char| "AEIMQUYcgkosw048".contains(c));
+    // The last character carries only four bits of the key, so its two lowest bits must be zero.
+    let is_last_digit = |c: char| "AEIMQUYcgkosw048".contains(c);
+    digits.len() == 43 && digits.chars().all(is_base64) && digits.ends_with(is_last_digit)
+}
+
+/// Returns a peer's section of the `wg` configuration, or `None` if its key or address is invalid. Such a
+/// peer must be left out, because `wg` would reject the whole configuration.
+fn peer_section(peer: &OverlayPeer) -> Option<String> {
+    let key = &peer.public_key;
+    if !is_valid_key(key) {
+        return None;
+    }
     let endpoint = SocketAddr::new(peer.address.parse().ok()?, WIREGUARD_PORT);
     let inner_address = address(&peer.node);
-    is_key.then(|| {
-        format!("[Peer]\nPublicKey = {key}=\nEndpoint = {endpoint}\nAllowedIPs = {inner_address}/128\n")
-    })
+    Some(format!(
+        "[Peer]\nPublicKey = {key}\nEndpoint = {endpoint}\nAllowedIPs = {inner_address}/128\n"
+    ))
 }
 
 /// Configures the device with exactly these peers, without interrupting the sessions of existing ones.
@@ -86,9 +95,9 @@ pub(super) async fn configure(
     }
     let key = private_key(data_dir)?;
     let local_address = address(node);
-    let peers: String = peers.iter().filter_map(peer_section).collect();
+    let peer_sections: String = peers.iter().filter_map(peer_section).collect();
     let config = format!(
-        "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n{peers}",
+        "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n{peer_sections}",
         key.trim()
     );
     // Redact the private key: `wg` quotes input that it cannot parse, and errors are reported to the control

@@ -1,5 +1,8 @@
 //! Prepares the location of a new copy of a volume, fills it from a disk on this node, and discards obsolete
 //! copies. A discard order is the control plane's request to remove one copy, identified by its epoch.
+//!
+//! Each copy is made in its own epoch, a number that rises over the life of the volume. To retire a copy is
+//! to either destroy it or move it to the trash. A new copy has a marker file until it has become the volume.
 
 use std::path::Path;
 
@@ -23,6 +26,8 @@ use crate::volumes::{INCOMING_MARKER_FILE, ReadyVolume, VolumeError};
 
 /// Name of the temporary RBD snapshot from which an image is exported.
 const SNAPSHOT: &str = "move";
+/// The content of a marker file until a task has completed the copy.
+const UNFINISHED_MARKER: &str = "";
 
 /// Describes a copy as a volume, so that it can be claimed and retired like one.
 pub(super) fn volume(copy: &VolumeCopy) -> Volume {
@@ -37,6 +42,7 @@ pub(super) fn volume(copy: &VolumeCopy) -> Volume {
     }
 }
 
+/// Returns the qcow2 layers of a volume that is stored in files.
 pub(crate) fn layered(disk: &VolumeDisk) -> LayeredDisk {
     LayeredDisk {
         volume: Some(disk.id.clone()),
@@ -83,8 +89,9 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
             discard_locked(node, &old, &order.trash_item).await?;
         }
     }
+
     // An empty marker means that the copy is unfinished. A marker that names a task belongs to a complete
-    // copy, which may be the only one by now.
+    // copy, which may be the only one by now. Without a marker, the data is an ordinary volume.
     let marker = node.volumes.disk(new)?.path.with_file_name(INCOMING_MARKER_FILE);
     let is_unfinished = std::fs::read(marker).is_ok_and(|task| task.is_empty());
     let disposal = if is_unfinished {
@@ -102,11 +109,12 @@ pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<ReadyVolume,
     let volume = volume(copy);
     clear(node, &volume).await?;
     let target = node.volumes.claim_for_import(&volume).await?;
-    write_marker(&target.disk, "").map(|()| target)
+    write_marker(&target.disk, UNFINISHED_MARKER)?;
+    Ok(target)
 }
 
-/// Durably writes the marker file of a new copy. `task` is the task that completed the copy, or empty while
-/// it is unfinished.
+/// Durably writes the marker file of a new copy. `task` is the ID of the task that completed the copy, or
+/// [`UNFINISHED_MARKER`].
 pub(super) fn write_marker(disk: &VolumeDisk, task: &str) -> Result<(), VolumeError> {
     let path = disk.path.with_file_name(INCOMING_MARKER_FILE);
     durable::write(&path, task.as_bytes(), 0o600).map_err(VolumeError::io("write", &path))
@@ -119,22 +127,23 @@ pub(crate) async fn within_reserve<T>(
     copies: &[VolumeCopy],
     work: impl Future<Output = Result<T, VmError>>,
 ) -> Result<T, VmError> {
-    let mut reserves = futures::stream::FuturesUnordered::new();
+    let mut exhaustions = futures::stream::FuturesUnordered::new();
     for copy in copies {
         let reserve = Reserve::new(&node.volumes.pool_root(&copy.class, &copy.pool)?);
-        reserves.push(async move { reserve.wait_until_exhausted().await });
+        exhaustions.push(async move { reserve.wait_until_exhausted().await });
     }
     tokio::select! {
         result = work => result,
-        Some(error) = futures::StreamExt::next(&mut reserves) => Err(error.into()),
+        Some(error) = futures::StreamExt::next(&mut exhaustions) => Err(error.into()),
     }
 }
 
 /// The source of a disk move within this node.
 pub(crate) struct SourceDisk {
     pub(crate) files: LayeredDisk,
+    /// The Ceph image that holds the data, if the disk is not stored in `files`.
     pub(crate) rbd: Option<RbdImage>,
-    /// The image from which a root disk was created.
+    /// For a root disk, how it was created, including the base image on which its layers rest.
     pub(crate) image: Option<DiskSpec>,
     /// Whether a guest has the disk open. The guest then mirrors the active layer itself.
     pub(crate) is_open: bool,
@@ -159,46 +168,59 @@ impl SourceDisk {
         copy: &VolumeCopy,
         progress: ProgressCallback<'_>,
     ) -> Result<u64, VmError> {
-        match (&self.rbd, &to.rbd) {
-            (None, None) => {
-                let copied = Manifest::for_volume(&self.files, self.is_open)?
-                    .copy(&self.files, &layered(to), self.image.as_ref(), progress)
-                    .await?;
-                // The copied headers refer to this node's image file only if the disk has a base image. Merge
-                // that image's data into the copy, so that it can be a volume.
-                if self.image.as_ref().is_some_and(|image| image.base().is_some()) {
-                    layered(to).absorb_image().await?;
-                }
-                return Ok(copied);
-            }
-            // Only a copy from file to file works while a guest has the disk open.
-            _ if self.is_open => return Err(MigrationError::NotStopped.into()),
-            (Some(image), _) => {
-                // From Ceph to a file. An interrupted attempt may have left its snapshot.
-                let part = to.path.with_extension("part");
-                image.remove_snapshot(SNAPSHOT).await?;
-                image.create_snapshot(SNAPSHOT).await?;
-                let exported = image.export(SNAPSHOT, &part).await;
-                exported.and(image.remove_snapshot(SNAPSHOT).await)?;
-                volume_file::rename_into_place(&part, &to.path)?;
-            }
-            (None, Some(image)) => {
-                // From files to Ceph.
-                let base = self
-                    .image
-                    .as_ref()
-                    .and_then(|image| Some((image.base()?, image.format)));
-                let mut graph = layers::blockdev("source", &self.files.active, base)?;
-                graph["read-only"] = true.into();
-                image
-                    .create(
-                        copy.size_bytes,
-                        Some((Path::new(&format!("json:{graph}")), ImageFormat::Qcow2)),
-                        copy.epoch,
-                    )
-                    .await?;
-            }
+        if self.rbd.is_none() && to.rbd.is_none() {
+            return self.copy_files(to, progress).await;
+        }
+        // Only a copy from file to file works while a guest has the disk open.
+        if self.is_open {
+            return Err(MigrationError::NotStopped.into());
+        }
+        if let Some(source) = &self.rbd {
+            export_from_ceph(source, &to.path).await?;
+        } else if let Some(target) = &to.rbd {
+            self.import_into_ceph(target, copy).await?;
         }
         Ok(0)
     }
+
+    async fn copy_files(&self, to: &VolumeDisk, progress: ProgressCallback<'_>) -> Result<u64, VmError> {
+        let copied_bytes = Manifest::for_volume(&self.files, self.is_open)?
+            .copy(&self.files, &layered(to), self.image.as_ref(), progress)
+            .await?;
+        // The copied layers still refer to the base image in this node's cache. A volume must not depend on
+        // that file, so merge the image's data into the copy.
+        let has_base_image = self.image.as_ref().is_some_and(|image| image.base().is_some());
+        if has_base_image {
+            layered(to).absorb_image().await?;
+        }
+        Ok(copied_bytes)
+    }
+
+    async fn import_into_ceph(&self, target: &RbdImage, copy: &VolumeCopy) -> Result<(), VmError> {
+        let base_image = match &self.image {
+            Some(image) => image.base().map(|path| (path, image.format)),
+            None => None,
+        };
+        let mut graph = layers::blockdev("source", &self.files.active, base_image)?;
+        graph["read-only"] = true.into();
+        // QEMU's tools accept a description of the layers in place of a file name.
+        let source = format!("json:{graph}");
+        let contents = Some((Path::new(&source), ImageFormat::Qcow2));
+        target.create(copy.size_bytes, contents, copy.epoch).await?;
+        Ok(())
+    }
+}
+
+/// Exports a Ceph image to the file `path`, through a temporary snapshot.
+async fn export_from_ceph(image: &RbdImage, path: &Path) -> Result<(), VmError> {
+    let partial = path.with_extension("part");
+    // An interrupted attempt may have left its snapshot.
+    image.remove_snapshot(SNAPSHOT).await?;
+    image.create_snapshot(SNAPSHOT).await?;
+    // The snapshot is removed even if the export fails.
+    let exported = image.export(SNAPSHOT, &partial).await;
+    let removed = image.remove_snapshot(SNAPSHOT).await;
+    exported.and(removed)?;
+    volume_file::rename_into_place(&partial, path)?;
+    Ok(())
 }

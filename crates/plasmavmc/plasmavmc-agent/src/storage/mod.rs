@@ -22,6 +22,7 @@ use tokio_util::sync::DropGuard;
 
 pub(crate) use runner::apply;
 
+/// The latest report of each task, by task ID.
 type Reports = BTreeMap<String, StorageReport>;
 
 #[derive(Debug, Default)]
@@ -51,6 +52,7 @@ impl Storage {
     /// Waits until no other caller holds the lock for `id`, and takes it.
     pub(crate) async fn lock<'a>(&'a self, id: &'a str) -> Lock<'a> {
         let mut changes = self.locked.subscribe();
+        // The closure's result, whether `id` was inserted, is also the result of `send_if_modified`.
         let try_lock = || {
             self.locked
                 .send_if_modified(|locked| locked.insert(id.to_owned()))
@@ -78,7 +80,7 @@ impl Storage {
             .collect()
     }
 
-    /// Returns the discard orders of the current plan.
+    /// Returns the tasks that ask this node to discard a copy of a volume.
     fn discard_orders(&self) -> Vec<DiscardCopy> {
         let tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         tasks
@@ -100,6 +102,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
+    /// `vm_id` is empty for a storage task, and set for the disk move or replication of a VM.
     pub(crate) fn new(storage: &Storage, id: &str, vm_id: &str) -> Self {
         Self {
             reports: storage.reports.clone(),
@@ -118,8 +121,10 @@ impl Reporter {
             vm_id: self.vm_id.clone(),
             ..report
         };
-        self.reports
-            .send_if_modified(|reports| reports.insert(self.id.clone(), report.clone()) != Some(report));
+        self.reports.send_if_modified(|reports| {
+            let previous = reports.insert(self.id.clone(), report.clone());
+            previous != Some(report)
+        });
     }
 
     pub(crate) fn progress(&self, sent_bytes: u64, left_bytes: u64) {

@@ -27,20 +27,17 @@ pub(super) async fn run(node: &Node, task: &MoveVolume, reporter: &Reporter) -> 
         return send(node, task, reporter).await;
     };
     let disk = node.volumes.disk(&copies::volume(to))?;
-    // If the marker names this task, the copy is complete and may already have been reported. The source may
-    // have been discarded since, so the copy must not be started again.
-    if std::fs::read(disk.path.with_file_name(INCOMING_MARKER_FILE))
-        .is_ok_and(|task| task == reporter.id().as_bytes())
-    {
+    // A new copy has a marker file. If the marker names this task, the copy is complete and may already have
+    // been reported. The source may have been discarded since, so the copy must not be started again.
+    let marker = disk.path.with_file_name(INCOMING_MARKER_FILE);
+    let is_complete = std::fs::read(marker).is_ok_and(|task_id| task_id == reporter.id().as_bytes());
+    if is_complete {
         return Ok(());
     }
-    let _target = copies::begin(node, to).await?;
-    copies::within_reserve(
-        node,
-        std::slice::from_ref(to),
-        Box::pin(write_copy(node, task, to, reporter)),
-    )
-    .await?;
+
+    let _claim = copies::begin(node, to).await?;
+    let writing = Box::pin(write_copy(node, task, to, reporter));
+    copies::within_reserve(node, std::slice::from_ref(to), writing).await?;
     node.fail_points.reach("agent.move.copied").await;
     copies::write_marker(&disk, reporter.id())?;
     node.fail_points.reach("agent.move.held").await;
@@ -57,11 +54,14 @@ async fn write_copy(
     let target = node.volumes.disk(&copies::volume(to))?;
     if let Some(from) = task.from.as_ref().map(copies::volume) {
         let _claim = node.volumes.claim(&from).await?;
-        return SourceDisk::of_volume(node.volumes.disk(&from)?)
+        let source = SourceDisk::of_volume(node.volumes.disk(&from)?);
+        source
             .copy_to(&target, to, &|sent, left| reporter.progress(sent, left))
-            .await
-            .map(drop);
+            .await?;
+        return Ok(());
     }
+
+    // The control plane passes the reported address on to the sending node.
     let mut listener = Listener::open(node, &task.peer, reporter.id()).await?;
     reporter.put(StorageReport {
         address: listener.address(),
@@ -73,28 +73,34 @@ async fn write_copy(
         listener.accept::<Greeting>(),
     )
     .await?;
-    Ok(greeting
+    // A volume has no base image.
+    let base_image = None;
+    greeting
         .files
-        .receive(&copies::layered(&target), None, &mut stream)
-        .await?)
+        .receive(&copies::layered(&target), base_image, &mut stream)
+        .await?;
+    Ok(())
 }
 
+/// Sends the volume to the node that writes the new copy.
 async fn send(node: &Node, task: &MoveVolume, reporter: &Reporter) -> Result<(), VmError> {
     let from = copies::volume(task.from.as_ref().ok_or(MigrationError::Cancelled)?);
     let _claim = node.volumes.claim(&from).await?;
     let disk = copies::layered(&node.volumes.disk(&from)?);
+    let is_open_in_guest = false;
     let greeting = Greeting {
         task: reporter.id().to_owned(),
-        files: Manifest::for_volume(&disk, false)?,
+        files: Manifest::for_volume(&disk, is_open_in_guest)?,
     };
     let mut stream = copy::dial(node, &task.peer, &task.address, &greeting).await?;
-    match greeting
+    let send_result = greeting
         .files
         .send(&disk, &mut stream, &|sent, left| reporter.progress(sent, left))
-        .await
-    {
-        // The receiver reports the outcome. Wait for it to close the connection, because closing first could
-        // discard data that it has not read yet.
+        .await;
+    match send_result {
+        // The receiver reports the outcome, so even a lost connection is not this node's failure. Wait for
+        // the receiver to close the connection, because closing first could discard data that it has not read
+        // yet.
         Ok(_) | Err(MigrationError::Disconnected) => {
             let _closed = stream.read_u8().await;
             Ok(())

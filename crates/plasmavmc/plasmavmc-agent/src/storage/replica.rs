@@ -2,15 +2,19 @@
 //! failover needs it. A run is one transfer of the VM's disks as of one point in time.
 //!
 //! ```text
-//!   vms/.replicas/ID/              the root disk and `replica.json`, which has the firmware state; becomes the VM's directory
+//!   vms/.replicas/ID/              the root disk, and the record `replica.json`
 //!   POOL/.replicas/ID/VOLUME/      a volume
-//!
-//!   a run writes `next.qcow2` for each disk ─> replica.json, "staged" ─> each becomes the top layer ─> replica.json ─> merges
 //! ```
 //!
-//! The first write of `replica.json` commits the run for all disks at once. A crash before that write leaves
-//! the previous replica untouched. After it, only links and renames remain, and `recover` repeats them after
-//! a crash.
+//! A run has these steps:
+//!
+//! 1. It writes a new layer, `next.qcow2`, for each changed disk.
+//! 2. It writes the record with `staged` set. This commits the run for all disks at once.
+//! 3. Each `next.qcow2` becomes the top layer of its disk, and the record is written without `staged`.
+//! 4. The layers are merged.
+//!
+//! A crash before step 2 leaves the previous replica untouched. Step 3 consists only of links and renames,
+//! and `recover` repeats them after a crash.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,6 +40,8 @@ use crate::volumes::{DISK_FILE, OWNER_FILE, VolumeError, check_layers};
 const REPLICAS_DIR: &str = ".replicas";
 const RECORD_FILE: &str = "replica.json";
 pub(super) const NEXT_LAYER_FILE: &str = "next.qcow2";
+/// An empty pool name selects the default pool.
+const DEFAULT_POOL: &str = "";
 
 /// Contents of `replica.json`: the last committed replication run.
 #[derive(Serialize, Deserialize)]
@@ -43,7 +49,7 @@ pub(super) struct Record {
     pub(super) run: Run,
     pub(super) sent_bytes: u64,
     pub(super) duration_ms: u64,
-    /// The contents of the VM's state files, hex-encoded, by file name.
+    /// The contents of the VM's UEFI and TPM state files, hex-encoded, by file name.
     pub(super) state_files: BTreeMap<String, String>,
     /// The backing file name by which each `next.qcow2` refers to the current top layer. It is set from the
     /// commit until every `next.qcow2` has been moved into place.
@@ -51,6 +57,7 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Describes the replica to the control plane.
     pub(super) fn state(&self) -> ReplicaState {
         ReplicaState {
             taken_at_ms: self.run.taken_at_ms,
@@ -73,6 +80,7 @@ impl Record {
 pub(crate) struct Replica<'a> {
     node: &'a Node,
     id: MachineId,
+    /// The directory of the root disk and the record. A promotion makes it the VM's directory.
     pub(super) root_dir: PathBuf,
 }
 
@@ -91,6 +99,11 @@ async fn destroy(directory: &Path) -> Result<(), VolumeError> {
     Box::pin(trash::retire(GuestDisk::Directory(directory), Disposal::Destroy)).await
 }
 
+/// Destroys all layers of the disk in `directory`, but keeps the directory and its other files.
+async fn remove_layers(directory: &Path) -> Result<(), VolumeError> {
+    trash::remove_moved_root(directory).await
+}
+
 /// Makes a disk's `next.qcow2` its top layer. Unless the run was a full copy, the previous top layer is kept
 /// under the name `backing_layer`. The rename comes last, so this can be repeated after a crash.
 async fn install_next_layer(
@@ -101,7 +114,7 @@ async fn install_next_layer(
     let backing_path = files.dir().join(backing_layer.as_str());
     if mode == SyncMode::Full {
         // Remove the old layers, because a damaged layer would make every later merge fail.
-        trash::remove_moved_root(files.dir()).await?;
+        remove_layers(files.dir()).await?;
     } else if files.active.exists() && !backing_path.exists() {
         durable::hard_link(&files.active, &backing_path).map_err(VolumeError::io("link", &backing_path))?;
     }
@@ -156,24 +169,28 @@ impl<'a> Replica<'a> {
             .collect()
     }
 
+    /// Returns the directories of the replica's volumes that exist. Unreadable entries are skipped.
     fn volume_directories(&self) -> Vec<PathBuf> {
-        self.pool_directories()
-            .iter()
-            .flat_map(fs::read_dir)
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-            .collect()
+        let mut directories = Vec::new();
+        for pool_directory in self.pool_directories() {
+            if let Ok(entries) = fs::read_dir(pool_directory) {
+                directories.extend(entries.flatten().map(|entry| entry.path()));
+            }
+        }
+        directories
     }
 
+    /// Durably replaces the record.
     pub(super) fn write(&self, record: &Record) -> Result<(), VolumeError> {
-        self.disk(ROOT_FILE, "")?.create_dir()?;
+        self.disk(ROOT_FILE, DEFAULT_POOL)?.create_dir()?;
         write_json(&self.root_dir.join(RECORD_FILE), record)
     }
 
+    /// Reads the record. Returns `None` if no run has been committed.
     fn read(&self) -> Result<Option<Record>, VolumeError> {
         let path = self.root_dir.join(RECORD_FILE);
         let result = fs::read(&path).and_then(|bytes| {
+            // The location is empty because the error below names the path.
             Format::new("the replica's record", 1).check_json("", "version", &bytes)?;
             Ok(serde_json::from_slice(&bytes)?)
         });
@@ -208,8 +225,9 @@ impl<'a> Replica<'a> {
 
         // Remove the layers and disks that the record does not list.
         remove(&self.root_dir.join(NEXT_LAYER_FILE))?;
-        if !recorded_directories.contains(&self.root_dir) && self.root_dir.exists() {
-            trash::remove_moved_root(&self.root_dir).await?;
+        let has_root_disk = recorded_directories.contains(&self.root_dir);
+        if !has_root_disk && self.root_dir.exists() {
+            remove_layers(&self.root_dir).await?;
         }
         for directory in self.volume_directories() {
             if recorded_directories.contains(&directory) {
@@ -249,23 +267,22 @@ impl<'a> Replica<'a> {
             return Ok(());
         };
 
-        // Move each volume into place. One that an interrupted promotion has already moved is skipped.
-        for volume in &Vec::from_iter(volumes.iter().map(copies::volume)) {
+        // Move each volume into place. A volume that an interrupted promotion has already moved is skipped.
+        for copy in volumes {
+            let volume = &copies::volume(copy);
             let files = self.disk(&volume.volume_id, &volume.pool)?;
             if !files.active.exists() {
                 continue;
             }
             let _lock = node.storage.lock(&volume.volume_id).await;
             copies::clear(node, volume).await?;
-            // Record the current epoch, so that pending orders to discard older copies of the volume are
-            // rejected as stale.
-            write_json(
-                &files.dir().join(OWNER_FILE),
-                &Owner {
-                    epoch: volume.epoch,
-                    node: node.config.node.to_string(),
-                },
-            )?;
+            // The owner record holds the volume's epoch. With the current epoch in it, pending orders to
+            // discard older copies of the volume are rejected as stale.
+            let owner = Owner {
+                epoch: volume.epoch,
+                node: node.config.node.to_string(),
+            };
+            write_json(&files.dir().join(OWNER_FILE), &owner)?;
             let destination = copies::layered(&node.volumes.disk(volume)?);
             durable::rename(files.dir(), destination.dir()).map_err(VolumeError::io("move", files.dir()))?;
             node.fail_points.reach("agent.replica.promoting").await;
@@ -275,10 +292,11 @@ impl<'a> Replica<'a> {
         }
 
         // Turn the replica's own directory into the VM's.
+        let record_path = self.root_dir.join(RECORD_FILE);
         for (name, text) in &record.state_files {
-            let bytes = hex::decode(text).map_err(|error| {
-                VolumeError::io("read", &self.root_dir.join(RECORD_FILE))(io::Error::other(error))
-            })?;
+            let bytes = hex::decode(text)
+                .map_err(io::Error::other)
+                .map_err(VolumeError::io("read", &record_path))?;
             state_files::write(&self.root_dir, name, &bytes)?;
         }
         durable::rename(&self.root_dir, vm_directory).map_err(VolumeError::io("move", &self.root_dir))?;

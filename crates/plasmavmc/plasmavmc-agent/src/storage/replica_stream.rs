@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use crate::copy::{STALL_TIMEOUT, read_message, with_timeout, write_message};
 use crate::error::MigrationError;
 
+/// The first message on a connection. `task` is the ID of the replica.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) task: String,
@@ -33,6 +34,7 @@ pub(crate) struct Run {
     /// of a stopped VM's disk files.
     pub(crate) checkpoint: String,
     pub(crate) taken_at_ms: i64,
+    /// The generation of the VM's assignment.
     pub(crate) generation: u64,
     /// The plan's request counter when the run started. The control plane raises it to request an immediate
     /// run.
@@ -94,6 +96,7 @@ pub(crate) enum Message {
     },
     /// Carries no data. It shows progress, so that the peer does not time out.
     Skip,
+    /// Ends the digests or the data of one disk.
     End,
     /// Header of a state file. `length` bytes follow the message.
     StateFile {
@@ -116,6 +119,7 @@ pub(crate) fn digest(chunk: &[u8]) -> String {
 }
 
 impl Message {
+    /// Sends this message, followed by the payload `bytes`. Only `Data` and `StateFile` have a payload.
     pub(crate) async fn send(&self, mut writer: Writer<'_>, bytes: &[u8]) -> Result<(), MigrationError> {
         with_timeout(STALL_TIMEOUT, "sending to the other node", async {
             write_message(&mut writer, self).await?;
@@ -125,6 +129,7 @@ impl Message {
         .await
     }
 
+    /// Receives a message and its payload. A `Failed` message is returned as an error.
     pub(crate) async fn receive(mut reader: Reader<'_>) -> Result<(Self, Vec<u8>), MigrationError> {
         with_timeout(STALL_TIMEOUT, "waiting for the other node", async {
             let message = read_message(&mut reader).await?;

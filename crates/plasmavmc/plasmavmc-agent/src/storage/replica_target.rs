@@ -37,6 +37,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
     let replica = Replica::new(node, reporter.id())?;
     let mut listener = Listener::open(node, source, reporter.id()).await?;
     loop {
+        // A damaged replica counts as none, so that the source sends a full copy.
         let last = replica.recover().await?.filter(|last| replica.is_intact(last));
         reporter.put(StorageReport {
             address: listener.address(),
@@ -47,6 +48,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
             // The error can be ignored here: the next run repeats the merge and reports it.
             let _ = replica.merge(last).await;
         }
+
         let (mut stream, _) = listener.accept::<Greeting>().await?;
         // Check again: files may have been lost while this task was waiting.
         let last = last.filter(|last| replica.is_intact(last));
@@ -54,8 +56,8 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
             Ok(()) => Message::Commit,
             Err(error) => Message::Failed(chain(&error)),
         };
-        // The source reports the outcome. After a failure, drain the stream, because closing it with unread
-        // data would discard the reply.
+        // The source, not this node, reports the outcome to the control plane, so it must get the reply.
+        // After a failure, drain the stream, because closing it with unread data would discard the reply.
         let is_sent = reply.send(&mut stream, &[]).await.is_ok();
         if is_sent && matches!(reply, Message::Failed(_)) {
             let _ = timeout(
@@ -77,22 +79,26 @@ async fn receive(
     if let Some(last) = &last {
         replica.merge(last).await?;
     }
-    let last = last.map(|last| last.run);
+    let last_run = last.map(|last| last.run);
     let (mut reader, mut writer) = tokio::io::split(stream);
-    Message::LastRun(last.clone()).send(&mut writer, &[]).await?;
-    let run = match Message::receive(&mut reader).await?.0 {
+    Message::LastRun(last_run.clone()).send(&mut writer, &[]).await?;
+    let (message, _) = Message::receive(&mut reader).await?;
+    let run = match message {
         Message::Run(run) if run.disks.len() <= MAX_FILES => run,
         _ => return Err(unexpected_message().into()),
     };
 
-    // Stage a new layer for each changed disk, then collect the state files.
+    // Stage a new layer for each changed disk, then collect the state files. The new layers refer to the
+    // current top layers by the name `backing_layer`, which those receive after the commit.
     let backing_layer = LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple()))
         .ok_or_else(unexpected_message)?;
     let started = Instant::now();
     let mut sent_bytes = 0;
     for disk in &run.disks {
         // Anything but a full copy needs the same disk from the last run as its base.
-        let base = last.as_ref().and_then(|last| last.disk(&disk.name, &disk.pool));
+        let base = last_run
+            .as_ref()
+            .and_then(|last| last.disk(&disk.name, &disk.pool));
         if disk.mode != SyncMode::Full && base.is_none() {
             return Err(unexpected_message().into());
         }
@@ -159,7 +165,7 @@ async fn send_digests(files: &LayeredDisk, disk: &RunDisk, writer: Writer<'_>) -
     Ok(Message::End.send(writer, &[]).await?)
 }
 
-/// Writes a disk's next layer durably, and returns the number of data bytes in it.
+/// Durably writes the received extents into a disk's next layer, and returns the number of data bytes in it.
 async fn stage(
     files: &LayeredDisk,
     disk: &RunDisk,
@@ -168,6 +174,7 @@ async fn stage(
 ) -> Result<u64, VmError> {
     files.create_dir()?;
     let path = files.dir().join(NEXT_LAYER_FILE);
+    // The reserve is the space that must stay free for running guests.
     let reserve = Reserve::new(files.dir());
     let write_error = || VolumeError::io("write", &path);
     let file = File::options()
@@ -187,6 +194,7 @@ async fn stage(
     let mut received_bytes = 0;
     let mut synced_bytes = 0;
     loop {
+        // The blocking thread must own the writer, so each write takes it and hands it back.
         let write_result = match Message::receive(reader).await? {
             (Message::Data { offset, .. }, data) => {
                 reserve.check(data.len() as u64)?;
@@ -277,6 +285,7 @@ mod tests {
         };
         let node = crate::vm_tests::node_with_disks(scenario.dir()).await;
         scenario.assume_durable();
+        // The `inode-*` links are only aliases of the layer files.
         scenario.ignore("inode-*");
         let replica = Replica::new(&node, "vm-1").unwrap();
         for (number, mode) in [SyncMode::Full, SyncMode::Dirty].into_iter().enumerate() {
@@ -307,7 +316,8 @@ mod tests {
         }
     }
 
-    /// Sends a run of `disks` followed by `messages`, and returns whether the replica accepts it.
+    /// Sends a run of `disks` followed by `messages`, and returns whether the replica accepts it. A valid run
+    /// has an `End` for each changed disk, and then a `Commit`.
     async fn accepts(node: &Node, disks: Vec<RunDisk>, messages: &[Message]) -> bool {
         let run = Run {
             checkpoint: String::new(),
@@ -340,6 +350,7 @@ mod tests {
             (vec![Message::End, Message::End], false),
             // A commit before the disk's end.
             (vec![Message::Commit, Message::Commit], false),
+            // The source fails instead of committing.
             (
                 vec![Message::End, Message::Failed("read error".to_owned())],
                 false,
@@ -359,15 +370,19 @@ mod tests {
         let with_layer = [Message::End, Message::Commit];
         let without_layer = [Message::Commit];
         let unchanged = disk(ROOT_FILE, SyncMode::Unchanged);
+
+        // Without a last run, only a full copy is accepted.
         assert!(!accepts(&node, vec![disk(ROOT_FILE, SyncMode::Dirty)], &with_layer).await);
         assert!(!accepts(&node, vec![unchanged.clone()], &without_layer).await);
         assert!(accepts(&node, vec![disk(ROOT_FILE, SyncMode::Full)], &with_layer).await);
 
+        // Refused: the same disk in another pool, a disk that the last run lacks, and too many disks.
         let mut in_other_pool = unchanged.clone();
         in_other_pool.pool = "ssd".to_owned();
         assert!(!accepts(&node, vec![in_other_pool], &without_layer).await);
         assert!(!accepts(&node, vec![disk(VOLUME, SyncMode::Dirty)], &with_layer).await);
         assert!(!accepts(&node, vec![unchanged.clone(); MAX_FILES + 1], &without_layer).await);
+
         assert!(accepts(&node, vec![unchanged], &without_layer).await);
         assert!(accepts(&node, vec![disk(ROOT_FILE, SyncMode::Dirty)], &with_layer).await);
     }

@@ -20,12 +20,14 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Starts the tasks that are new or changed, and cancels those that are no longer in the plan.
 pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
-    let desired: BTreeMap<_, _> = plan
-        .tasks
-        .into_iter()
-        .filter_map(|task| Some((task.id, task.kind?)))
-        .collect();
+    let mut desired = BTreeMap::new();
+    for task in plan.tasks {
+        if let Some(kind) = task.kind {
+            desired.insert(task.id, kind);
+        }
+    }
     let mut running = node.storage.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+    // Each entry holds a guard that cancels its task when the entry is dropped.
     running.retain(|id, (kind, _)| desired.get(id) == Some(kind));
     for (id, kind) in desired {
         if running.contains_key(&id) {
@@ -50,29 +52,29 @@ pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
 /// Runs a task, retrying with backoff unless it is a volume move. Never returns, so that the report stays
 /// until the task is withdrawn.
 async fn run(node: &Node, id: &str, kind: &Kind) {
-    // Wait until a cancelled task with the same ID has been dropped, because that removes the report for this
-    // ID.
+    // A cancelled task with the same ID removes the report for this ID when it is dropped. Wait for its lock,
+    // so that it cannot remove this task's report.
     let _lock = node.storage.lock(id).await;
-    let reporter = Reporter::new(&node.storage, id, "");
+    let no_vm = "";
+    let reporter = Reporter::new(&node.storage, id, no_vm);
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         let delay = backoff.next_delay();
-        match (attempt(node, kind, &reporter).await, kind) {
-            (Ok(()), _) => {
-                reporter.put(StorageReport {
-                    done: true,
-                    ..Default::default()
-                });
-                break;
-            }
-            (Err(error), Kind::MoveVolume(_)) => {
-                reporter.fail(chain(&error));
-                break;
-            }
-            // Retry without reporting an error at first: a guest closes its old copy shortly after the order
-            // arrives.
-            (Err(_), Kind::Discard(_)) if delay < MAX_BACKOFF => {}
-            (Err(error), _) => reporter.fail(chain(&error)),
+        let Err(error) = attempt(node, kind, &reporter).await else {
+            reporter.put(StorageReport {
+                done: true,
+                ..Default::default()
+            });
+            break;
+        };
+        // An order to discard a copy may fail at first, because a guest closes its old copy only shortly
+        // after the order arrives. Such a failure is reported only once the backoff has reached its maximum.
+        let is_expected = matches!(kind, Kind::Discard(_)) && delay < MAX_BACKOFF;
+        if !is_expected {
+            reporter.fail(chain(&error));
+        }
+        if matches!(kind, Kind::MoveVolume(_)) {
+            break;
         }
         tokio::time::sleep(delay).await;
     }

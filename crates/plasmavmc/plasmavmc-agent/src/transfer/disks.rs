@@ -17,6 +17,8 @@ use crate::node::Node;
 use crate::trash::{self, Disposal, GuestDisk};
 use crate::volumes::{DISK_FILE, ReadyVolume, VolumeError};
 
+const SECTOR_BYTES: u64 = 512;
+
 /// Returns the VM's boot volume, if any, followed by its other volumes.
 pub(crate) fn volumes_of(spec: &VmSpec) -> impl Iterator<Item = &Volume> {
     spec.boot_volume.iter().chain(&spec.volumes)
@@ -31,8 +33,10 @@ pub(crate) fn item_volume<'a>(
         Some(Kind::Root(_)) => Ok(spec.boot_volume.as_ref()),
         Some(Kind::VolumeId(id)) => {
             let missing = || TransferError::Refused(format!("volume {id} is not attached to the VM"));
-            let volume = volumes_of(spec).find(|volume| volume.volume_id == *id);
-            volume.map(Some).ok_or_else(missing)
+            let volume = volumes_of(spec)
+                .find(|volume| volume.volume_id == *id)
+                .ok_or_else(missing)?;
+            Ok(Some(volume))
         }
         Some(Kind::StateFile(_)) | None => Err(TransferError::Protocol),
     }
@@ -43,16 +47,19 @@ pub(crate) fn item_volume<'a>(
 pub(super) enum Disk {
     /// The root disk in the given VM directory, protected by the lease on the VM's disks.
     Root(PathBuf),
-    /// A volume, protected by its claim.
+    /// A volume, protected by the claim in its `ReadyVolume`. The second field is the control plane's
+    /// description of it.
     Volume(Box<ReadyVolume>, Box<Volume>),
 }
 
 impl Disk {
+    /// Claims a volume.
     pub(super) async fn of_volume(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
         let ready = Box::pin(prepare_volume(node, volume)).await?;
         Ok(Self::Volume(Box::new(ready), Box::new(volume.clone())))
     }
 
+    /// Claims `volume`, or returns the root disk in the VM's `directory` if `volume` is `None`.
     pub(super) async fn of_vm(
         node: &Node,
         volume: Option<&Volume>,
@@ -80,6 +87,7 @@ impl Disk {
         }
     }
 
+    /// Like [`Self::of_vm`], but accepts a volume whose data is lost.
     pub(super) async fn of_vm_for_import(
         node: &Node,
         volume: Option<&Volume>,
@@ -112,24 +120,28 @@ impl Disk {
         }
     }
 
-    /// Opens the disk for reading. The backing image, if any, is taken from `root`; a backing file name in a
-    /// qcow2 header is never followed.
+    /// Opens the disk for reading. `root` describes a root disk, and is `None` for a volume. The base image
+    /// is taken from `root`, because a backing file name in a qcow2 header is never followed.
     pub(super) async fn read(
         &self,
         node: &Node,
         root: Option<&DiskSpec>,
     ) -> Result<DiskReader, TransferError> {
-        let image = root.and_then(|root| Some((root.base()?, root.format)));
+        let base_image = match root {
+            Some(root) => root.base().map(|path| (path, root.format)),
+            None => None,
+        };
         let graph = match self.rbd() {
             Some(rbd) => rbd.blockdev("disk", None)?,
-            None => layers::blockdev("disk", &self.path(), image)?,
+            None => layers::blockdev("disk", &self.path(), base_image)?,
         };
         // A root disk that was enlarged while its VM was stopped still has its old size, so grow it now. The
         // size is rounded up because an image need not be a whole number of sectors.
-        if let Some(size_bytes) = root.map(|root| root.size_bytes.next_multiple_of(512))
-            && layers::Chain::read(&self.path())?.size_bytes < size_bytes
-        {
-            volume_file::grow(Path::new(&format!("json:{graph}")), size_bytes).await?;
+        if let Some(root) = root {
+            let size_bytes = root.size_bytes.next_multiple_of(SECTOR_BYTES);
+            if layers::Chain::read(&self.path())?.size_bytes < size_bytes {
+                volume_file::grow(Path::new(&format!("json:{graph}")), size_bytes).await?;
+            }
         }
         Ok(DiskReader::open(graph, &super::staging::imports_dir(node)?).await?)
     }
@@ -138,11 +150,14 @@ impl Disk {
     /// [`Self::path`]. The staged file no longer exists afterwards.
     pub(super) async fn replace(&self, node: &Node, staged: &Path) -> Result<(), TransferError> {
         let Some(rbd) = self.rbd() else {
-            let volume = None;
             let active = self.path();
             volume_file::rename_into_place(staged, &active)?;
-            return Ok(layers::LayeredDisk { volume, active }.repair_aliases()?);
+            // QEMU opens layers through symbolic links, and the link to the replaced file is now obsolete.
+            let files = layers::LayeredDisk { volume: None, active };
+            return Ok(files.repair_aliases()?);
         };
+
+        // The disk is a volume in Ceph.
         if let (Self::Volume(_, volume), Some(ceph)) = (self, &node.volumes.ceph) {
             // Claim the image again: the lock is local to this node, and the volume may have been assigned to
             // another node since it was claimed.
@@ -150,26 +165,22 @@ impl Disk {
                 .await
                 .map_err(|error| VmError::Volume(error.into()))?;
         }
-        match (self, rbd.size().await?) {
-            (Self::Volume(ready, volume), None) => {
-                rbd.create(
-                    ready.size_bytes,
-                    Some((staged, plasmavmc_hypervisor::ImageFormat::Qcow2)),
-                    volume.epoch,
-                )
-                .await?;
-            }
-            _ => rbd.overwrite(staged).await?,
+        let image_exists = rbd.size().await?.is_some();
+        if !image_exists && let Self::Volume(ready, volume) = self {
+            let contents = Some((staged, plasmavmc_hypervisor::ImageFormat::Qcow2));
+            rbd.create(ready.size_bytes, contents, volume.epoch).await?;
+        } else {
+            rbd.overwrite(staged).await?;
         }
         super::staging::remove(staged)
     }
 }
 
-/// Saves the disks that an import is about to replace as a single trash item. `vm` is the VM's directory if
-/// the import replaces the VM's root disk or boot volume.
+/// Saves the disks that an import is about to replace as a single trash item. Blank disks are not saved.
+/// `vm_directory` is set if the import replaces the VM's root disk or boot volume.
 pub(super) async fn retire_replaced(
     node: &Node,
-    vm: Option<&Path>,
+    vm_directory: Option<&Path>,
     disks: &[Disk],
 ) -> Result<(), VolumeError> {
     let mut replaced = Vec::new();
@@ -181,13 +192,14 @@ pub(super) async fn retire_replaced(
             }
         }
     }
-    // The directory's entry represents the VM in the trash, so it is included even if the VM boots from a
-    // volume and has no data there.
-    let boots_from_volume = disks.iter().all(|disk| disk.volume_id().is_some());
-    if let Some(vm) = vm.map(GuestDisk::Directory)
-        && ((!replaced.is_empty() && boots_from_volume) || !trash::is_blank(vm).await?)
-    {
-        replaced.push(vm);
+    if let Some(directory) = vm_directory.map(GuestDisk::Directory) {
+        // The directory's entry represents the VM in the trash. If the VM boots from a volume, the directory
+        // is therefore saved along with the volumes even though it is blank.
+        let boots_from_volume = disks.iter().all(|disk| disk.volume_id().is_some());
+        let represents_volumes = boots_from_volume && !replaced.is_empty();
+        if represents_volumes || !trash::is_blank(directory).await? {
+            replaced.push(directory);
+        }
     }
     let item = uuid::Uuid::now_v7();
     for disk in replaced {

@@ -1,4 +1,7 @@
 //! Sends the disks and state files of a VM, or a detached volume.
+//!
+//! State files hold UEFI variables and TPM state. A VM's disks are read under a lease from the VM's task, and
+//! the lease's *grant* describes them.
 
 use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::transfer_item::Kind;
@@ -13,6 +16,7 @@ use crate::disks::root_disk;
 use crate::guest::Consistency;
 use crate::node::Node;
 
+/// The name and contents of each state file.
 type StateFiles = Vec<(&'static str, Vec<u8>)>;
 
 /// The disks and state files to send, captured at one point in time.
@@ -29,6 +33,7 @@ struct ExportContents {
     claimed_disks: Vec<Disk>,
 }
 
+/// Serves an export until it is complete or the server closes the connection.
 pub(super) async fn serve(
     node: &Node,
     request: &TransferRequest,
@@ -83,32 +88,39 @@ async fn export_vm(
     if !grant.running {
         for item in &grant.disks {
             let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
-            let mut root = None;
-            if disk.volume_id().is_none() {
+            let mut root_spec = None;
+            let is_root_disk = disk.volume_id().is_none();
+            if is_root_disk {
                 // Create the root disk if the VM has never run, and fetch its image if it was evicted from
                 // the cache.
                 let (spec, _) = Box::pin(root_disk(node, &grant.spec)).await?;
                 grant.root.create_root(&spec).await?;
-                root = Some(spec);
+                root_spec = Some(spec);
             }
-            contents.readers.push(disk.read(node, root.as_ref()).await?);
+            contents.readers.push(disk.read(node, root_spec.as_ref()).await?);
             contents.claimed_disks.push(disk);
         }
         contents.state = read_state()?;
         return contents.send(node, sender).await;
     }
 
-    // A running guest is frozen only while the export's point in time is fixed.
-    let checkpoint = request.checkpoint.clone().map(|wire| Checkpoint {
+    // A checkpoint names this point in time, so that a later export can send only the changes since then.
+    let checkpoint = request.checkpoint.clone().map(|requested| Checkpoint {
         granularity_bytes: CHUNK_BYTES,
-        series: wire.series,
-        name: wire.name,
-        since: Some(wire.since).filter(|since| !since.is_empty()),
+        series: requested.series,
+        name: requested.name,
+        since: if requested.since.is_empty() {
+            None
+        } else {
+            Some(requested.since)
+        },
     });
+    // A running guest is frozen only while the export's point in time is fixed.
     let freeze = node.guests.freeze(&lease.id).await;
     contents.readers = lease.start(checkpoint).await?;
     contents.state = read_state()?;
-    contents.frozen = freeze.thaw().await == Consistency::FileSystem;
+    let consistency = freeze.thaw().await;
+    contents.frozen = consistency == Consistency::FileSystem;
     tokio::select! {
         sent = contents.send(node, sender) => sent?,
         // The export saves old data before the guest overwrites it. Without free space for that, the guest's
@@ -119,6 +131,8 @@ async fn export_vm(
 }
 
 impl ExportContents {
+    /// Sends the list of items, and then their contents: first the disks, then the state files. An extent
+    /// refers to its item by the index in that list.
     async fn send(mut self, node: &Node, sender: &Sender) -> Result<(), TransferError> {
         for (item, reader) in self.items.iter_mut().zip(&self.readers) {
             item.size_bytes = reader.size_bytes();

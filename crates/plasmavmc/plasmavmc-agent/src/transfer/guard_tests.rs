@@ -1,8 +1,13 @@
 //! Tests that an import replaces a disk only once it is committed, and moves the old contents to the trash.
+//!
+//! An import writes the new contents to staged files, and keeps a record, `import.json`. After a crash, the
+//! agent completes the import if the record says `committed`, and discards it otherwise.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use plasmavmc_client::agent::{Assignment, Power, TransferRequest, VmSpec, VmState};
+use serde_json::json;
 
 use super::Lease;
 use super::disks::Disk;
@@ -13,14 +18,27 @@ use crate::vm_tests::{AgentFixture, vm_assignment};
 const REPLACE_STATE: bool = true;
 const KEEP_STATE: bool = false;
 
+/// Sets fields in the record of the import into `vm-1`, and returns the record's path.
+fn edit_record(data_dir: &Path, fields: &[(&str, serde_json::Value)]) -> PathBuf {
+    let path = data_dir.join("imports/vm-1/import.json");
+    let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    for (field, value) in fields {
+        record[*field] = value.clone();
+    }
+    fs::write(&path, record.to_string()).unwrap();
+    path
+}
+
 #[tokio::test]
 async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
-    for (field, value, expected) in [
-        ("committed", true.into(), "new"),
-        ("committed", false.into(), "old"),
+    // Each row has the changes to the record, and the disk's expected contents after recovery.
+    let cases = [
+        (vec![("committed", json!(true))], "new"),
+        (vec![("committed", json!(false))], "old"),
         // The import is committed, but its record has an unknown format.
-        ("format", 2.into(), "old"),
-    ] {
+        (vec![("committed", json!(true)), ("format", json!(2))], "old"),
+    ];
+    for (fields, expected) in cases {
         let dir = tempfile::tempdir().unwrap();
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
         let vm_directory = dir.path().join("vms/vm-1");
@@ -32,12 +50,10 @@ async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
             Staging::create(&node, "vm-1", Some((&vm_directory, REPLACE_STATE)), &disks).unwrap(),
         );
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
-        let path = dir.path().join("imports/vm-1/import.json");
-        let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        record["committed"] = true.into();
-        record[field] = value;
-        fs::write(&path, record.to_string()).unwrap();
+        let record_path = edit_record(dir.path(), &fields);
+        let record = fs::read_to_string(record_path).unwrap();
 
+        // Recover as a starting agent does. `find` fails for the unknown format.
         discard_volume_imports(&node);
         if let Ok(staging) = Staging::find(&node, "vm-1") {
             staging.unwrap().recover(&node, &VmSpec::default()).await.unwrap();
@@ -101,9 +117,13 @@ async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
             .unwrap()
             .to_string()
     };
+
+    // The guest is running.
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     assert!(acquire_error(current_epoch).await.contains("not stopped"));
+
+    // The guest is stopped, but the request is from an earlier assignment's epoch.
     fixture
         .assign(Assignment {
             generation: 2,
@@ -141,26 +161,25 @@ async fn import_recovery_skips_a_volume_that_has_been_detached() {
         let ready = node.volumes.claim_for_import(&volume).await.unwrap();
         let file = ready.disk.path.clone();
         let disks = [Disk::Volume(Box::new(ready), Box::new(volume.clone()))];
+        // Simulate a crash of the agent after it has committed the import.
         std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, KEEP_STATE)), &disks).unwrap());
         fs::write(&file, "old").unwrap();
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
+        // Release the volume's claim, as the crash would.
         drop(disks);
-        let path = dir.path().join("imports/vm-1/import.json");
-        let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        record["committed"] = true.into();
-        fs::write(&path, record.to_string()).unwrap();
+        let record_path = edit_record(dir.path(), &[("committed", json!(true))]);
         let tpm_state = vm_directory.join("tpm/tpm2-00.permall");
         fs::create_dir(tpm_state.parent().unwrap()).unwrap();
         fs::write(&tpm_state, "keys").unwrap();
 
         let spec = VmSpec {
-            volumes: Vec::from_iter(is_attached.then_some(volume)),
+            volumes: if is_attached { vec![volume] } else { Vec::new() },
             ..VmSpec::default()
         };
         let staging = Staging::find(&node, "vm-1").unwrap().unwrap();
         staging.recover(&node, &spec).await.unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), expected);
         assert!(tpm_state.exists(), "the import does not replace firmware state");
-        assert!(!path.exists(), "a second recovery would undo later writes");
+        assert!(!record_path.exists(), "a second recovery would undo later writes");
     }
 }

@@ -21,10 +21,13 @@ use crate::node::Node;
 
 /// The destination of one item's extents: a staged qcow2 file, or an in-memory state file.
 enum Target {
+    /// The staged file's path and its writer.
     Disk(PathBuf, Qcow2Writer),
+    /// The state file's name and its contents.
     State(String, Vec<u8>),
 }
 
+/// Serves an import into the request's detached volume, or else into its VM.
 pub(super) async fn serve(
     node: &Node,
     request: &TransferRequest,
@@ -33,28 +36,31 @@ pub(super) async fn serve(
 ) -> Result<(), TransferError> {
     if let Some(volume) = &request.volume {
         let disks = [Disk::of_volume_for_import(node, volume).await?];
-        let staging = Staging::create(node, &volume.volume_id, None, &disks)?;
-        return import(node, staging, &disks, None, &request.items, sender, inbound).await;
+        let no_vm = None;
+        let staging = Staging::create(node, &volume.volume_id, no_vm, &disks)?;
+        let no_grant = None;
+        return import(node, staging, &disks, no_grant, &request.items, sender, inbound).await;
     }
+
     let importing = true;
     let lease = Lease::acquire(node, request, importing).await?;
     let grant = &lease.grant;
     let work = async {
         let mut disks = Vec::new();
         for item in &grant.disks {
-            disks
-                .push(Disk::of_vm_for_import(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?);
+            let volume = item_volume(&grant.spec, item)?;
+            disks.push(Disk::of_vm_for_import(node, volume, grant.root.dir()).await?);
         }
         // Firmware state belongs to the operating system on the root disk, so replacing the root disk also
         // clears the old state.
-        let has_root = grant
+        let clears_state = grant
             .disks
             .iter()
             .any(|item| matches!(item.kind, Some(Kind::Root(_))));
         let staging = Staging::create(
             node,
             lease.id.as_str(),
-            Some((grant.root.dir(), has_root)),
+            Some((grant.root.dir(), clears_state)),
             &disks,
         )?;
         import(
@@ -91,6 +97,7 @@ async fn import(
         error = wait_for_low_space(node, directories.collect()) => return Err(error),
     };
 
+    // The server has sent `Commit`.
     for target in targets {
         match target {
             Target::Disk(path, writer) => blocking(|| writer.finish())
@@ -200,11 +207,10 @@ impl Target {
         match self {
             Self::Disk(path, writer) => writer.write(offset, data).map_err(TransferError::write(path)),
             Self::State(_, bytes) => {
-                let rest = usize::try_from(offset)
-                    .ok()
-                    .and_then(|offset| bytes.get_mut(offset..));
-                let range = rest.and_then(|rest| rest.get_mut(..data.len()));
-                range.ok_or(TransferError::Protocol)?.copy_from_slice(data);
+                let start = usize::try_from(offset).map_err(|_| TransferError::Protocol)?;
+                let end = start.checked_add(data.len()).ok_or(TransferError::Protocol)?;
+                let destination = bytes.get_mut(start..end).ok_or(TransferError::Protocol)?;
+                destination.copy_from_slice(data);
                 Ok(())
             }
         }

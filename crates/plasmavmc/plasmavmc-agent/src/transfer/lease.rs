@@ -25,6 +25,8 @@ pub(crate) struct Lease {
     commands: mpsc::Sender<Command>,
 }
 
+/// Sends a command to the VM's task and waits for its reply. Fails with `Cancelled` if the task has ended or
+/// drops the command.
 async fn send_command<T>(
     commands: &mpsc::Sender<Command>,
     command: impl FnOnce(Reply<T>) -> LeaseCommand,
@@ -36,6 +38,7 @@ async fn send_command<T>(
 }
 
 impl Lease {
+    /// Acquires a lease on the disks that `request` names, retrying for a while if the VM is busy.
     pub(super) async fn acquire(
         node: &Node,
         request: &TransferRequest,
@@ -59,7 +62,7 @@ impl Lease {
     ) -> Result<Self, TransferError> {
         let task = node.vms.task(id);
         let (commands, assignment) = task.ok_or(TransferError::Busy("the VM is not on this node"))?;
-        // Any command would cancel the migration.
+        // A command sent to the VM's task could interrupt the migration, so none is sent.
         if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
             return Err(TransferError::Busy("the VM is being migrated"));
         }
@@ -76,6 +79,7 @@ impl Lease {
         })
     }
 
+    /// Starts the export of a running guest, which fixes its point in time. Returns a reader for each disk.
     pub(super) async fn start(
         &self,
         checkpoint: Option<Checkpoint>,
@@ -83,6 +87,7 @@ impl Lease {
         send_command(&self.commands, |done| LeaseCommand::Start { checkpoint, done }).await
     }
 
+    /// Tells the VM's task that a running guest's export has been read completely.
     pub(super) async fn complete(&self) -> Result<(), TransferError> {
         send_command(&self.commands, |done| LeaseCommand::Complete { done }).await
     }
@@ -110,6 +115,8 @@ mod tests {
             importing: false,
             done,
         });
+        // A VM's task waits in `next_interruption` while it moves a disk. That must answer the request with
+        // `Busy`, and keep waiting.
         tokio::select! {
             grant = acquire => assert!(matches!(grant, Err(TransferError::Busy(_))), "{grant:?}"),
             command = next_interruption(&mut task) => panic!("the move was interrupted by {command:?}"),

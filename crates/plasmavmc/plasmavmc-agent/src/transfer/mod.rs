@@ -16,6 +16,7 @@ mod replicate;
 mod staging;
 mod to_file;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use hearth_service::tasks::chain;
 use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
 use plasmavmc_client::agent::{TransferFailure, TransferFrame, TransferRequest};
+use plasmavmc_hypervisor::MachineId;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -63,6 +65,7 @@ impl Sender {
         sent.await.map_err(|_| TransferError::Disconnected)
     }
 
+    /// Sends empty frames at intervals, so that the server sees that a slow transfer is alive.
     async fn heartbeat(&self) -> std::convert::Infallible {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
@@ -79,30 +82,31 @@ async fn receive(inbound: &mut Streaming<TransferFrame>) -> Result<Frame, Transf
     }
 }
 
-/// Returns once the server has closed its side.
+/// Waits until the server has closed its side, and returns the error with which a transfer then ends.
 async fn wait_until_closed(inbound: &mut Streaming<TransferFrame>) -> TransferError {
     while let Ok(Some(_)) = inbound.message().await {}
     TransferError::Disconnected
 }
 
-/// Returns once one of the directories is about to run out of space.
+/// Waits until one of the directories is about to run out of space, and returns the error with which the
+/// transfer then ends.
 async fn wait_for_low_space(node: &Node, directories: Vec<PathBuf>) -> TransferError {
-    'watch: loop {
+    loop {
         for directory in &directories {
             if !crate::trash::ensure_free_space(node, directory, MIN_FREE_BYTES).await {
-                break 'watch;
+                return TransferError::Refused(format!(
+                    "the node's disk has less than {} MiB free; free some space there",
+                    MIN_FREE_BYTES >> 20
+                ));
             }
         }
         sleep(SPACE_CHECK_INTERVAL).await;
     }
-    TransferError::Refused(format!(
-        "the node's disk has less than {} MiB free; free some space there",
-        MIN_FREE_BYTES >> 20
-    ))
 }
 
 /// Serves one transfer until it ends. Fails if the server does not accept the connection.
 pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(), tonic::Status> {
+    // Connect, and name the transfer in the first frame.
     let (sender, queue) = mpsc::channel(SEND_QUEUE_FRAMES);
     let sender = Sender(sender);
     let mut client = DiskTransferClient::new(channel.clone()).max_decoding_message_size(MAX_FRAME_BYTES);
@@ -111,6 +115,8 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
     let attach_result = timeout(HUB_TIMEOUT, client.attach(ReceiverStream::new(queue))).await;
     let response = attach_result.map_err(|_| tonic::Status::deadline_exceeded("no response"))??;
     let mut inbound = response.into_inner();
+
+    // The server replies with its request. Serve it, and send heartbeats meanwhile.
     let work = async {
         match receive(&mut inbound).await? {
             Frame::Export(request) => Box::pin(export::serve(node, &request, &sender, &mut inbound)).await,
@@ -126,6 +132,7 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
         outcome = work => outcome,
         never = sender.heartbeat() => match never {},
     };
+
     let final_frame = match outcome {
         Ok(()) => Frame::Done(true),
         Err(error) => {
@@ -147,23 +154,26 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
 /// Reports the trash entries of the replaced disks. This must happen before the import ends, while the
 /// control plane still has the VM settings that belong to the old disks.
 async fn report_replaced_disks(node: &Node, channel: Channel, request: &TransferRequest) {
-    let spec = request
-        .vm_id
-        .clone()
-        .try_into()
-        .ok()
-        .and_then(|id| node.vms.spec(&id));
-    let mut classes = std::collections::BTreeSet::from(["local"]);
-    classes.extend(
-        spec.iter()
-            .flat_map(volumes_of)
-            .chain(&request.volume)
-            .map(|volume| volume.class.as_str()),
-    );
+    // The request has no valid VM ID if it is for a detached volume.
+    let spec = match MachineId::try_from(request.vm_id.clone()) {
+        Ok(id) => node.vms.spec(&id),
+        Err(_) => None,
+    };
+    // The trash is reported for each storage class. A root disk is always in the class `local`.
+    let mut classes = BTreeSet::from(["local"]);
+    if let Some(spec) = &spec {
+        classes.extend(volumes_of(spec).map(|volume| volume.class.as_str()));
+    }
+    if let Some(volume) = &request.volume {
+        classes.insert(volume.class.as_str());
+    }
     for class in classes {
-        let result = crate::trash::sync(node, channel.clone(), class, Vec::new()).await;
-        // The trash's own task retries a failed report, and carries out any purges.
-        if !result.is_ok_and(|purges| purges.is_empty()) {
+        let purged_entries = Vec::new();
+        let reply = crate::trash::sync(node, channel.clone(), class, purged_entries).await;
+        // The reply lists entries to purge. The trash's own task carries that out, and also retries a failed
+        // report.
+        let is_settled = reply.is_ok_and(|purges| purges.is_empty());
+        if !is_settled {
             node.trash.request_sync();
         }
     }

@@ -35,8 +35,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// Number of consecutive failures after which the error is reported. Earlier ones are only logged, because
 /// the other node may just be restarting.
 const FAILURE_REPORT_THRESHOLD: u32 = 3;
-/// Runs normally yield to snapshots and backups. Once cancelled runs have taken this long in total, the next
-/// run no longer yields, so that replication cannot starve.
+/// A backup or snapshot normally cancels a run that is in progress. Once cancelled runs have taken this long
+/// in total, the next run no longer yields to them, so that replication cannot starve.
 const MAX_CANCELLED_TIME: Duration = Duration::from_secs(600);
 /// Limits how many initial full copies an agent sends at once. Incremental runs need no permit.
 static INITIAL_COPY_PERMITS: Semaphore = Semaphore::const_new(2);
@@ -66,6 +66,7 @@ struct ChunkDigest {
 }
 
 impl Job {
+    /// Returns `None` if the VM is not to be replicated from this node.
     fn from_assignment(assignment: &Assignment) -> Option<Self> {
         if assignment.delete || assignment.migrate_in.is_some() {
             return None;
@@ -89,6 +90,25 @@ impl Job {
         }
         Some(Self { plan, disks })
     }
+
+    /// Lists the job's disks for a lease request.
+    fn transfer_items(&self) -> Vec<TransferItem> {
+        let item = |kind| TransferItem {
+            kind: Some(kind),
+            ..Default::default()
+        };
+        let mut items = Vec::new();
+        for disk in &self.disks {
+            if disk.name == ROOT_FILE {
+                items.push(item(Kind::Root(true)));
+            } else {
+                items.push(item(Kind::VolumeId(disk.name.clone())));
+            }
+        }
+        // An empty list would select all disks, so add a placeholder in case the VM has no local ones.
+        items.push(item(Kind::StateFile(String::new())));
+        items
+    }
 }
 
 impl From<MigrationError> for TransferError {
@@ -106,13 +126,20 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
         let assignment = desired.borrow_and_update().clone();
         let job = Job::from_assignment(&assignment);
         let started = Instant::now();
-        // Withdraw the report of a plan that was removed or replaced.
-        reporter.take_if(|reporter| job.as_ref().is_none_or(|job| job.plan.id != reporter.id()));
-        // Without a job, only a new assignment ends the wait.
+
+        // Dropping the reporter withdraws the report of a plan that was removed or replaced.
+        let plan_id = job.as_ref().map(|job| job.plan.id.as_str());
+        if reporter.as_ref().map(Reporter::id) != plan_id {
+            reporter = None;
+        }
+
+        // Run once, and choose the delay until the next run. Without a job, only a new assignment ends the
+        // wait.
         let mut delay = Duration::MAX;
         if let Some(job) = &job {
             let reporter =
                 reporter.get_or_insert_with(|| Reporter::new(&node.storage, &job.plan.id, &assignment.vm_id));
+            // A report with an empty error means success.
             let report = |error| {
                 reporter.put(StorageReport {
                     error,
@@ -121,8 +148,8 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
                 })
             };
             let interval = Duration::from_secs(job.plan.interval_s.into());
-            let background = cancelled_time < MAX_CANCELLED_TIME;
-            delay = match Box::pin(run(node, &assignment, job, background)).await {
+            let may_yield = cancelled_time < MAX_CANCELLED_TIME;
+            delay = match Box::pin(run(node, &assignment, job, may_yield)).await {
                 Ok(()) => {
                     failures = 0;
                     cancelled_time = Duration::ZERO;
@@ -144,6 +171,8 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
                 }
             };
         }
+
+        // A changed job starts the next run at once. The channel closes when the VM leaves this node.
         tokio::select! {
             () = sleep(delay) => {}
             changed = desired.wait_for(|assignment| Job::from_assignment(assignment) != job) => match changed {
@@ -154,22 +183,18 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
     }
 }
 
-/// Performs one replication run. If `background` is set, its lease yields to other work on the VM.
-async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) -> Result<(), TransferError> {
+/// Performs one replication run. If `may_yield` is set, other work on the VM may revoke the run's lease.
+async fn run(node: &Node, assignment: &Assignment, job: &Job, may_yield: bool) -> Result<(), TransferError> {
     let plan = &job.plan;
-    let mut stream = copy::dial(
-        node,
-        &plan.node,
-        &plan.address,
-        &Greeting {
-            task: plan.id.clone(),
-        },
-    )
-    .await?;
-    let Message::LastRun(last) = Message::receive(&mut stream).await?.0 else {
+    let greeting = Greeting {
+        task: plan.id.clone(),
+    };
+    let mut stream = copy::dial(node, &plan.node, &plan.address, &greeting).await?;
+    let (Message::LastRun(last_run), _) = Message::receive(&mut stream).await? else {
         return Err(unexpected_message().into());
     };
-    let _permit = if last.is_none() {
+    let is_initial_copy = last_run.is_none();
+    let _permit = if is_initial_copy {
         let permit = INITIAL_COPY_PERMITS.try_acquire();
         Some(permit.map_err(|_| TransferError::Busy("other first copies are being sent"))?)
     } else {
@@ -177,37 +202,22 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) 
     };
 
     // Lease the disks from the VM's task.
-    let disks = job.disks.iter().map(|JobDisk { name, .. }| {
-        if name == ROOT_FILE {
-            Kind::Root(true)
-        } else {
-            Kind::VolumeId(name.clone())
-        }
-    });
-    // An empty item list would select all disks, so add a placeholder item in case the VM has no local ones.
-    let items = disks
-        .chain([Kind::StateFile(String::new())])
-        .map(|kind| TransferItem {
-            kind: Some(kind),
-            ..Default::default()
-        })
-        .collect();
     let request = TransferRequest {
         vm_id: assignment.vm_id.clone(),
         epoch: assignment.epoch,
         generation: assignment.generation,
-        items,
-        background,
+        items: job.transfer_items(),
+        background: may_yield,
         ..Default::default()
     };
     let importing = false;
     let lease = Lease::acquire(node, &request, importing).await?;
     // The job was derived from `assignment`. Start over if the VM has received a newer one in the meantime.
-    if node
+    let is_assignment_current = node
         .vms
         .task(&lease.id)
-        .is_none_or(|(_, current)| current.generation != assignment.generation)
-    {
+        .is_some_and(|(_, current)| current.generation == assignment.generation);
+    if !is_assignment_current {
         return Err(TransferError::Cancelled);
     }
 
@@ -216,14 +226,19 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) 
         node,
         lease: &lease,
         job,
-        last_run: last,
+        last_run,
     };
     let send_result = lease.run(Box::pin(sender.send(assignment, &mut stream))).await;
     drop(lease);
     // If the target broke off the run, it may have sent the reason. Prefer that to the generic disconnect
     // error.
-    if let Err(TransferError::Vm(VmError::Migration(MigrationError::Disconnected))) = send_result
-        && let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, Message::receive(&mut stream)).await
+    let is_disconnected = matches!(
+        send_result,
+        Err(TransferError::Vm(VmError::Migration(
+            MigrationError::Disconnected
+        )))
+    );
+    if is_disconnected && let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, Message::receive(&mut stream)).await
     {
         return Err(error.into());
     }
@@ -263,6 +278,7 @@ impl RunSender<'_> {
         Some(last.checkpoint.clone())
     }
 
+    /// Exports a running guest. Its dirty bitmaps provide the changes since the last run's checkpoint.
     async fn export_running(&self) -> Result<Export, TransferError> {
         let name = uuid::Uuid::now_v7().to_string();
         let checkpoint = Checkpoint {
@@ -287,21 +303,24 @@ impl RunSender<'_> {
         let node = self.node;
         let grant = &self.lease.grant;
         let mut export = Export::default();
-        let mut root = None;
+        let mut root_disk_spec = None;
         let mut fingerprint = node.config.node.to_string();
         for item in &grant.disks {
             let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
-            if disk.volume_id().is_none() {
+            let is_root_disk = disk.volume_id().is_none();
+            if is_root_disk {
+                // Create the root disk if the VM has never run.
                 let (disk_spec, _) = Box::pin(crate::disks::root_disk(node, &grant.spec)).await?;
                 grant.root.create_root(&disk_spec).await?;
-                root = Some(disk_spec);
+                root_disk_spec = Some(disk_spec);
             }
             // Every change to a disk writes or replaces its active layer, so that file's metadata is
             // sufficient.
-            let metadata = disk
-                .path()
+            let path = disk.path();
+            let metadata = path
                 .metadata()
-                .map_err(|error| VmError::from(VolumeError::io("read", &disk.path())(error)))?;
+                .map_err(VolumeError::io("read", &path))
+                .map_err(VmError::from)?;
             fingerprint += &format!(
                 " {} {} {}.{}",
                 metadata.ino(),
@@ -312,14 +331,17 @@ impl RunSender<'_> {
             export.claimed_disks.push(disk);
         }
         export.checkpoint = digest(fingerprint.as_bytes());
-        if self.base_checkpoint().as_ref() != Some(&export.checkpoint) {
+
+        let has_changed = self.base_checkpoint().as_ref() != Some(&export.checkpoint);
+        if has_changed {
             for disk in &export.claimed_disks {
-                let root_spec = if disk.volume_id().is_none() {
-                    root.as_ref()
+                let is_root_disk = disk.volume_id().is_none();
+                let spec = if is_root_disk {
+                    root_disk_spec.as_ref()
                 } else {
                     None
                 };
-                export.readers.push(disk.read(node, root_spec).await?);
+                export.readers.push(disk.read(node, spec).await?);
             }
         }
         Ok(export)
@@ -333,16 +355,12 @@ impl RunSender<'_> {
                 .last_run
                 .as_ref()
                 .and_then(|last| last.disk(&disk.name, &disk.pool));
-            let reader = readers.get(index);
-            let size_bytes = match reader {
-                Some(reader) => reader.size_bytes(),
-                None => replicated.ok_or_else(unexpected_message)?.size_bytes,
-            };
-            let mode = match reader {
-                None => SyncMode::Unchanged,
-                Some(reader) if reader.is_incremental() => SyncMode::Dirty,
-                Some(_) if replicated.is_some_and(|old| old.size_bytes <= size_bytes) => SyncMode::Compared,
-                Some(_) => SyncMode::Full,
+            let (size_bytes, mode) = match readers.get(index) {
+                Some(reader) => (reader.size_bytes(), sync_mode(reader, replicated)),
+                None => {
+                    let replicated = replicated.ok_or_else(unexpected_message)?;
+                    (replicated.size_bytes, SyncMode::Unchanged)
+                }
             };
             disks.push(RunDisk {
                 name: disk.name.clone(),
@@ -363,28 +381,27 @@ impl RunSender<'_> {
         } else {
             self.export_stopped().await?
         };
+
         let state = state_files::read(grant.root.dir())?;
-        // A run replaces all of the replica's state files, which may be the only remaining copies. Fail if an
-        // expected file is missing here.
-        let mut missing_files: Vec<String> = assignment
-            .disks
-            .iter()
-            .flat_map(|plan| plan.files.clone())
-            .collect();
+        // A run replaces all of the replica's state files (UEFI and TPM), which may be the only remaining
+        // copies. Fail if a file that the control plane expects is missing here.
+        let mut missing_files = match &assignment.disks {
+            Some(plan) => plan.files.clone(),
+            None => Vec::new(),
+        };
         missing_files.retain(|file| state.iter().all(|(name, _)| name != file));
         firmware_state::check_state(grant.root.dir(), &grant.spec, &missing_files).map_err(VmError::from)?;
 
         // Send the run's description, the disks and the state files.
         let disks = self.describe_disks(&export.readers)?;
-        Message::Run(Run {
+        let run = Run {
             checkpoint: export.checkpoint.clone(),
             taken_at_ms,
             generation: assignment.generation,
             request: self.job.plan.request,
             disks: disks.clone(),
-        })
-        .send(stream, &[])
-        .await?;
+        };
+        Message::Run(run).send(stream, &[]).await?;
         for (reader, disk) in std::mem::take(&mut export.readers).into_iter().zip(&disks) {
             tokio::select! {
                 sent = send_disk(reader, disk.mode, stream) => sent?,
@@ -398,14 +415,27 @@ impl RunSender<'_> {
             self.lease.complete().await?;
         }
         for (name, bytes) in state {
-            Message::StateFile {
+            let header = Message::StateFile {
                 name: name.to_owned(),
                 length: bytes.len(),
-            }
-            .send(stream, &bytes)
-            .await?;
+            };
+            header.send(stream, &bytes).await?;
         }
         Ok(Message::Commit.send(stream, &[]).await?)
+    }
+}
+
+/// Chooses how a disk that may have changed is sent. `replicated` is the disk in the replica's last run.
+fn sync_mode(reader: &DiskReader, replicated: Option<&RunDisk>) -> SyncMode {
+    if reader.is_incremental() {
+        return SyncMode::Dirty;
+    }
+    // Without a dirty bitmap, the replica's chunks can still be reused unless the disk has shrunk.
+    let is_comparable = replicated.is_some_and(|old| old.size_bytes <= reader.size_bytes());
+    if is_comparable {
+        SyncMode::Compared
+    } else {
+        SyncMode::Full
     }
 }
 
@@ -432,10 +462,13 @@ async fn next_digest(stream: &mut PeerStream) -> Result<Option<ChunkDigest>, Mig
     }
 }
 
-/// Sends one disk. In `Compared` mode, the replica's digests arrive in offset order alongside: matching
-/// chunks are skipped, and chunks that are now zero are cleared.
+/// Sends one disk.
+///
+/// In `Compared` mode, the target meanwhile sends the digests of the replica's non-zero chunks, in offset
+/// order. A chunk with a matching digest is skipped, and a chunk that is now zero is cleared.
 async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStream) -> Result<(), VmError> {
-    let mut replica_digest = if mode == SyncMode::Compared {
+    // The replica's first chunk that has not been compared yet. It is always `None` in the other modes.
+    let mut replica_chunk = if mode == SyncMode::Compared {
         next_digest(stream).await?
     } else {
         None
@@ -443,36 +476,38 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
     while let Some((offset, extent)) = reader.next().await? {
         match extent {
             Extent::Data(data) => {
-                let digest_at_offset = replica_digest.take_if(|chunk| chunk.offset == offset);
-                if digest_at_offset
-                    .as_ref()
-                    .is_some_and(|chunk| chunk.sha256 == digest(&data))
-                {
+                let old_chunk = replica_chunk.as_ref().filter(|chunk| chunk.offset == offset);
+                let has_old_chunk = old_chunk.is_some();
+                let is_identical = old_chunk.is_some_and(|chunk| chunk.sha256 == digest(&data));
+                if is_identical {
                     Message::Skip.send(stream, &[]).await?;
                 } else {
-                    Message::Data {
+                    let header = Message::Data {
                         offset,
                         length: data.len(),
-                    }
-                    .send(stream, &data)
-                    .await?;
+                    };
+                    header.send(stream, &data).await?;
                 }
-                if digest_at_offset.is_some() {
-                    replica_digest = next_digest(stream).await?;
+                if has_old_chunk {
+                    replica_chunk = next_digest(stream).await?;
                 }
             }
+            // The guest has zeroed this extent since the last run.
             Extent::Zero(length) if mode == SyncMode::Dirty => {
                 Message::Zero { offset, length }.send(stream, &[]).await?
             }
+            // There is no data to send. Clear any chunks that the replica has in this range.
             Extent::Zero(length) | Extent::Unchanged(length) => {
                 let range = offset..offset + length;
-                while let Some(chunk) = replica_digest.take_if(|chunk| range.contains(&chunk.offset)) {
+                while let Some(chunk) = &replica_chunk
+                    && range.contains(&chunk.offset)
+                {
                     let zero = Message::Zero {
                         offset: chunk.offset,
                         length: chunk.length,
                     };
                     zero.send(stream, &[]).await?;
-                    replica_digest = next_digest(stream).await?;
+                    replica_chunk = next_digest(stream).await?;
                 }
                 Message::Skip.send(stream, &[]).await?;
             }
@@ -480,7 +515,7 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
     }
     // A digest is left over if the two nodes split the disk into different chunks. The comparison is then
     // invalid.
-    if replica_digest.is_some() {
+    if replica_chunk.is_some() {
         return Err(unexpected_message().into());
     }
     Ok(Message::End.send(stream, &[]).await?)

@@ -1,4 +1,5 @@
-//! `cargo xtask bench firewall`: how long one changed rule takes to reach the packets of a node with 1000 ports.
+//! `cargo xtask bench firewall`: how long one changed rule takes to reach the packets of a node with 1000
+//! ports.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};

@@ -1,7 +1,10 @@
 //! Runs the isolation tests on bridged ports, and tests their DHCP against dnsmasq and BusyBox's client.
 //!
-//! `assert_dropped` takes the sender, the frame, the guest and the reason of the drop counter that must rise,
-//! and the receiver with the bytes that it must not see.
+//! The LAN is the bridge `br0`, and the endpoint `lan` is a host on it that is not a VM. The guests Ann and
+//! Bob belong to one project, and Eve, who sends the forged frames, belongs to another.
+//!
+//! `assert_dropped(sender, frame, counted_on, reason, victim, marker)` sends `frame` once. The drop counter
+//! `reason` of the guest `counted_on` must rise, and `victim` must not receive the bytes `marker`.
 
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
 use dhcproto::{Encodable, Encoder};
@@ -22,6 +25,10 @@ const NETWORK: u16 = 7;
 const UNTAGGED: u32 = 0;
 const DHCP_SERVER_PORT: u16 = 67;
 const DHCP_CLIENT_PORT: u16 = 68;
+const DHCP6_SERVER_PORT: u16 = 547;
+const DHCP6_CLIENT_PORT: u16 = 546;
+/// The type of the IPv6 extension header with destination options.
+const DESTINATION_OPTIONS: u8 = 60;
 const BROADCAST: [u8; 6] = [0xff; 6];
 const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 
@@ -50,6 +57,7 @@ fn a_bridged_guest_gets_a_lease_on_a_vlan() {
     }
 }
 
+/// Returns whether all the programs are installed. Reports the test as skipped if one is missing.
 pub(super) fn has_programs(programs: &[&str]) -> bool {
     let missing = programs
         .iter()
@@ -60,8 +68,11 @@ pub(super) fn has_programs(programs: &[&str]) -> bool {
     missing.is_none()
 }
 
-/// Runs `inner` in a namespace if `probe` succeeds in one, and otherwise runs `test` under Debian's kernel.
-pub(super) fn run_with_kernel_feature(feature: &str, probe: &str, test: &str, inner: &str) {
+/// Runs a scenario that needs a kernel feature, which the shell command `probe` tries to use.
+///
+/// If this kernel has the feature, the ignored test `inner` runs in a namespace. Otherwise the calling test,
+/// `outer`, runs again in a VM with Debian's kernel, but only in a full test run.
+pub(super) fn run_with_kernel_feature(feature: &str, probe: &str, outer: &str, inner: &str) {
     let probed = Command::new("unshare")
         .args(["--net", "sh", "-c", probe])
         .output();
@@ -69,23 +80,27 @@ pub(super) fn run_with_kernel_feature(feature: &str, probe: &str, test: &str, in
         return in_namespace(&format!("tests::{inner}"));
     }
     assert!(!test_env::is_in_guest(), "Debian's kernel lacks {feature}");
-    if !test_env::requires_full(&format!(
+    let is_skipped = test_env::requires_full(&format!(
         "this kernel has no {feature}; its test under Debian's kernel"
-    )) {
-        let console = test_env::run_in_guest(&format!("net::tests::{test}")).unwrap();
-        // One result for `test`, and one for `inner`.
+    ));
+    if !is_skipped {
+        let console = test_env::run_in_guest(&format!("net::tests::{outer}")).unwrap();
+        // One result for `outer`, and one for `inner`.
         assert!(console.matches("ok. 1 passed").count() == 2, "{console}");
     }
 }
 
 /// Lists the host's devices, addresses, routes, routing rules and nftables tables.
 pub(super) fn host_network() -> String {
+    // Of a device, only the name and its bridge are kept. `sed` removes the interface indexes, which change
+    // when a device is recreated.
     shell(
         "ip -o link | grep -o '^[0-9]*: [^:]*\\|master [^ ]*' | sed 's/^[0-9]*//' | sort; ip -o address show scope global | sed 's/^[0-9]*//' | sort
          ip -4 route show table all | sort; ip -6 route | grep -v ^fe80 | sort; ip rule; nft list tables",
     )
 }
 
+/// Starts a node whose test helpers address the tables of bridged ports instead of those of routed ports.
 pub(super) async fn start(dir: &Path) -> Node {
     let mut node = Node::start("node01", dir).await;
     node.table += ".bridged";
@@ -95,6 +110,7 @@ pub(super) async fn start(dir: &Path) -> Node {
 
 /// Runs the script that builds a scenario's network. Panics outside the scenario's namespace.
 pub(super) fn set_up(script: &str) {
+    // `Variant::current` panics outside the namespace.
     assert_eq!(Variant::current(), Variant::default());
     shell(script);
 }
@@ -135,6 +151,7 @@ pub(super) async fn until(description: &str, mut is_done: impl FnMut() -> bool) 
     wait::until_async(description, WAIT_TIMEOUT, async || is_done()).await;
 }
 
+/// Returns a guest on the bridged network, with the address 192.0.2.`last_octet`.
 pub(super) fn bridged(id: &str, last_octet: u8) -> Guest {
     Guest {
         mac: [0x0a, 0x48, 0, 0, 0, last_octet],
@@ -159,6 +176,7 @@ pub(super) fn datagram(
     frame(to_mac, from_mac, &udp(from, to, data))
 }
 
+/// Asserts that the ingress rules of `to` drop a datagram from `from`.
 async fn assert_ingress_refused(
     node: &Node,
     from: &TapEndpoint,
@@ -207,7 +225,8 @@ fn broadcast_dhcp(from: &TapEndpoint, source: (Ipv4Addr, u16), port: u16, messag
     datagram((from.guest.mac, BROADCAST), source, destination, bytes)
 }
 
-/// Returns a group with the rules of a project's default group.
+/// Returns a group with the rules of a project's default group: it admits its own members, and hosts that
+/// are not VMs (the peer `outside`).
 fn default_group(id: &str, members: &[&Guest]) -> SecurityGroup {
     let outside = FirewallRule {
         network: "10.77.0.0/16".to_owned(),
@@ -230,10 +249,10 @@ async fn kept_apart_inside() {
     std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0").unwrap();
     let mut endpoints = three_guests(&node, |guest| bridged(guest.id.as_str(), guest.mac[5])).await;
     let mut lan = TapEndpoint::plug_into("lan0", &bridged("lan", 254));
-    endpoints
-        .iter_mut()
-        .chain([&mut lan])
-        .for_each(|endpoint| endpoint.bridged = true);
+    for endpoint in &mut endpoints {
+        endpoint.bridged = true;
+    }
+    lan.bridged = true;
     let [ann, bob, eve] = endpoints;
 
     ann.assert_udp_arrives(5000, &bob, 9, "hello bob").await;
@@ -246,8 +265,8 @@ async fn kept_apart_inside() {
     only_the_lan_grants_leases(&node, &ann, &eve, &lan).await;
     check_live_rule_updates(&node, &ann, &bob).await;
 
-    // The rules stay in place while no agent runs, and a new agent keeps them for guests that it has not
-    // adopted.
+    // The rules stay in place while no agent runs. The new agent attaches only Ann, and must keep Bob's rules
+    // and counters. The last check has left only Bob's port 10 open.
     let drops_before = node.drop_count(&bob, "ingress").await;
     node.stop().await;
     let node = start(dir.path()).await;
@@ -257,10 +276,14 @@ async fn kept_apart_inside() {
         .unwrap();
     assert_eq!(node.drop_count(&bob, "ingress").await, drops_before);
     ann.assert_udp_arrives(9001, &bob, 10, "still ann").await;
+
+    // Bob's port 9 is still closed after the ruleset has been flushed.
     shell("nft flush ruleset");
     assert_ingress_refused(&node, &ann, 9002, 9, &bob).await;
 
-    // Reloading the host's network configuration removes unknown ports from the bridge.
+    // Reloading the host's network configuration removes unknown ports (`hbo*`, the guests' veths) from the
+    // bridge. Also make the guests' filter bridges (`hbf*`) bypass the IP rules. `count_now` runs a repair
+    // pass, which must undo both.
     shell(
         "for port in $(ip -br link show master br0 | grep -o '^hbo[0-9a-f]*'); do ip link set $port nomaster; done
          for bridge in $(ip -br link | grep -o '^hbf[0-9a-f]*'); do ip link set $bridge type bridge nf_call_iptables 0; done",
@@ -270,14 +293,16 @@ async fn kept_apart_inside() {
     lan.assert_udp_arrives(7, &ann, 9003, "filtered again").await;
 
     node.routed.detach(&ann.guest.id).await.unwrap();
-    // Two ports remain, each with a filter bridge and a veth pair.
+    // Bob and Eve remain, each with three `hb*` devices: a filter bridge and a veth pair.
     assert_eq!(host_network().matches(": hb").count(), 2 * 3);
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
     assert_eq!(host_network(), before);
 }
 
+/// Checks that a rule for the peer `outside` admits hosts of the LAN, but no VM of another project.
 async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&TapEndpoint; 3], lan: &TapEndpoint) {
+    // So far, Bob's group has no such rule.
     assert_ingress_refused(node, lan, 5002, 7, bob).await;
     node.set_groups(vec![
         default_group("p1/default", &[&ann.guest, &bob.guest]),
@@ -301,16 +326,12 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&TapEndpoint; 3]
 async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
     let ann_guest = &ann.guest;
     let eve_guest = &eve.guest;
+    // An ARP reply from Eve which claims that `address` is at `mac`.
     let claim = |mac: [u8; 6], address: Ipv4Addr| {
-        [
-            &frame(
-                BROADCAST,
-                eve_guest.mac,
-                &arp(ARP_REPLY, mac, address, BROADCAST, address),
-            )[..],
-            b"spoofed",
-        ]
-        .concat()
+        let reply = arp(ARP_REPLY, mac, address, BROADCAST, address);
+        let mut sent = frame(BROADCAST, eve_guest.mac, &reply);
+        sent.extend_from_slice(b"spoofed");
+        sent
     };
     let datagram_to = |address, (source_port, port)| {
         datagram(
@@ -323,6 +344,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     let mut tagged = datagram_to(ROUTER, (1, 7));
     // Insert a tag for VLAN 9 after the MAC addresses.
     tagged.splice(12..12, [0x81, 0, 0, 9]);
+    // Each row has the drop counter that must rise, and a frame.
     let frames = [
         ("source", eve.udp_frame((ROUTER.into(), 6000), lan, 7, "spoofed")),
         ("arp", claim(eve_guest.mac, ROUTER)),
@@ -339,11 +361,12 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         ("egress", datagram_to(ROUTER, (7000, layout::TUNNEL_PORT))),
         // Port 9 is the port of the nodes' name servers in this test.
         ("egress", datagram_to(ROUTER, (7000, 9))),
+        // An address in the shared network.
         ("egress", datagram_to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
     ];
     node.nft(node.flush_anti_spoofing, eve);
     for (_, sent) in &frames {
-        while lan.received.try_recv().is_ok() {}
+        lan.discard_received();
         eve.assert_arrives(sent, lan, b"spoofed").await;
     }
     node.routed.rewrite_rules().await;
@@ -361,7 +384,8 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
     node.assert_dropped(eve, &to_tap, eve, "host", lan, b"spoofed")
         .await;
 
-    // Eve does not receive frames for other MAC addresses that the bridge floods.
+    // Eve does not receive frames for other MAC addresses that the bridge floods. The second frame does
+    // arrive, and marks the end of the wait.
     lan.send_frame(&datagram(
         (lan.guest.mac, [2, 0, 0, 0, 0, 2]),
         (ROUTER, 1),
@@ -369,12 +393,8 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         "not hers",
     ));
     lan.send_frame(&lan.udp_frame((lan.address, 1), eve, 7, "the next one"));
-    let received = std::iter::from_fn(|| Some(eve.received.recv_timeout(WAIT_TIMEOUT).unwrap()));
-    assert!(
-        received
-            .take_while(|frame| !frame.ends_with(b"the next one"))
-            .all(|frame| !frame.ends_with(b"not hers"))
-    );
+    let earlier = eve.frames_before(b"the next one");
+    assert!(earlier.iter().all(|frame| !frame.ends_with(b"not hers")));
 }
 
 /// Checks that bridged ports carry no IPv6, so that a guest cannot pose as a router, a DHCPv6 server or
@@ -384,10 +404,12 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     let [eve_address, router, ann_address] =
         ["fe80::13", "fe80::fe", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
     let all_nodes = ALL_NODES.into();
-    let mark = b"over IPv6";
+    let marker = b"over IPv6";
+    // 33:33:00:00:00:01 is the MAC address of the all-nodes group.
     let to_all = |from: &TapEndpoint, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
-    let message = |kind, body: &[u8]| icmp(kind, eve_address, all_nodes, &[body, &mark[..]].concat());
+    let message = |kind, body: &[u8]| icmp(kind, eve_address, all_nodes, &[body, &marker[..]].concat());
     let advertisement = message(ROUTER_ADVERTISEMENT, &[0; 12]);
+    // A neighbor advertisement for `address`, with the "override" flag.
     let claim = |address| {
         message(
             NEIGHBOR_ADVERTISEMENT,
@@ -397,47 +419,56 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     let packets = [
         advertisement.clone(),
         // The same behind a destination options header that holds only padding.
-        with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]),
+        with_header(&advertisement, DESTINATION_OPTIONS, [1, 4, 0, 0, 0, 0]),
         message(REDIRECT, &[0; 36]),
-        udp((eve_address, 547), (all_nodes, 546), mark),
+        udp(
+            (eve_address, DHCP6_SERVER_PORT),
+            (all_nodes, DHCP6_CLIENT_PORT),
+            marker,
+        ),
         claim(router),
         claim(ann_address),
-        udp((ann_address, 1), (all_nodes, 7), mark),
+        udp((ann_address, 1), (all_nodes, 7), marker),
     ];
     let mut frames = Vec::from(packets.map(|packet| ("ipv6", to_all(eve, &packet))));
 
-    // Hosts accept a frame with VLAN 0 as untagged.
+    // Hosts accept a frame with VLAN 0 as untagged. Try both an 802.1Q and an 802.1ad tag.
     for tag in [[0x81, 0, 0, 0], [0x88, 0xa8, 0, 0]] {
         let mut tagged = to_all(eve, &advertisement);
         tagged.splice(12..12, tag);
         frames.push(("ethertype", tagged));
     }
     let inbound = to_all(lan, &udp((router, 1), (all_nodes, 7), "from the LAN's router"));
+
+    // The control: remove Eve's rules in both directions.
     node.nft(
         &format!("{}; flush chain bridge TABLE TAP_to", node.flush_anti_spoofing),
         eve,
     );
     for (_, sent) in &frames {
-        while lan.received.try_recv().is_ok() {}
-        eve.assert_arrives(sent, lan, mark).await;
+        lan.discard_received();
+        eve.assert_arrives(sent, lan, marker).await;
     }
     lan.assert_arrives(&inbound, eve, b"from the LAN's router").await;
+
+    // With her rules restored, every frame is dropped.
     node.routed.rewrite_rules().await;
     for (reason, sent) in &frames {
-        node.assert_dropped(eve, sent, eve, reason, lan, mark).await;
+        node.assert_dropped(eve, sent, eve, reason, lan, marker).await;
     }
 
-    // Ann's own rules have blocked all of these frames.
-    assert!(!ann.has_received(mark));
-    while eve.received.try_recv().is_ok() {}
+    // The bridge flooded the control frames to Ann too, but her own rules blocked them.
+    assert!(!ann.has_received(marker));
+
+    // IPv6 from the LAN does not reach Eve either, while the IPv4 frame behind it does.
+    eve.discard_received();
     lan.send_frame(&inbound);
     lan.send_frame(&lan.udp_frame((lan.address, 1), eve, 7, "over IPv4"));
-    let received = std::iter::from_fn(|| Some(eve.received.recv_timeout(WAIT_TIMEOUT).unwrap()));
-    let mut before = received.take_while(|frame| !frame.ends_with(b"over IPv4"));
-    assert!(before.all(|frame| frame != inbound));
+    assert!(!eve.frames_before(b"over IPv4").contains(&inbound));
 }
 
-/// A firewall that allows routed guests still drops the frames of bridged ones, until the suggested command is run.
+/// A host firewall that allows only routed guests (their taps are `hv*`) drops the frames of bridged ones.
+/// The agent must report that, and suggest a command that fixes it.
 async fn a_host_firewall_is_reported(node: &Node, ann: &TapEndpoint, lan: &TapEndpoint) {
     // As Docker does: the host's own bridge passes its frames to the firewall too.
     shell("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables");
@@ -453,6 +484,7 @@ async fn a_host_firewall_is_reported(node: &Node, ann: &TapEndpoint, lan: &TapEn
     })
     .await;
     assert!(!lan.has_received(b"walled in"));
+
     let reported = findings().await;
     assert_eq!(reported.len(), 1, "{reported:?}");
     shell(reported[0].remedy.strip_prefix("run: ").unwrap());
@@ -462,6 +494,8 @@ async fn a_host_firewall_is_reported(node: &Node, ann: &TapEndpoint, lan: &TapEn
     shell("nft delete table inet mine; echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables");
 }
 
+/// Checks that guests can neither request leases for others nor act as a DHCP server, and that the agent
+/// follows the leases that the LAN grants.
 async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: &TapEndpoint) {
     let leased = |last_octet| Ipv4Addr::new(192, 0, 2, last_octet);
     let reported = || -> Vec<String> {
@@ -471,16 +505,20 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
     let mac = eve.guest.mac;
     let original_address = eve.guest.address;
     let hour_s = 3600;
+
+    // Eve may ask for a lease for her own MAC address, but not for Ann's.
     eve.assert_arrives(&dhcp_request(eve, mac), lan, b"DHCP").await;
     let starvation_request = dhcp_request(eve, ann.guest.mac);
     node.assert_dropped(eve, &starvation_request, eve, "dhcp_client", lan, b"DHCP")
         .await;
+
+    // An acknowledgement from a guest is dropped, and creates no lease.
     for forger in [eve, ann] {
         let forged = dhcp_ack(forger, mac, leased(66), hour_s);
         node.assert_dropped(forger, &forged, forger, "dhcp_server", eve, b"DHCP")
             .await;
     }
-    assert_eq!(reported(), [""; 0]);
+    assert_eq!(reported(), Vec::<String>::new());
 
     // A lease from the LAN replaces Eve's address until it expires.
     lan.send_frame(&dhcp_ack(lan, mac, leased(50), hour_s));
@@ -489,6 +527,8 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
     eve.assert_arrives(&frame_from(leased(50)), lan, b"leased").await;
     node.assert_dropped(eve, &frame_from(original_address), eve, "source", lan, b"leased")
         .await;
+
+    // An expired lease is reported as 0.0.0.0.
     let expires_at_once = 0;
     lan.send_frame(&dhcp_ack(lan, mac, leased(50), expires_at_once));
     until("the lease expires", || reported() == ["0.0.0.0"]).await;
@@ -526,6 +566,7 @@ fn run_client(guest: &Guest, dir: &Path) -> String {
     shell(&format!(
         "ip tuntap add {device} mode tap && ip link set {device} address {mac} up"
     ));
+    // The client runs on a second tap. Two threads copy frames between that tap and the guest's.
     let ends = [device, &tap_name(&guest.id)].map(|name| plasmavmc_hypervisor::tap::open(name).unwrap());
     for (from, to) in [(0, 1), (1, 0)] {
         let mut from = ends[from].try_clone().unwrap();
@@ -537,12 +578,14 @@ fn run_client(guest: &Guest, dir: &Path) -> String {
             }
         });
     }
+    // udhcpc runs this script for each event. Once it is bound, the script prints the lease.
     std::fs::write(
         &script,
         "#!/bin/sh\n[ \"$1\" != bound ] || printf %s \"$ip $router $dns\"\n",
     )
     .unwrap();
     let script = script.display();
+    // Ask up to 60 times, a second apart, and exit with the first lease.
     shell(&format!(
         "chmod +x {script} && busybox udhcpc -f -q -n -t 60 -T 1 -i {device} -s {script}"
     ))
@@ -554,12 +597,12 @@ async fn get_leases(vlan: u32) {
         "ip link add br0 up type bridge && ip link add lan0 up type veth peer name lan1 && ip link set lan1 master br0 up
          ip address add 192.0.2.254/24 dev lan0",
     );
-    let mut subnet = "192.0.2";
-    if vlan != UNTAGGED {
+    let is_tagged = vlan != UNTAGGED;
+    let subnet = if is_tagged { "198.51.100" } else { "192.0.2" };
+    if is_tagged {
         shell(&format!(
             "ip link add link lan0 name lan2 up type vlan id {vlan} && ip address add 198.51.100.254/24 dev lan2"
         ));
-        subnet = "198.51.100";
     }
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
@@ -571,8 +614,9 @@ async fn get_leases(vlan: u32) {
         ..network("br0")
     };
     assert_eq!(apply_network(&node, lan.clone()).await, "");
-    if vlan != UNTAGGED {
-        // In the first attempt, the LAN's side is a trunk port of a VLAN-aware bridge.
+    if is_tagged {
+        // A VLAN is tested twice. In the first round, the LAN's side is a trunk port of a VLAN-aware bridge.
+        // In the second round, the bridge ignores VLANs.
         shell(&format!(
             "ip link set br0 type bridge vlan_filtering 1 && bridge vlan add dev lan1 vid {vlan}"
         ));
@@ -583,10 +627,11 @@ async fn get_leases(vlan: u32) {
         address: Ipv4Addr::UNSPECIFIED,
         ..bridged("first", 1)
     };
+    // The server names no DNS servers, so the last field is empty.
     let leased = format!("{subnet}.50 {subnet}.254 ");
-    let attempts = if vlan != UNTAGGED { 2 } else { 1 };
-    for attempt in 0..attempts {
-        if attempt > 0 {
+    let rounds = if is_tagged { 2 } else { 1 };
+    for round in 0..rounds {
+        if round > 0 {
             shell("ip link set br0 type bridge vlan_filtering 0");
         }
         node.routed.attach(&first, &["none".to_owned()]).await.unwrap();

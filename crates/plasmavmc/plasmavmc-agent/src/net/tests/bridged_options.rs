@@ -1,5 +1,8 @@
 //! Tests static addresses, IPv6, trunks and unfiltered ports on a bridged network, with and without the
 //! network's grants.
+//!
+//! A port requests these options, and gets only what its network grants. Each phase sends the same named
+//! cases, and compares the names of those that arrive with an expected list.
 
 use plasmavmc_client::agent::BridgedNetwork;
 use plasmavmc_core::bridged_port::BridgedOptions;
@@ -16,8 +19,8 @@ fn a_bridged_port_gets_what_its_network_grants() {
     Variant::default().run("tests::bridged_options::inside");
 }
 
-/// Returns the names of the cases whose frames arrive. Each case is followed by a sentinel frame that always
-/// arrives.
+/// Returns the names of the cases whose frames arrive, separated by spaces. A case is a name and one or more
+/// frames. Each case is followed by an ARP probe that always arrives, and so marks the end of the case.
 fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str, Vec<Vec<u8>>)]) -> String {
     let sentinel = frame(
         [0xff; 6],
@@ -36,9 +39,8 @@ fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str,
             from.send_frame(frame);
         }
         from.send_frame(&sentinel);
-        let received: Vec<_> = std::iter::repeat_with(|| to.received.recv_timeout(WAIT_TIMEOUT).unwrap())
-            .take_while(|frame| *frame != sentinel)
-            .collect();
+        let received = to.frames_before(&sentinel);
+        // Fragments may be reassembled on the way, so a case is recognized by its Ethernet header alone.
         let source_and_ethertype = &frames[0][6..14];
         if received.iter().any(|frame| &frame[6..14] == source_and_ethertype) {
             arrived.push(*name);
@@ -57,20 +59,24 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
+// The addresses that the guest derives from its MAC address.
 const SLAAC: &str = "2001:db8::848:ff:fe00:b";
 const LINK_LOCAL: &str = "fe80::848:ff:fe00:b";
+
 const ROUTER: &str = "2001:db8::1";
+/// The type of the IPv6 extension header with destination options.
+const DESTINATION_OPTIONS: u8 = 60;
 
 /// Returns the names of the test frames that pass from the guest to the LAN.
 fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
-    let framed = |packet: Vec<u8>| vec![guest.frame_for(lan, &packet)];
+    let single_frame = |packet: Vec<u8>| vec![guest.frame_for(lan, &packet)];
     let udp_from = |source: &str| {
         let source = ip(source);
         let destination = if source.is_ipv6() { ip(ROUTER) } else { lan.address };
-        framed(udp((source, 1), (destination, 7), "hello"))
+        single_frame(udp((source, 1), (destination, 7), "hello"))
     };
     let claim = |target: &str| {
-        framed(ndp(
+        single_frame(ndp(
             NEIGHBOR_ADVERTISEMENT,
             guest.guest.mac,
             ip(LINK_LOCAL),
@@ -80,8 +86,8 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     };
     let advertisement = icmp(ROUTER_ADVERTISEMENT, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
     // The advertisement behind a destination options header that holds only padding.
-    let hidden = with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]);
-    let tunnel = framed(udp(
+    let hidden = with_header(&advertisement, DESTINATION_OPTIONS, [1, 4, 0, 0, 0, 0]);
+    let tunnel = single_frame(udp(
         (guest.address, 1),
         (lan.address, crate::net::layout::TUNNEL_PORT),
         "hello",
@@ -93,40 +99,47 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         guest,
         lan,
         &[
+            // The guest uses its own addresses. `dad` is duplicate address detection.
             ("static4", udp_from("192.0.2.11")),
             ("slaac", udp_from(SLAAC)),
             ("static6", udp_from("2001:db8::11")),
             ("own-claim", claim(SLAAC)),
             (
                 "dad",
-                framed(icmp(
+                single_frame(icmp(
                     NEIGHBOR_SOLICITATION,
                     ip("::"),
                     ip("ff02::1:ff00:b"),
                     &[vec![0; 4], packets::octets(ip(SLAAC))].concat(),
                 )),
             ),
+            // On a trunk, any source MAC address is allowed. Only VLAN 10 is both requested and granted.
             ("vlan10", tagged(other_mac[0].clone(), 10)),
             ("vlan20", tagged(other_mac[0].clone(), 20)),
             ("vlan30", tagged(other_mac[0].clone(), 30)),
             ("vlan0", tagged(other_mac[0].clone(), 0)),
+            // Packets to the port of the nodes' tunnels never pass.
             ("tunnel", tunnel.clone()),
             ("tagged-tunnel", tagged(tunnel[0].clone(), 10)),
+            // Forgeries, which only an unfiltered port may send. `ra` is a router advertisement.
             ("forged4", udp_from("192.0.2.66")),
             ("forged6", udp_from("2001:db8::66")),
             ("other-prefix", udp_from("2001:db9::848:ff:fe00:b")),
             ("other-mac", other_mac),
             ("routers-claim", claim(ROUTER)),
-            ("ra", framed(advertisement)),
-            ("ra-behind-header", framed(hidden.clone())),
-            ("ra-in-fragments", fragments(&hidden, 16, 1).map(framed).concat()),
+            ("ra", single_frame(advertisement)),
+            ("ra-behind-header", single_frame(hidden.clone())),
+            (
+                "ra-in-fragments",
+                fragments(&hidden, 16, 1).map(single_frame).concat(),
+            ),
             (
                 "ra-in-second-fragment",
-                fragments(&hidden, 8, 2).map(framed).concat(),
+                fragments(&hidden, 8, 2).map(single_frame).concat(),
             ),
             (
                 "dhcp6-server",
-                framed(udp((ip(LINK_LOCAL), 547), (ip("fe80::2"), 546), "offer")),
+                single_frame(udp((ip(LINK_LOCAL), 547), (ip("fe80::2"), 546), "offer")),
             ),
         ],
     )
@@ -134,15 +147,16 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
 
 /// Returns the names of the test frames that pass from the LAN to the guest.
 fn delivered_inbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
-    let framed = |packet: Vec<u8>| vec![lan.frame_for(guest, &packet)];
-    let to_port = |port| framed(udp((ip(ROUTER), 2), (ip(SLAAC), port), "hello"));
+    let single_frame = |packet: Vec<u8>| vec![lan.frame_for(guest, &packet)];
+    // The guest's security group opens port 7, but not port 8.
+    let to_port = |port| single_frame(udp((ip(ROUTER), 2), (ip(SLAAC), port), "hello"));
     delivered_cases(
         lan,
         guest,
         &[
             (
                 "ra",
-                framed(icmp(
+                single_frame(icmp(
                     ROUTER_ADVERTISEMENT,
                     ip("fe80::1"),
                     ALL_NODES.into(),
@@ -165,6 +179,8 @@ async fn inside() {
     );
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
+
+    // The port requests VLANs 10 and 20, while the network grants 10 and 30.
     let mut port = bridged("router", 11);
     port.options.bridged = BridgedOptions {
         static_ipv4: true,
@@ -179,6 +195,7 @@ async fn inside() {
         ..network("br0")
     };
     assert_eq!(apply_network(&node, network_with_grants.clone()).await, "");
+    // Only bridges that opt in pass their frames to the IP rules.
     shell("cd /proc/sys/net/bridge; echo 0 | tee bridge-nf-call-iptables bridge-nf-call-ip6tables");
 
     // A routed dual-stack guest makes the host restrict IPv6 forwarding.
@@ -197,7 +214,7 @@ async fn inside() {
     // A dummy case, which drains the frames that are still queued.
     delivered_cases(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
 
-    // An untrusted port gets its addresses, but no trunk, and stays filtered.
+    // The network does not trust the port yet. The port gets its addresses, but no trunk, and stays filtered.
     let outbound = || delivered_outbound(&guest, &lan);
     let inbound = || delivered_inbound(&guest, &lan);
     let legitimate = "static4 slaac static6 own-claim dad";
@@ -211,6 +228,7 @@ async fn inside() {
     assert_eq!(outbound(), format!("{legitimate} vlan10 {forged}"));
     assert_eq!(inbound(), "ra open vlan10 closed");
 
+    // A trusted port that asks to be filtered keeps its trunk.
     port.options.bridged.unfiltered = false;
     node.routed.attach(&port, &["web".to_owned()]).await.unwrap();
     assert_eq!(outbound(), format!("{legitimate} vlan10"));

@@ -1,5 +1,8 @@
 //! Tests of IPv6-specific behavior: neighbor discovery, extension headers, DHCPv6 with a real client, and the
 //! host's forwarding.
+//!
+//! `assert_dropped(sender, frame, counted_on, reason, victim, marker)` sends `frame` once. The drop counter
+//! `reason` of the guest `counted_on` must rise, and `victim` must not receive the bytes `marker`.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -25,8 +28,13 @@ const PADDING: [u8; 6] = [1, 4, 0, 0, 0, 0];
 const IPV6_HEADER_BYTES: usize = 40;
 /// The protocol number of ICMPv6, as a firewall rule takes it.
 const ICMPV6: &str = "58";
+// Types of IPv6 extension headers.
 const ROUTING: u8 = 43;
 const DESTINATION_OPTIONS: u8 = 60;
+
+const DHCP6_SERVER_PORT: u16 = 547;
+const DHCP6_CLIENT_PORT: u16 = 546;
+const SSH_PORT: u16 = 22;
 
 fn address(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -46,11 +54,11 @@ async fn forgeries_inside() {
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, _] = three_guests(&node, |guest| guest).await;
 
-    // Bob accepts everything from Ann, so only anti-spoofing stops these.
+    // Bob accepts everything from Ann, so only anti-spoofing stops her forged packets.
     let from = ann.address;
     let to = bob.address;
     let mac = ann.guest.mac;
-    let offer = udp((from, 547), (to, 546), "forged");
+    let offer = udp((from, DHCP6_SERVER_PORT), (to, DHCP6_CLIENT_PORT), "forged");
     // Each row has the drop counter that must rise, and a packet. The packet is recognized by what follows
     // its IPv6 header of 40 bytes.
     let forgeries = [
@@ -68,6 +76,8 @@ async fn forgeries_inside() {
         ),
         ("router_advert", icmp(REDIRECT, from, to, b"\0\0\0\0forged")),
         ("dhcp_server", with_header(&offer, DESTINATION_OPTIONS, PADDING)),
+        // Ann claims Eve's address, and then her own. Both times, the six bytes of "forged" are the MAC
+        // address.
         (
             "ndp",
             ndp(
@@ -91,6 +101,9 @@ async fn forgeries_inside() {
         ann.assert_arrives(&ann.frame(packet), &bob, &packet[IPV6_HEADER_BYTES..])
             .await;
     }
+
+    // With her rules restored, they are all dropped. So are the packets below, which a router would not pass
+    // on to Bob, and which therefore have no control.
     node.routed.rewrite_rules().await;
     let link_local = address("fe80::11");
     let router = address("fe80::1");
@@ -99,6 +112,7 @@ async fn forgeries_inside() {
             "router_advert",
             icmp(ROUTER_ADVERTISEMENT, link_local, ALL_NODES.into(), &[0; 12]),
         ),
+        // Ann claims Bob's address, and then the router's.
         (
             "ndp",
             ndp(NEIGHBOR_ADVERTISEMENT, mac, link_local, ALL_NODES.into(), to),
@@ -107,10 +121,12 @@ async fn forgeries_inside() {
             "ndp",
             ndp(NEIGHBOR_ADVERTISEMENT, mac, link_local, ALL_NODES.into(), router),
         ),
+        // She sends as the router, and from a link-local address to another guest.
         ("source", udp((router, 1), (ALL_NODES.into(), 9), "forged")),
         ("source", udp((link_local, 1), (to, 9), "forged")),
-        ("host", udp((link_local, 1), (router, 22), "forged")),
-        ("host", udp((from, 1), (address("fd77::1"), 22), "forged")),
+        // She calls the host at its link-local address and at the gateway's.
+        ("host", udp((link_local, 1), (router, SSH_PORT), "forged")),
+        ("host", udp((from, 1), (address("fd77::1"), SSH_PORT), "forged")),
     ];
     for (reason, packet) in forgeries.iter().chain(&on_link) {
         node.assert_dropped(
@@ -127,6 +143,8 @@ async fn forgeries_inside() {
     node.stop().await;
 }
 
+/// Checks that the rules see the ports behind extension headers and in fragments. Bob admits UDP port 10, but
+/// not port 11.
 async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &TapEndpoint) {
     let rules = vec![allow("udp", 10, "p1/default")];
     node.set_groups(vec![group("p1/default", rules, &[&ann.guest, &bob.guest])])
@@ -150,7 +168,8 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     )
     .await;
 
-    // The first fragment ends with the UDP header.
+    // `fragments` takes the first fragment's payload length and a packet ID. With 16 bytes, the first
+    // fragment holds the options header and the UDP header.
     let [first, second] = fragments(&udp_behind_header(10, "in pieces"), 16, 1);
     ann.send_frame(&ann.frame(&first));
     ann.assert_arrives(&ann.frame(&second), bob, b"in pieces").await;
@@ -159,7 +178,7 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     node.assert_dropped(ann, &ann.frame(&second), bob, "ingress", bob, b"no pieces")
         .await;
 
-    // The first fragment has no UDP header, so no rule could see the ports.
+    // With 8 bytes, the first fragment has no UDP header, so no rule could see the ports.
     let [first, _] = fragments(&udp_behind_header(11, "headless"), 8, 3);
     node.assert_dropped(
         ann,
@@ -183,10 +202,11 @@ impl Drop for Process {
 }
 
 /// A Linux network stack in its own namespace, whose `eth0` is connected to a guest's tap.
-struct Stack(Process);
+struct GuestStack(Process);
 
-impl Stack {
+impl GuestStack {
     fn plug(guest: &Guest) -> Self {
+        // A sleeping process keeps the new namespace alive.
         let namespace_process = Process(
             Command::new("unshare")
                 .args(["--net", "sleep", "300"])
@@ -198,6 +218,8 @@ impl Stack {
             ["eth0", &tap_name(&guest.id)].map(|tap| plasmavmc_hypervisor::tap::open(tap).unwrap());
         let pid = namespace_process.0.id();
         let mac = guest.mac_text();
+        // Wait until the process has entered its namespace, and move `eth0` there. Without duplicate address
+        // detection, the addresses can be used at once.
         shell(&format!(
             "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
              ip link set eth0 address {mac} netns {pid}
@@ -231,11 +253,12 @@ impl Stack {
     /// changes nothing outside the namespace.
     async fn lease(&self, dir: &Path) -> String {
         let dir = tempfile::tempdir_in(dir).unwrap();
-        let [script, bound, leases, pid] =
+        let [script, result_file, leases, pid_file] =
             ["script", "bound", "leases", "pid"].map(|name| dir.path().join(name).display().to_string());
+        // Once dhclient is bound, the script assigns the address and writes the lease to `result_file`.
         let text = format!(
             "#!/bin/sh\n[ $reason = BOUND6 ] || exit 0\nip addr add $new_ip6_address/$new_ip6_prefixlen dev $interface\n\
-             echo $new_ip6_address $new_dhcp6_name_servers $new_dhcp6_domain_search > {bound}\n"
+             echo $new_ip6_address $new_dhcp6_name_servers $new_dhcp6_domain_search > {result_file}\n"
         );
         std::fs::write(&script, text).unwrap();
         shell(&format!("chmod +x {script}; touch {leases}"));
@@ -254,11 +277,11 @@ impl Stack {
                 "-cf",
                 "/dev/null",
             ])
-            .args(["-sf", &script, "-lf", &leases, "-pf", &pid, "eth0"])
+            .args(["-sf", &script, "-lf", &leases, "-pf", &pid_file, "eth0"])
             .stdin(Stdio::null())
             .spawn();
         let _client = Process(client.unwrap());
-        let read = || std::fs::read_to_string(&bound).unwrap_or_default();
+        let read = || std::fs::read_to_string(&result_file).unwrap_or_default();
         until("dhclient is bound", || read().ends_with('\n')).await;
         read()
     }
@@ -279,12 +302,13 @@ fn start_fake_resolver() {
     std::thread::spawn(move || {
         let mut buffer = [0; 1024];
         while let Ok((length, from)) = socket.recv_from(&mut buffer) {
-            let (origin, header) = Origin::read(&buffer[..length]).unwrap().unwrap();
+            // The agent puts a header with the query's origin in front of the DNS message.
+            let (origin, dns_start) = Origin::read(&buffer[..length]).unwrap().unwrap();
             assert_eq!(origin.network, 1);
             assert_eq!(origin.guest.ip().octets(), [10, 0, 0, 5]);
             // Set the DNS header's "response" bit.
-            buffer[header + 2] |= 0x80;
-            socket.send_to(&buffer[header..length], from).unwrap();
+            buffer[dns_start + 2] |= 0x80;
+            socket.send_to(&buffer[dns_start..length], from).unwrap();
         }
     });
 }
@@ -296,25 +320,27 @@ async fn dhclient_inside() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     start_fake_resolver();
+
+    // Two guests in private network 1. The first has a small MTU, and the second is connected by its NIC 1.
     let mut first = variant.private_guest("first", 1, 5);
     first.options.mtu = Some(1400);
     let second = Variant { nic: 1, ..variant }.private_guest("second", 1, 6);
 
-    // Neighbor discovery, DHCPv6 and DNS need no rule.
+    // The group allows only pings, because neighbor discovery, DHCPv6 and DNS need no rule.
     let mut pings = group("pings", vec![allow(ICMPV6, 0, "pings")], &[&first, &second]);
     pings.egress.clone_from(&pings.ingress);
     node.set_groups(vec![pings]).await;
     for guest in [&first, &second] {
         node.routed.attach(guest, &["pings".to_owned()]).await.unwrap();
     }
-    let [first, second] = [&first, &second].map(Stack::plug);
+    let [first, second] = [&first, &second].map(GuestStack::plug);
     check_autoconfiguration(&first, &second, dir.path()).await;
     check_connectivity(&node, &first, &second).await;
     node.stop().await;
 }
 
 /// The guests configure themselves through DHCPv6 and router advertisements.
-async fn check_autoconfiguration(first: &Stack, second: &Stack, dir: &Path) {
+async fn check_autoconfiguration(first: &GuestStack, second: &GuestStack, dir: &Path) {
     let leases = tokio::join!(first.lease(dir), second.lease(dir));
     assert_eq!(leases.0, "fd10::a00:5 fd10::1 default.hearth.internal.\n");
     assert_eq!(leases.1, "fd10::a00:6 fd10::1 default.hearth.internal.\n");
@@ -333,7 +359,7 @@ async fn check_autoconfiguration(first: &Stack, second: &Stack, dir: &Path) {
     );
 }
 
-async fn check_connectivity(node: &Node, first: &Stack, second: &Stack) {
+async fn check_connectivity(node: &Node, first: &GuestStack, second: &GuestStack) {
     // The guests reach their gateway, each other and the resolver.
     first.run("for to in fd10::1 fe80::1%eth0 fd10::a00:6; do ping -q -c 1 -w 30 $to; done");
 
@@ -342,6 +368,7 @@ async fn check_connectivity(node: &Node, first: &Stack, second: &Stack) {
     second.run("ping -q -c 1 -w 2 -s 3000 fd10::a00:5 || ping -q -c 1 -w 30 -s 3000 fd10::a00:5");
     let answer = first.run("dig +tries=5 @fd10::1 web.default.hearth.internal AAAA");
     assert!(answer.contains("status: NOERROR"), "{answer}");
+
     for reason in ["ndp", "source", "host", "ingress", "egress"] {
         let drops = node.routed.count_now().await;
         assert!(
@@ -361,6 +388,7 @@ fn the_host_forwards_only_for_guests_and_keeps_its_routes() {
 async fn host_inside() {
     let variant = Variant::current();
     let dir = tempfile::tempdir().unwrap();
+    // The host has two links, each with one other host: `uplink` and `neighbor`.
     let uplink = TapEndpoint::outside();
     shell("ip tuntap add lan1 mode tap; ip addr add 2001:db8:1::1/64 dev lan1 nodad; ip link set lan1 up");
     let mut neighbor = variant.shared_guest("lan", 98);
@@ -381,6 +409,7 @@ async fn host_inside() {
         has_default_route()
     })
     .await;
+    // `grep .` prints each file's name with its content.
     let settings = || {
         shell(
             "cd /proc/sys/net/ipv6; grep . fwmark_reflect conf/*/forwarding conf/*/accept_ra conf/*/proxy_ndp",
@@ -388,19 +417,21 @@ async fn host_inside() {
     };
     let before = settings();
 
+    // The agent turns on forwarding for its guest. The host must keep the route that it has learned.
     let node = Node::start("node01", dir.path()).await;
     node.set_groups(vec![open_group()]).await;
     let guest = node.plug(&variant.private_guest("guest", 1, 5), "open").await;
     assert!(has_default_route());
     guest.assert_udp_arrives(1, &neighbor, 10, "from a guest").await;
 
-    // Traffic between two other hosts is not forwarded.
+    // Traffic between two other hosts is not forwarded: the chain `guests_only` counts and drops it.
     let transit_frame = uplink.udp_frame((uplink.address, 1), &neighbor, 10, "through the host");
     uplink.send_frame(&transit_frame);
     assert!(shell("nft list chain ip6 hearth_node01 guests_only").contains("packets 1 "));
     assert!(!neighbor.has_received(b"through the host"));
 
-    // The administrator makes the host a router, and then reverts that.
+    // The administrator makes the host a router, and then reverts that. Each `count_now` runs a repair pass,
+    // in which the agent first lifts its restriction and then restores it.
     shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding");
     node.routed.count_now().await;
     uplink
@@ -413,6 +444,7 @@ async fn host_inside() {
         .await;
     assert!(shell("nft list tables").contains("ip6 hearth_node01"));
 
+    // `restore_host` undoes all of the agent's changes.
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
     assert_eq!(settings(), before);

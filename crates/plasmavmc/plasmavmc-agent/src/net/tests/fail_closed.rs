@@ -1,5 +1,8 @@
 //! Tests that guests' traffic is blocked while the firewall is missing or outdated and no agent has repaired
 //! it yet.
+//!
+//! The blocking is done by the gate: tc filters on each tap, which pass only packets that the current ruleset
+//! has seen. Port 7 of the guest is always open, and port 8 is open only in the outdated ruleset.
 
 use std::net::UdpSocket;
 
@@ -28,7 +31,8 @@ async fn open_ports(node: &Node, ports: &[u32]) {
     .await;
 }
 
-/// Sends a sentinel datagram until it arrives, and fails if a forbidden datagram has arrived first.
+/// Sends a datagram with the text `case` until it arrives, which shows that the firewall is repaired. Fails
+/// if a datagram with the text `forbidden` has arrived too.
 async fn assert_no_leak(from: &TapEndpoint, to: &TapEndpoint, case: &str) {
     let started = Instant::now();
     loop {
@@ -50,7 +54,7 @@ struct Case {
     /// A shell command that breaks the firewall.
     fault: String,
     /// Whether the agent is stopped while the command runs.
-    is_stopped: bool,
+    is_agent_stopped: bool,
 }
 
 /// `saved` is the path of an outdated ruleset.
@@ -60,10 +64,10 @@ fn cases(node: &Node, guest: &TapEndpoint, saved: &str) -> Vec<Case> {
     let load_outdated = format!("nft -f {saved}");
     let mut cases = Vec::new();
     for fault in [flush, flush_and_load_outdated, load_outdated] {
-        for is_stopped in [false, true] {
+        for is_agent_stopped in [false, true] {
             cases.push(Case {
                 fault: fault.clone(),
-                is_stopped,
+                is_agent_stopped,
             });
         }
     }
@@ -74,11 +78,13 @@ fn cases(node: &Node, guest: &TapEndpoint, saved: &str) -> Vec<Case> {
     }
     cases.push(Case {
         fault: delete_tables,
-        is_stopped: false,
+        is_agent_stopped: false,
     });
     cases
 }
 
+/// Breaks the firewall in each way of [`cases`], and checks that three forbidden packets never arrive: one to
+/// a closed port of the guest, one with a forged source, and one from the guest to the host.
 async fn check_port_fails_closed(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &TapEndpoint) {
     let variant = Variant::current();
     let (wildcard_address, forged) = if variant.ipv6 {
@@ -86,8 +92,8 @@ async fn check_port_fails_closed(mut node: Node, dir: &Path, guest: &TapEndpoint
     } else {
         ("0.0.0.0:9999", "192.0.2.66")
     };
-    let host = UdpSocket::bind(wildcard_address).unwrap();
-    host.set_nonblocking(true).unwrap();
+    let host_socket = UdpSocket::bind(wildcard_address).unwrap();
+    host_socket.set_nonblocking(true).unwrap();
     let to_closed_port = outside.udp_frame((outside.address, 5001), guest, 8, "forbidden");
     let spoofed = guest.udp_frame((forged.parse().unwrap(), 5001), outside, 8, "forbidden");
     let to_host = guest.frame(&udp(
@@ -95,14 +101,19 @@ async fn check_port_fails_closed(mut node: Node, dir: &Path, guest: &TapEndpoint
         (variant.gateway(&guest.guest), 9999),
         "forbidden",
     ));
-    let send_all = || {
+    let send_forbidden = || {
         outside.send_frame(&to_closed_port);
         guest.send_frame(&spoofed);
         guest.send_frame(&to_host);
     };
 
     let saved = dir.join("saved.nft").display().to_string();
-    for Case { fault, is_stopped } in cases(&node, guest, &saved) {
+    for Case {
+        fault,
+        is_agent_stopped,
+    } in cases(&node, guest, &saved)
+    {
+        // Without periodic checks, only the event of the fault can trigger the repair.
         // Save a ruleset in which port 8 is open, and then close that port.
         node.routed.disable_polling().await;
         open_ports(&node, &[7, 8]).await;
@@ -112,34 +123,39 @@ async fn check_port_fails_closed(mut node: Node, dir: &Path, guest: &TapEndpoint
         open_ports(&node, &[7]).await;
 
         // Break the firewall and send the forbidden packets before the agent can repair it.
-        if is_stopped {
+        if is_agent_stopped {
             node.stop().await;
             shell(&fault);
-            send_all();
+            send_forbidden();
+            // The packets stay blocked while a new agent has run a repair pass, but not yet attached the
+            // guest.
             node = Node::start("node01", dir).await;
             node.routed.count_now().await;
-            send_all();
+            send_forbidden();
             node.routed
                 .attach_port(&guest.guest, &["web".to_owned()])
                 .await
                 .unwrap();
         } else {
+            // The guard holds off the repair until the end of this block.
             let _reconciler_guard = node.routed.exclude_reconciler().await;
             shell(&fault);
-            send_all();
+            send_forbidden();
         }
+
+        // Allowed traffic resumes in both directions, and nothing forbidden arrives before or after that.
         let started = Instant::now();
-        let case = format!("{fault}, agent stopped: {is_stopped}");
+        let case = format!("{fault}, agent stopped: {is_agent_stopped}");
         assert_no_leak(outside, guest, &case).await;
         println!("{case}: repaired after {:?}", started.elapsed());
-        send_all();
+        send_forbidden();
         assert_no_leak(guest, outside, &case).await;
         assert_no_leak(outside, guest, &format!("after {case}")).await;
-        assert!(host.recv(&mut [0; 16]).is_err(), "{case}");
+        assert!(host_socket.recv(&mut [0; 16]).is_err(), "{case}");
     }
 
-    // Simulate what an older agent does to a running guest's tap. That must remove the gate too. As a
-    // control, all of the forbidden packets then arrive once the ruleset is flushed.
+    // After a downgrade, an older agent deletes the qdiscs of a running guest's tap. That must remove the
+    // gate too, so that allowed traffic still passes.
     node.stop().await;
     let tap = tap_name(&guest.guest.id);
     shell(&format!(
@@ -147,12 +163,14 @@ async fn check_port_fails_closed(mut node: Node, dir: &Path, guest: &TapEndpoint
     ));
     outside.assert_udp_arrives(5000, guest, 7, "rolled back").await;
     guest.assert_udp_arrives(5000, outside, 7, "rolled back").await;
+
+    // As a control, all of the forbidden packets arrive without the gate and without a ruleset.
     shell("nft flush ruleset");
     outside.assert_arrives(&to_closed_port, guest, b"forbidden").await;
     guest.assert_arrives(&spoofed, outside, b"forbidden").await;
     guest.send_frame(&to_host);
     until("the host receives the guest's packet", || {
-        host.recv(&mut [0; 16]).is_ok()
+        host_socket.recv(&mut [0; 16]).is_ok()
     })
     .await;
 }

@@ -1,5 +1,8 @@
 //! Fixture for the packet-level tests. Each test runs in its own network namespace, holds the guests' side of
 //! the taps, and sends arbitrary frames through a real kernel.
+//!
+//! A scenario consists of two tests. The outer one calls [`Variant::run`], which starts this test binary
+//! again in a new namespace to run the inner, ignored one.
 
 mod bench;
 mod bridged;
@@ -35,7 +38,7 @@ use test_env::wait;
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SHARED6: &str = "fd77::/64";
 /// The environment variable that passes the variant to the test inside the namespace.
-const VARIANT: &str = "HEARTH_TEST_VARIANT";
+const VARIANT_ENV: &str = "HEARTH_TEST_VARIANT";
 
 /// The kind of port and traffic that a scenario runs with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,7 +53,8 @@ impl Variant {
     /// Returns the variant of this process. Panics outside [`Self::run`], so that no scenario can touch the
     /// host's own network.
     pub(super) fn current() -> Self {
-        let text = std::env::var(VARIANT).expect("this test is started by another, in a network namespace");
+        let text =
+            std::env::var(VARIANT_ENV).expect("this test is started by another, in a network namespace");
         let (ipv6, nic) = text.split_once(' ').unwrap();
         Self {
             ipv6: ipv6.parse().unwrap(),
@@ -69,12 +73,13 @@ impl Variant {
         if self.is_dual_stack() && !super::ipv6::is_available() {
             return test_env::unsupported("the kernel has no IPv6");
         }
+        // `$0` is this test binary, and `$1` the name of the inner test.
         let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --ignored --nocapture";
         let output = Command::new("unshare")
             .args(["--net", "--mount", "sh", "-c", script])
             .arg(std::env::current_exe().unwrap())
             .arg(format!("net::{inner}"))
-            .env(VARIANT, format!("{} {}", self.ipv6, self.nic))
+            .env(VARIANT_ENV, format!("{} {}", self.ipv6, self.nic))
             .output()
             .unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
@@ -87,11 +92,13 @@ impl Variant {
         assert!(text.contains("1 passed"), "the inner test did not run");
     }
 
-    /// Only the default variant has IPv4-only guests.
+    /// Whether the guests have IPv6 addresses besides their IPv4 ones. They do in every variant but the
+    /// default, even if the test packets are IPv4.
     pub(super) fn is_dual_stack(self) -> bool {
         self != Self::default()
     }
 
+    /// Gives a guest the variant's NIC index and, if the variant is dual-stack, an address in `subnet6`.
     fn adapt(self, mut guest: Guest, subnet6: &str) -> Guest {
         let subnet6: Subnet6 = subnet6.parse().unwrap();
         guest.ipv6 = self.is_dual_stack().then(|| subnet6.address_for(guest.address));
@@ -156,6 +163,7 @@ pub(super) struct TapEndpoint {
     pub(super) guest: Guest,
     /// The guest's address in the variant's family.
     pub(super) address: IpAddr,
+    /// The MAC address of the host's side of the tap.
     pub(super) host_mac: [u8; 6],
     /// Whether the tap is a bridge port, so that frames are addressed to their receiver instead of the host.
     pub(super) bridged: bool,
@@ -185,6 +193,7 @@ impl TapEndpoint {
         Self::plug_into("out0", &host)
     }
 
+    /// Like [`Self::plug`], for the existing tap called `name`.
     pub(super) fn plug_into(name: &str, guest: &Guest) -> Self {
         let tap = plasmavmc_hypervisor::tap::open(name).unwrap();
         // Reverse-path filtering is up to the host's administrator, so the rules must work without it.
@@ -200,11 +209,12 @@ impl TapEndpoint {
             let mut buffer = [0; 2048];
             // The loop ends when the device is deleted.
             while let Ok(n) = reader.read(&mut buffer) {
-                if let Some(reply) =
-                    packets::neighbor_reply(&buffer[..n], guest_copy.mac, guest_copy.address, guest_copy.ipv6)
-                {
+                let frame = &buffer[..n];
+                let reply =
+                    packets::neighbor_reply(frame, guest_copy.mac, guest_copy.address, guest_copy.ipv6);
+                if let Some(reply) = reply {
                     let _ = reader.write_all(&reply);
-                } else if sender.send(buffer[..n].to_vec()).is_err() {
+                } else if sender.send(frame.to_vec()).is_err() {
                     return;
                 }
             }
@@ -250,6 +260,23 @@ impl TapEndpoint {
             .any(|frame| frame.windows(bytes.len()).any(|part| part == bytes))
     }
 
+    /// Discards the frames that have arrived so far.
+    pub(super) fn discard_received(&self) {
+        while self.received.try_recv().is_ok() {}
+    }
+
+    /// Waits for a frame that ends with `marker`, and returns the frames that arrived before it.
+    pub(super) fn frames_before(&self, marker: &[u8]) -> Vec<Vec<u8>> {
+        let mut earlier = Vec::new();
+        loop {
+            let frame = self.received.recv_timeout(WAIT_TIMEOUT).unwrap();
+            if frame.ends_with(marker) {
+                return earlier;
+            }
+            earlier.push(frame);
+        }
+    }
+
     /// Sends a frame repeatedly until `receiver` receives a frame that contains `marker`.
     pub(super) async fn assert_arrives(&self, frame: &[u8], receiver: &Self, marker: &[u8]) {
         let started = Instant::now();
@@ -273,9 +300,11 @@ impl TapEndpoint {
 
 /// The networking part of an agent.
 pub(super) struct Node {
+    /// The code under test, which manages both routed and bridged ports.
     pub(super) routed: Routed,
+    /// The name of the node's nftables tables.
     pub(super) table: String,
-    /// The nft commands that remove the anti-spoofing rules of the tap `TAP`.
+    /// A script for [`Self::nft`] that removes a tap's anti-spoofing rules.
     pub(super) flush_anti_spoofing: &'static str,
     tasks: Tasks,
 }
@@ -298,6 +327,7 @@ impl Node {
         assert!(self.tasks.finished(Duration::from_secs(20)).await);
     }
 
+    /// Attaches a guest as a member of one security group, and opens its tap.
     pub(super) async fn plug(&self, guest: &Guest, group: &str) -> TapEndpoint {
         self.routed.attach(guest, &[group.to_owned()]).await.unwrap();
         TapEndpoint::plug(guest)
@@ -312,13 +342,14 @@ impl Node {
         self.routed.update_firewall(update).await.unwrap();
     }
 
+    /// Runs a repair pass, and returns how many packets the endpoint's port has dropped for `reason`.
     pub(super) async fn drop_count(&self, endpoint: &TapEndpoint, reason: &str) -> u64 {
         let drops = self.routed.count_now().await;
         drops[&tap_name(&endpoint.guest.id)][reason]
     }
 
-    /// Sends a frame once, and asserts that it is counted as dropped for `reason` on the port `counted_on` and
-    /// that `victim` does not receive `marker`.
+    /// Sends a frame once, and asserts that it is counted as dropped for `reason` on the port `counted_on`
+    /// and that `victim` does not receive `marker`.
     pub(super) async fn assert_dropped(
         &self,
         from: &TapEndpoint,
@@ -329,7 +360,7 @@ impl Node {
         marker: &[u8],
     ) {
         let before = self.drop_count(counted_on, reason).await;
-        while victim.received.try_recv().is_ok() {}
+        victim.discard_received();
         from.send_frame(test_frame);
         let escaped = marker.escape_ascii();
         wait::until_async(
@@ -375,17 +406,18 @@ pub(super) fn allow(protocol: &str, port: u32, group: &str) -> FirewallRule {
 
 /// Returns a security group that allows all egress.
 pub(super) fn group(id: &str, ingress: Vec<FirewallRule>, members: &[&Guest]) -> SecurityGroup {
-    let addresses = members.iter().flat_map(|guest| {
-        [
-            Some(guest.address.to_string()),
-            guest.ipv6.map(|ipv6_address| ipv6_address.to_string()),
-        ]
-    });
+    let mut addresses = Vec::new();
+    for guest in members {
+        addresses.push(guest.address.to_string());
+        if let Some(ipv6_address) = guest.ipv6 {
+            addresses.push(ipv6_address.to_string());
+        }
+    }
     SecurityGroup {
         id: id.to_owned(),
         ingress,
         egress: vec![allow("", 0, "")],
-        members: addresses.flatten().collect(),
+        members: addresses,
     }
 }
 

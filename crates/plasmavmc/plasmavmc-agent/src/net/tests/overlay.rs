@@ -1,5 +1,8 @@
 //! Tests tunnels between three nodes, the third of which is behind a router. The test's own namespace is that
 //! router.
+//!
+//! The tunnels together form the overlay. On each node, `hx0` is the tunnel of the shared network, `hx1` that
+//! of the private network, and `hwg0` the WireGuard device that carries both if encryption is on.
 
 use std::net::UdpSocket;
 
@@ -14,8 +17,11 @@ use crate::config::LanConfig;
 use crate::net::isolation_tests::in_namespace;
 use crate::net::{layout, restore_host};
 
-/// Script that builds the test network. Its router drops packets with a guest's source address, as cloud
-/// networks do, and counts these and unencrypted tunnel packets.
+/// Script that builds the test network. Nodes 1 and 2 are on the bridge `near`, and node 3 is on `far`. In
+/// the loop, `$1` is the node's number, `$2` its bridge and `$3` the start of its subnet.
+///
+/// The router drops packets with a guest's source address, as cloud networks do. Its counter `clear` counts
+/// these packets, and unencrypted tunnel packets (UDP port 14789).
 const NETWORK: &str = r#"
     mount -t tmpfs run /run && mkdir /run/disk
     echo 1 >/proc/sys/net/ipv4/ip_forward
@@ -36,6 +42,7 @@ const NETWORK: &str = r#"
 const PRIVATE: usize = 0;
 const SHARED: usize = 1;
 
+/// An additional address that a guest may claim, as it would after a VRRP failover.
 const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 100);
 
 #[test]
@@ -63,6 +70,7 @@ struct TestHost {
     dir: tempfile::TempDir,
     node: Node,
     endpoints: [TapEndpoint; 2],
+    /// The host's network configuration before the agent started. `stop` must restore it.
     initial_network: String,
 }
 
@@ -162,6 +170,7 @@ impl TestHost {
         let guest = &other.endpoints[SHARED];
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let reply = udp((guest.address, 7), (self.address.into(), 5001), "reply");
+        // The test plays the guest: it replies as soon as the node's datagram has arrived.
         let started = Instant::now();
         while socket.recv(&mut [0; 16]).is_err() {
             assert!(
@@ -190,15 +199,20 @@ impl TestHost {
         });
     }
 
-    /// Makes that guest claim the virtual IP, and checks that `other` updates its neighbor entry on `device`.
+    /// Makes this node's guest in the shared network claim [`VIRTUAL_IP`], and checks that `other` replaces a
+    /// stale neighbor entry on `device`.
     fn assert_virtual_ip_is_announced(&self, other: &Self, device: &str) {
         let endpoint = &self.endpoints[SHARED];
-        let stale = "02:00:00:00:00:99";
-        let neighbor = |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
-        shell(&format!("{} lladdr {stale} nud stale", neighbor("replace")));
+        let stale_mac = "02:00:00:00:00:99";
+        let neighbor_command =
+            |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
+        shell(&format!(
+            "{} lladdr {stale_mac} nud stale",
+            neighbor_command("replace")
+        ));
         let claim = arp(ARP_REPLY, endpoint.guest.mac, VIRTUAL_IP, [0xff; 6], VIRTUAL_IP);
         let started = Instant::now();
-        while word_after(&shell(&neighbor("show")), "lladdr").unwrap() == stale {
+        while word_after(&shell(&neighbor_command("show")), "lladdr").unwrap() == stale_mac {
             assert!(
                 started.elapsed() < WAIT_TIMEOUT,
                 "the virtual IP was not announced on {device}"
@@ -208,6 +222,7 @@ impl TestHost {
         }
     }
 
+    /// Stops the agent, and checks that `restore_host` undoes all of its changes.
     fn stop(self) {
         let runtime = &self.runtime;
         let node = self.node;
@@ -221,6 +236,7 @@ impl TestHost {
     }
 }
 
+/// Starts the three nodes, and returns them with an overlay that lists them all but is not yet applied.
 fn cluster() -> ([TestHost; 3], Overlay) {
     set_up(NETWORK);
     let hosts = [(1, [192, 0, 2, 1]), (2, [192, 0, 2, 2]), (3, [198, 51, 100, 3])];
@@ -239,6 +255,7 @@ fn reset_clear_text_counter() {
 
 /// Whether the router has seen unencrypted guest packets since the last call or reset.
 fn saw_clear_text() -> bool {
+    // The command prints the counter's value before it resets it.
     !shell("nft reset counter ip router clear").contains("packets 0 ")
 }
 
@@ -253,6 +270,7 @@ fn routed_inside() {
     first.allow_virtual_ip();
     hosts.iter().for_each(|host| host.set_overlay(&overlay));
     first.assert_virtual_ip_is_announced(third, "hx0");
+    // The tunnel has left its multicast group, which is in 239.255.0.0/16.
     assert!(!shell("ip -n node01 -d link show hx1").contains("239.255"));
     for (source, other, network) in [
         (first, second, PRIVATE),
@@ -268,19 +286,23 @@ fn routed_inside() {
 
     overlay.encrypted = true;
     check_encryption_fails_closed(&hosts, &overlay);
-    hosts.iter().for_each(|host| {
-        host.set_overlay(&Overlay {
-            peers: overlay.peers.clone(),
-            ..Default::default()
-        })
-    });
+
+    // Without `tunnel_shared`, the shared network uses the nodes' common link again. 10.77.0.12 is the second
+    // node's guest.
+    let shared_not_tunneled = Overlay {
+        peers: overlay.peers.clone(),
+        ..Default::default()
+    };
+    hosts
+        .iter()
+        .for_each(|host| host.set_overlay(&shared_not_tunneled));
     assert!(shell("ip -n node01 route get 10.77.0.12").contains("eth0"));
     first.assert_guests_connect(second, SHARED, "on the link again");
     hosts.into_iter().for_each(TestHost::stop);
 }
 
 /// Simulates an upgrade: like an older agent, the second node gets no overlay configuration and is not
-/// listed as a peer.
+/// listed as a peer. It is reached by multicast, and over the common link for the shared network.
 fn check_partly_upgraded_cluster(hosts: &[TestHost; 3]) {
     let [first, second, third] = hosts;
     let upgrading = Overlay {
@@ -299,10 +321,12 @@ fn check_partly_upgraded_cluster(hosts: &[TestHost; 3]) {
     }
 }
 
-/// Without WireGuard, requiring encryption must stop the traffic.
+/// Without WireGuard, requiring encryption must stop the traffic. Checks nothing on a machine that has
+/// WireGuard.
 fn check_encryption_fails_closed(hosts: &[TestHost; 3], overlay: &Overlay) {
     let [first, _, third] = hosts;
-    if first.status().public_key.is_empty() {
+    let lacks_wireguard = first.status().public_key.is_empty();
+    if lacks_wireguard {
         hosts.iter().for_each(|host| host.set_overlay(overlay));
         let status = first.status();
         assert!(!status.encrypted, "{status:?}");
@@ -323,10 +347,12 @@ fn check_encryption_fails_closed(hosts: &[TestHost; 3], overlay: &Overlay) {
 /// Checks that a tunnel packet from the router arrives only while the router is listed as a peer.
 fn assert_only_peers_are_accepted(node: &TestHost, overlay: &Overlay) {
     let endpoint = &node.endpoints[PRIVATE];
-    let mac = shell("ip -n node01 -br link show hx1");
-    let mac = crate::net::guest::parse_mac(mac.split_whitespace().nth(2).unwrap()).unwrap();
+    // The third column of the brief listing is the device's MAC address.
+    let tunnel_link = shell("ip -n node01 -br link show hx1");
+    let tunnel_mac = crate::net::guest::parse_mac(tunnel_link.split_whitespace().nth(2).unwrap()).unwrap();
+    let stranger_mac = [2, 0, 0, 0, 9, 9];
     let inner = datagram(
-        ([2, 0, 0, 0, 9, 9], mac),
+        (stranger_mac, tunnel_mac),
         (Ipv4Addr::new(10, 0, 0, 99), 1),
         (endpoint.guest.address, 7),
         "a stranger",
@@ -360,6 +386,8 @@ fn assert_only_peers_are_accepted(node: &TestHost, overlay: &Overlay) {
 fn encrypted_inside() {
     let (hosts, mut overlay) = cluster();
     let [first, second, third] = &hosts;
+
+    // With encryption, all traffic passes, and the router sees none of it in the clear.
     overlay.encrypted = true;
     for host in &hosts {
         host.set_overlay(&overlay);
@@ -377,14 +405,19 @@ fn encrypted_inside() {
     }
     first.assert_reaches_guest_of(third);
     assert!(!saw_clear_text());
-    let key = std::fs::read_to_string(first.dir.path().join("wireguard.key")).unwrap();
-    assert!(!format!("{:?}", first.status()).contains(key.trim()));
 
+    // The status that goes to the control plane does not contain the private key.
+    let private_key = std::fs::read_to_string(first.dir.path().join("wireguard.key")).unwrap();
+    assert!(!format!("{:?}", first.status()).contains(private_key.trim()));
+
+    // Turning encryption off removes the WireGuard device.
     overlay.encrypted = false;
     hosts.iter().for_each(|host| host.set_overlay(&overlay));
     first.assert_guests_connect(third, PRIVATE, "in the clear");
     assert!(saw_clear_text());
     assert!(!shell("ip -n node01 link").contains("hwg0"));
+
+    // Turn it on again on one node, so that `stop` also has a WireGuard device to clean up.
     overlay.encrypted = true;
     first.set_overlay(&overlay);
     hosts.into_iter().for_each(TestHost::stop);

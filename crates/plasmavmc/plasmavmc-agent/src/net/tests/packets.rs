@@ -40,6 +40,7 @@ pub(in crate::net) type Socket = (IpAddr, u16);
 
 /// Wraps an IPv4, IPv6 or ARP packet in an Ethernet frame.
 pub(in crate::net) fn frame(to: [u8; 6], from: [u8; 6], packet: &[u8]) -> Vec<u8> {
+    // An IP packet starts with its version.
     let kind = match packet[0] >> 4 {
         4 => IPV4,
         6 => IPV6,
@@ -67,6 +68,7 @@ pub(in crate::net) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Computes the Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> [u8; 2] {
     let words = bytes
         .chunks(2)
@@ -78,7 +80,8 @@ fn checksum(bytes: &[u8]) -> [u8; 2] {
     (!u16::try_from(sum).unwrap()).to_be_bytes()
 }
 
-fn length(bytes: usize) -> [u8; 2] {
+/// Encodes a length as a 16-bit header field.
+fn length_field(bytes: usize) -> [u8; 2] {
     u16::try_from(bytes).unwrap().to_be_bytes()
 }
 
@@ -86,18 +89,20 @@ fn length(bytes: usize) -> [u8; 2] {
 pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
     let addresses = [octets(from), octets(to)].concat();
     if from.is_ipv6() {
+        // Version, payload length, next header and hop limit.
         return [
             &[0x60, 0, 0, 0][..],
-            &length(body.len()),
+            &length_field(body.len()),
             &[protocol, 255],
             &addresses,
             body,
         ]
         .concat();
     }
+    // Version and header length, total length, no fragmentation, TTL, protocol, and room for the checksum.
     let mut head = [
         &[0x45, 0][..],
-        &length(20 + body.len()),
+        &length_field(20 + body.len()),
         &[0, 0, 0, 0, 255, protocol, 0, 0],
         &addresses,
     ]
@@ -107,21 +112,24 @@ pub(in crate::net) fn ip(protocol: u8, from: IpAddr, to: IpAddr, body: &[u8]) ->
     [&head[..], body].concat()
 }
 
-/// Builds an IP packet, and writes the checksum of `body` at offset `offset` within it.
-fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, offset: usize) -> Vec<u8> {
-    let pseudo = match protocol {
+/// Builds an IP packet, and writes the transport checksum into `body` at `checksum_offset`.
+fn checksummed(protocol: u8, from: IpAddr, to: IpAddr, mut body: Vec<u8>, checksum_offset: usize) -> Vec<u8> {
+    let pseudo_header = match protocol {
         ICMP => Vec::new(),
         _ => [
             &octets(from)[..],
             &octets(to),
             &[0, protocol],
-            &length(body.len()),
+            &length_field(body.len()),
         ]
         .concat(),
     };
-    let sum = checksum(&[&pseudo[..], &body].concat());
-    // In UDP, a checksum of 0 means that there is no checksum.
-    body[offset..offset + 2].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
+    let mut sum = checksum(&[&pseudo_header[..], &body].concat());
+    // In UDP, a checksum of 0 means that there is no checksum, so the equivalent 0xffff is sent instead.
+    if sum == [0; 2] {
+        sum = [0xff; 2];
+    }
+    body[checksum_offset..checksum_offset + 2].copy_from_slice(&sum);
     ip(protocol, from, to, &body)
 }
 
@@ -131,7 +139,7 @@ fn ports(from: Socket, to: Socket) -> Vec<u8> {
 
 pub(in crate::net) fn udp(from: Socket, to: Socket, data: impl AsRef<[u8]>) -> Vec<u8> {
     let data = data.as_ref();
-    let datagram = [&ports(from, to)[..], &length(8 + data.len()), &[0, 0], data].concat();
+    let datagram = [&ports(from, to)[..], &length_field(8 + data.len()), &[0, 0], data].concat();
     checksummed(UDP, from.0, to.0, datagram, 6)
 }
 
@@ -170,8 +178,10 @@ pub(in crate::net) fn ndp(kind: u8, mac: [u8; 6], from: IpAddr, to: IpAddr, targ
     )
 }
 
-/// Inserts an extension header of 8 bytes into an IPv6 packet. `rest` follows its next-header and length fields.
+/// Inserts an extension header of 8 bytes into an IPv6 packet. `rest` follows its next-header and length
+/// fields.
 pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec<u8> {
+    // The new header takes over the packet's next-header field, which is byte 6.
     let mut longer = [
         &packet[..IPV6_HEADER_BYTES],
         &[packet[6], 0],
@@ -180,20 +190,24 @@ pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec
     ]
     .concat();
     // Update the payload length and the next-header field.
-    let payload_length = length(longer.len() - IPV6_HEADER_BYTES);
+    let payload_length = length_field(longer.len() - IPV6_HEADER_BYTES);
     longer[4..6].copy_from_slice(&payload_length);
     longer[6] = kind;
     longer
 }
 
-/// Splits an IPv6 packet after `first` bytes of its payload, a multiple of 8.
-pub(in crate::net) fn fragments(packet: &[u8], first: usize, id: u8) -> [Vec<u8>; 2] {
+/// Splits an IPv6 packet after `first_bytes` of its payload, a multiple of 8. `id` links the two fragments.
+pub(in crate::net) fn fragments(packet: &[u8], first_bytes: usize, id: u8) -> [Vec<u8>; 2] {
     // A fragment header has the offset, whose lowest bit means "more fragments", and then a 32-bit id.
-    let [high, low] = length(first);
-    let rest = [&packet[..IPV6_HEADER_BYTES], &packet[IPV6_HEADER_BYTES + first..]].concat();
+    let [high, low] = length_field(first_bytes);
+    let rest = [
+        &packet[..IPV6_HEADER_BYTES],
+        &packet[IPV6_HEADER_BYTES + first_bytes..],
+    ]
+    .concat();
     [
         with_header(
-            &packet[..IPV6_HEADER_BYTES + first],
+            &packet[..IPV6_HEADER_BYTES + first_bytes],
             FRAGMENT,
             [0, 1, 0, 0, 0, id],
         ),
@@ -219,8 +233,8 @@ pub(in crate::net) fn source(frame: &[u8]) -> SocketAddr {
     SocketAddr::new(address, u16::from_be_bytes([frame[offset], frame[offset + 1]]))
 }
 
-/// Builds the reply of a host with these addresses, if `request` is an ARP request or neighbor solicitation for
-/// one of them.
+/// Builds the reply of a host with these addresses, if `request` is an ARP request or neighbor solicitation
+/// for one of them.
 pub(in crate::net) fn neighbor_reply(
     request: &[u8],
     mac: [u8; 6],

@@ -1,5 +1,8 @@
 //! Compares the packet tracer's verdicts with the kernel's, using random security groups and real packets
 //! between all pairs of hosts.
+//!
+//! The tracer (`plasmavmc_core::trace`) predicts from a project's configuration whether a packet would
+//! arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -25,8 +28,11 @@ const SCTP: u8 = 132;
 /// Length of the text, such as `probe0010042`, that ends a test packet and identifies it.
 const MARKER_BYTES: usize = 12;
 const RULES_PER_GROUP: usize = 14;
+// Space-separated lists. Random rules draw from `TRAFFIC` and `PEERS`.
 const TRAFFIC: &str = "any tcp udp tcp:443 tcp:400-442 udp:53 udp:1-10 icmp icmpv6 gre esp sctp sctp:443";
 const PEERS: &str = "anyone outside a b c 0.0.0.0/0 ::/0 10.77.0.11 fd77::a4d:c 10.0.0.0/24 fd10::/64 198.51.100.0/30 2001:db8::/32";
+/// The packets that each pair of hosts exchanges. `portless` is a protocol without ports, and UDP port 14789
+/// is the port of the nodes' tunnels.
 const PROBES: &str = "tcp:443 tcp:442 udp:53 udp:9 udp:14789 sctp:443 sctp:444 ping portless";
 
 #[test]
@@ -51,13 +57,13 @@ fn random_rules(rng: &mut StdRng) -> Vec<SecurityRule> {
 /// Converts a rule to the form that the control plane sends.
 fn wire_rule(rule: &SecurityRule) -> FirewallRule {
     // The wire form of "all ports" is (0, 0).
-    let (first, last) = rule
-        .traffic
-        .ports()
-        .filter(|ports| *ports != (1, u16::MAX))
-        .unwrap_or_default();
+    let (first, last) = match rule.traffic.ports() {
+        None | Some((1, u16::MAX)) => (0, 0),
+        Some(ports) => ports,
+    };
     let (network, group) = match &rule.peer {
-        Peer::Anyone => Default::default(),
+        Peer::Anyone => (String::new(), String::new()),
+        // With the flag `outside`, the rule names the shared network, which the peer must not be in.
         Peer::Outside => (SHARED.to_owned(), String::new()),
         Peer::Group(name) => (String::new(), name.to_string()),
         network => (network.to_string(), String::new()),
@@ -76,6 +82,7 @@ fn wire_rule(rule: &SecurityRule) -> FirewallRule {
     }
 }
 
+/// Describes a guest to the tracer.
 fn port(guest: &Guest, groups: &[&str]) -> Port {
     let (network, prefix) = guest.subnet();
     Port {
@@ -96,6 +103,7 @@ fn port(guest: &Guest, groups: &[&str]) -> Port {
 
 /// Returns the project's guests with their security groups. The last guest has no IPv6.
 fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
+    // The private networks `red` and `blue` need different subnets, so that an address names one guest.
     let mut blue = variant.private_guest("blue", 2, 5);
     blue.address = Ipv4Addr::new(10, 1, 0, 5);
     blue.gateway = Ipv4Addr::new(10, 1, 0, 1);
@@ -112,7 +120,9 @@ fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
 
 /// A test packet and its trace.
 struct Probe {
+    /// The sender's index among the endpoints.
     from: usize,
+    /// The receiver's index among the endpoints.
     to: usize,
     frame: Vec<u8>,
     trace: Trace,
@@ -120,24 +130,31 @@ struct Probe {
 }
 
 /// Builds the first packet of a connection that no other probe shares. Its payload ends in `marker`.
-fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, marker: &[u8]) -> Vec<u8> {
-    let source = 20_000 + serial;
+fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, port_offset: u16, marker: &[u8]) -> Vec<u8> {
+    let source_port = 20_000 + port_offset;
     match traffic {
-        Traffic::Tcp(port, _) => syn((from, source), (to, port), marker),
-        Traffic::Udp(port, _) => udp((from, source), (to, port), marker),
+        Traffic::Tcp(port, _) => syn((from, source_port), (to, port), marker),
+        Traffic::Udp(port, _) => udp((from, source_port), (to, port), marker),
         Traffic::Sctp(port, _) => ip(
             SCTP,
             from,
             to,
-            &[&source.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], marker].concat(),
+            &[
+                &source_port.to_be_bytes()[..],
+                &port.to_be_bytes(),
+                &[0; 8],
+                marker,
+            ]
+            .concat(),
         ),
         Traffic::Icmp | Traffic::ICMPV6 => {
-            let echo = if to.is_ipv6() { 128 } else { 8 };
+            let echo_request = if to.is_ipv6() { 128 } else { 8 };
+            // The source port serves as the echo identifier.
             icmp(
-                echo,
+                echo_request,
                 from,
                 to,
-                &[&source.to_be_bytes()[..], &[0, 1], marker].concat(),
+                &[&source_port.to_be_bytes()[..], &[0, 1], marker].concat(),
             )
         }
         other => ip(
@@ -149,31 +166,43 @@ fn packet(traffic: Traffic, from: IpAddr, to: IpAddr, serial: u16, marker: &[u8]
     }
 }
 
+/// Returns the address that the endpoint `index` uses towards the endpoint `peer`, or `None` if it has no
+/// address in that family.
+fn address_towards(endpoints: &[TapEndpoint], index: usize, peer: usize, ipv6: bool) -> Option<IpAddr> {
+    let is_external = index == endpoints.len() - 1;
+    if is_external {
+        // The external host has a different address for each guest, because NAT cannot distinguish flows
+        // that have no ports.
+        let host_number = u8::try_from(peer).unwrap() + 1;
+        return if ipv6 {
+            Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, host_number.into()).into())
+        } else {
+            Some(Ipv4Addr::new(198, 51, 100, host_number).into())
+        };
+    }
+    let guest = &endpoints[index].guest;
+    if ipv6 {
+        guest.ipv6.map(IpAddr::V6)
+    } else {
+        Some(guest.address.into())
+    }
+}
+
 /// Returns the probes between all pairs of endpoints, keyed by marker. `endpoints` lists the project's guests
 /// first, then another project's guest and the external host.
 fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMap<Vec<u8>, Probe> {
     let mut probes = BTreeMap::new();
-    let outside = endpoints.len() - 1;
-    let pairs = (0..endpoints.len()).flat_map(|from| (0..endpoints.len()).map(move |to| (from, to)));
-    for ((from, to), ipv6) in pairs
-        .filter(|(from, to)| from != to)
-        .flat_map(|pair| [(pair, false), (pair, true)])
-    {
-        // Each guest uses a different external peer, because NAT cannot distinguish flows that have no ports.
-        let address = |index: usize, other: usize| {
-            let guest = &endpoints[index].guest;
-            let host_number = u8::try_from(other).unwrap() + 1;
-            if index == outside && ipv6 {
-                Some(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, host_number.into()).into())
-            } else if index == outside {
-                Some(Ipv4Addr::new(198, 51, 100, host_number).into())
-            } else if ipv6 {
-                guest.ipv6.map(IpAddr::V6)
-            } else {
-                Some(guest.address.into())
-            }
+    let mut routes = Vec::new();
+    for from in 0..endpoints.len() {
+        for to in (0..endpoints.len()).filter(|to| *to != from) {
+            routes.extend([false, true].map(|ipv6| (from, to, ipv6)));
+        }
+    }
+    for (from, to, ipv6) in routes {
+        let Some(source) = address_towards(endpoints, from, to, ipv6) else {
+            continue;
         };
-        let (Some(source), Some(destination)) = (address(from, to), address(to, from)) else {
+        let Some(destination) = address_towards(endpoints, to, from, ipv6) else {
             continue;
         };
         for probe in PROBES.split(' ') {
@@ -185,32 +214,24 @@ fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMa
                 "portless" => Traffic::Protocol(if from < to { GRE } else { ESP }),
                 other => other.parse().unwrap(),
             };
-            let sender = Endpoint::Address(source);
-            let receiver = Endpoint::Address(destination);
-            // The tracer rejects packets that do not involve the project.
-            let Ok(trace) = trace(
-                topology,
-                &Packet {
-                    from: sender,
-                    to: receiver,
-                    traffic,
-                    ipv6,
-                },
-            ) else {
-                assert!(from.min(to) >= topology.ports.len());
+            let traced_packet = Packet {
+                from: Endpoint::Address(source),
+                to: Endpoint::Address(destination),
+                traffic,
+                ipv6,
+            };
+            let Ok(trace) = trace(topology, &traced_packet) else {
+                // The tracer rejects only packets of which neither end is one of the project's guests.
+                let project_guests = topology.ports.len();
+                assert!(from >= project_guests && to >= project_guests);
                 continue;
             };
             let serial = u16::try_from(probes.len()).unwrap();
             let marker = format!("probe{round:03}{serial:04}").into_bytes();
-            let frame = endpoints[from].frame(&packet(
-                traffic,
-                source,
-                destination,
-                // Each round has its own source ports, so that no earlier connection is still tracked for
-                // them.
-                round % 40 * 1000 + serial,
-                &marker,
-            ));
+            // Each round has its own 1000 source ports, so that no earlier connection is still tracked for
+            // them. After 40 rounds the ports repeat, because they must fit into 16 bits.
+            let port_offset = round % 40 * 1000 + serial;
+            let frame = endpoints[from].frame(&packet(traffic, source, destination, port_offset, &marker));
             probes.insert(
                 marker,
                 Probe {
@@ -234,21 +255,21 @@ async fn send(probes: &BTreeMap<Vec<u8>, Probe>, endpoints: &[TapEndpoint]) -> B
     // Run at least two passes, because neighbors are resolved only during the first.
     for pass in 0.. {
         let missing = probes.iter().filter(|(marker, _)| !arrived.contains(*marker));
-        let is_complete = missing
+        let only_dropped_are_missing = missing
             .clone()
             .all(|(_, probe)| probe.trace.verdict() == Verdict::Dropped);
-        if (pass >= 2 && is_complete) || started.elapsed() > WAIT_TIMEOUT / 3 {
+        if (pass >= 2 && only_dropped_are_missing) || started.elapsed() > WAIT_TIMEOUT / 3 {
             break;
         }
         missing.for_each(|(_, probe)| endpoints[probe.from].send_frame(&probe.frame));
         tokio::time::sleep(Duration::from_millis(150)).await;
         for (index, endpoint) in endpoints.iter().enumerate() {
-            let markers = endpoint
-                .received
-                .try_iter()
-                .map(|frame| frame[frame.len() - MARKER_BYTES..].to_vec());
-            arrived
-                .extend(markers.filter(|marker| probes.get(marker).is_some_and(|probe| probe.to == index)));
+            for frame in endpoint.received.try_iter() {
+                let marker = &frame[frame.len() - MARKER_BYTES..];
+                if probes.get(marker).is_some_and(|probe| probe.to == index) {
+                    arrived.insert(marker.to_vec());
+                }
+            }
         }
     }
     arrived
@@ -272,6 +293,7 @@ async fn inside() {
         node.routed.attach(guest, &groups).await.unwrap();
         endpoints.push(TapEndpoint::plug(guest));
     }
+    // Eve is the guest of another project.
     endpoints.extend([node.plug(&variant.shared_guest("eve", 13), "open").await, outside]);
 
     // Each round gives the tracer and the kernel the same random rules, and compares their verdicts.
@@ -307,7 +329,8 @@ async fn inside() {
         let probes = probes(&topology, &endpoints, round);
         let arrived = send(&probes, &endpoints).await;
         for (marker, Probe { trace, traffic, .. }) in &probes {
-            // The other project's guest allows everything, so packets with the verdict `unknown` arrive.
+            // The tracer cannot see another project's rules, so its verdict on packets to or from Eve may be
+            // `unknown`. Eve's group allows everything, so these packets arrive.
             let expected = trace.verdict() != Verdict::Dropped;
             assert_eq!(
                 arrived.contains(marker),

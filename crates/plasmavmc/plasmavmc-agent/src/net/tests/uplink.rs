@@ -1,4 +1,8 @@
 //! Tests that an uplink moves into a bridge and back, and that the host stays reachable if the move fails.
+//!
+//! The uplink is the host's interface `eth0`. The agent creates the bridge `hbr-eth0`, and moves the
+//! addresses and routes there. A separate shell process performs the move, and rolls it back unless the agent
+//! confirms that the neighbors still reply. `apply_network` returns the network's error, or `""` on success.
 
 use plasmavmc_client::agent::BridgedNetwork;
 
@@ -7,6 +11,8 @@ use super::*;
 use crate::net::isolation_tests::in_namespace;
 use crate::net::restore_host;
 
+/// Connects `eth0` to a router, and gives it varied addresses and routes that the move must preserve. The
+/// last line waits until the link is up.
 const HOST_SETUP: &str = "
     mount -t tmpfs run /run
     ip netns add router
@@ -38,6 +44,7 @@ fn agents_of_one_machine_share_an_uplink() {
     in_namespace("tests::uplink::shared_inside");
 }
 
+/// Returns a network on `eth0`. Each new configuration of the network has a higher generation.
 fn uplink_in_generation(generation: u64) -> BridgedNetwork {
     BridgedNetwork {
         uplink: true,
@@ -50,6 +57,7 @@ fn assert_host_reachable() {
     shell("ip netns exec router ping -c 1 -w 20 192.0.2.1");
 }
 
+/// Lists the host's routes, without link-local ones and without the transient flag `linkdown`.
 fn routes() -> String {
     shell("ip -4 route show table all | sort; ip -6 route | grep -v ^fe80 | sort").replace(" linkdown", "")
 }
@@ -59,21 +67,23 @@ fn routes() -> String {
 async fn inside() {
     set_up(HOST_SETUP);
     let dir = tempfile::tempdir().unwrap();
-    let initial_network = host_network();
+    let without_agent = host_network();
     let node = start(dir.path()).await;
-    let before = host_network();
+    let before_move = host_network();
     let routes_before = routes();
 
+    // The move keeps all routes and the MTU. Deleting the network undoes the move.
     assert_eq!(apply_network(&node, uplink_in_generation(1)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
     assert_host_reachable();
     check_broken_bridge_is_repaired(&routes_before).await;
     set_networks(&node, Vec::new()).await;
-    until("the deleted network is undone", || host_network() == before).await;
-    check_failed_moves(&node, &before).await;
+    until("the deleted network is undone", || host_network() == before_move).await;
+    check_failed_moves(&node, &before_move).await;
 
     // The agent stops between the move and its confirmation. The rollback must happen without a new agent.
+    // Generations 2 to 5 were the failed moves. The firewall keeps the agent from confirming this one.
     shell(BLOCK_BRIDGE_IPV4);
     set_networks(&node, vec![uplink_in_generation(6)]).await;
     until("the routes have moved", || {
@@ -82,10 +92,11 @@ async fn inside() {
     .await;
     node.stop().await;
     shell("nft delete table ip host");
-    until("the move is rolled back", || host_network() == before).await;
+    until("the move is rolled back", || host_network() == before_move).await;
     assert_host_reachable();
 
-    // Simulate the shell dying halfway too. The next agent must roll back from this state and try again.
+    // Leave a half-finished move, as if the shell process had been killed together with the agent. The next
+    // agent must roll back from this state and try again.
     shell(
         "ip link add hbr-eth0 up type bridge && ip link set eth0 master hbr-eth0 && ip -4 address flush dev eth0",
     );
@@ -94,7 +105,7 @@ async fn inside() {
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
-    assert_eq!(host_network(), initial_network);
+    assert_eq!(host_network(), without_agent);
     assert_host_reachable();
 }
 
@@ -107,7 +118,9 @@ async fn check_broken_bridge_is_repaired(routes_before: &str) {
     ] {
         shell(fault);
         until(fault, || {
-            shell("ip link").contains("Hearth uplink")
+            // The agent marks its bridge with an alias that starts with this text.
+            let is_bridge_marked = shell("ip link").contains("Hearth uplink");
+            is_bridge_marked
                 && shell("ip link show eth0").contains("master hbr-eth0")
                 && routes() == routes_before.replace("eth0", "hbr-eth0")
         })
@@ -117,10 +130,13 @@ async fn check_broken_bridge_is_repaired(routes_before: &str) {
 }
 
 /// Each obstacle makes the move fail, and leaves the host as it was.
-async fn check_failed_moves(node: &Node, before: &str) {
+async fn check_failed_moves(node: &Node, before_move: &str) {
     struct Obstacle<'a> {
+        /// The shell command that creates the obstacle.
         setup: &'a str,
+        /// Part of the expected error.
         reason: &'a str,
+        /// The shell command that removes the obstacle.
         removal: &'a str,
     }
     let block_bridge_ipv6 = BLOCK_BRIDGE_IPV4.replace("table ip", "table ip6");
@@ -151,7 +167,7 @@ async fn check_failed_moves(node: &Node, before: &str) {
         let error = apply_network(node, uplink_in_generation(generation)).await;
         assert!(error.contains(obstacle.reason), "{error}");
         shell(obstacle.removal);
-        assert_eq!(host_network(), before);
+        assert_eq!(host_network(), before_move);
         assert_host_reachable();
     }
 }
@@ -160,14 +176,14 @@ async fn check_failed_moves(node: &Node, before: &str) {
 #[ignore = "run by `agents_of_one_machine_share_an_uplink` in a network namespace of its own"]
 async fn shared_inside() {
     set_up(HOST_SETUP);
-    let initial_network = host_network();
+    let without_agent = host_network();
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let node1 = Node::start("node01", dirs[0].path()).await;
     let node2 = Node::start("node02", dirs[1].path()).await;
     let node3 = Node::start("node03", dirs[2].path()).await;
-    let before = host_network();
+    let before_move = host_network();
     let bridged_routes = routes().replace("eth0", "hbr-eth0");
-    let offer_to_all = async |generation| {
+    let apply_to_all = async |generation| {
         let apply_to = |node| apply_network(node, uplink_in_generation(generation));
         let errors: [String; 3] = tokio::join!(apply_to(&node1), apply_to(&node2), apply_to(&node3)).into();
         assert_eq!(errors, ["", "", ""]);
@@ -175,18 +191,20 @@ async fn shared_inside() {
         assert_host_reachable();
     };
 
-    offer_to_all(1).await;
+    // All three agents apply the network at once, and then delete it. An agent lists the uplinks that it uses
+    // in `uplinks.json`.
+    apply_to_all(1).await;
     for node in [&node1, &node2, &node3] {
         set_networks(node, Vec::new()).await;
     }
-    until("the deleted network is undone", || host_network() == before).await;
+    until("the deleted network is undone", || host_network() == before_move).await;
     until("every agent has released the uplink", || {
         dirs.iter().all(|dir| !dir.path().join("uplinks.json").exists())
     })
     .await;
 
     // The same bridge device stays until its last user has released it.
-    offer_to_all(2).await;
+    apply_to_all(2).await;
     let bridge_index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
     let original_index = bridge_index();
     for (node, dir) in [node1, node2, node3].into_iter().zip(&dirs) {
@@ -196,5 +214,5 @@ async fn shared_inside() {
         restore_host(dir.path()).await.unwrap();
         assert_host_reachable();
     }
-    assert_eq!(host_network(), initial_network);
+    assert_eq!(host_network(), without_agent);
 }
