@@ -49,20 +49,20 @@ impl VmTask {
 
             let wake_at = self.watch_guest(wake_at).await;
             tokio::select! {
-            changed = self.desired.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                // A new assignment ends the back-off.
-                            self.retry_at = None;
-                            self.failures = 0;
-                        }
-                        Some(command) = self.commands.recv() => self.handle_command(command).await,
-                        () = self.disk_lease.wait_for_release() => {}
-                        () = machine_changed(&mut self.machine) => {}
-                        () = tokio::time::sleep_until(wake_at) => {}
-                        () = tasks.stopping() => return,
+                changed = self.desired.changed() => {
+                    if changed.is_err() {
+                        return;
                     }
+                    // A new assignment ends the back-off.
+                    self.retry_at = None;
+                    self.failures = 0;
+                }
+                Some(command) = self.commands.recv() => self.handle_command(command).await,
+                () = self.disk_lease.wait_for_release() => {}
+                () = machine_changed(&mut self.machine) => {}
+                () = tokio::time::sleep_until(wake_at) => {}
+                () = tasks.stopping() => return,
+            }
         }
     }
 
