@@ -29,6 +29,7 @@ pub struct HostDevice {
 }
 
 impl HostDevice {
+    /// A PCI address always has a colon, and a USB port never does.
     #[must_use]
     pub fn is_usb(&self) -> bool {
         !self.address.contains(':')
@@ -57,6 +58,7 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
                 "the USB device {address} cannot be combined with other addresses"
             ));
         }
+        // Every other member of the device's IOMMU group must be passed through with it.
         let mut group = host
             .iter()
             .filter(|other| other.iommu_group.is_some() && other.iommu_group == device.iommu_group);
@@ -80,7 +82,9 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
 /// Checks that previously selected functions are still available and have the same ids. The error says what
 /// has changed.
 pub fn verify(host: &[HostDevice], functions: &Functions) -> Result<(), String> {
-    let current = select(host, &Vec::from_iter(functions.keys().cloned()))?;
+    let addresses: Vec<String> = functions.keys().cloned().collect();
+    let current = select(host, &addresses)?;
+    // Both maps have the same keys, so their entries line up.
     for ((address, id), expected) in current.iter().zip(functions.values()) {
         if id != expected {
             return Err(format!("the device at {address} is now {id}, not {expected}"));

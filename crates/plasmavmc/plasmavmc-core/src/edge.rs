@@ -177,6 +177,7 @@ pub fn is_check_path(text: &str) -> bool {
 /// changes need several consecutive results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HealthTracker {
+    /// `None` before the first result.
     healthy: Option<bool>,
     /// Consecutive results that contradict `healthy`.
     streak: u32,
@@ -272,6 +273,8 @@ mod tests {
 
     #[test]
     fn health_changes_after_consecutive_results() {
+        // Maps check results to the state after each. `+` is passed or healthy; `-` is failed or unhealthy.
+        // It takes two passes to become healthy, and three failures to become unhealthy.
         let trace = |results: &str| -> String {
             let mut tracker = HealthTracker::default();
             let states = results.chars().map(|result| tracker.record(result == '+', 2, 3));

@@ -178,6 +178,7 @@ impl Traffic {
 
         let mut items: Vec<_> = text.split(',').map(split_traffic).collect();
         // A bare port takes the protocol before it in `tcp:80,443`, and the one after it in `80,443/tcp`.
+        // Reversing the second form lets the loop always inherit from the previous item.
         let protocol_comes_last = !text.trim_start().starts_with(char::is_alphabetic);
         if protocol_comes_last {
             items.reverse();
@@ -195,14 +196,14 @@ impl Traffic {
         Ok(list)
     }
 
-    /// Parses a list of whole protocols, such as `esp,47`. Returns `None` if one of several items is a
-    /// protocol with ports, because bare numbers are then ports.
+    /// Parses a list of whole protocols, such as `esp,47`. Returns `None` if the text is not such a list.
     fn parse_protocol_list(text: &str) -> Option<Vec<Self>> {
         let mut list = Vec::new();
         for item in text.split(',') {
             let number = protocol::by_name(item.trim()).or_else(|| protocol::by_bare_number(item))?;
             list.push(Self::from_protocol(number));
         }
+        // In `tcp,47`, the number could be meant as a port, so it is not taken as a protocol.
         if list.len() > 1 && list.iter().any(|traffic| traffic.ports().is_some()) {
             return None;
         }
@@ -210,15 +211,21 @@ impl Traffic {
         Some(list)
     }
 
-    /// Parses the result of [`split_traffic`]. For `proto:47`, `ports` holds the protocol number.
-    fn from_parts(name: &str, ports: Option<&str>) -> Option<Self> {
-        let ports = match (name.to_ascii_lowercase().as_str(), ports) {
-            ("any" | "all", None) => return Some(Self::Any),
-            ("proto", Some(number)) => return protocol::by_number(number).map(Self::from_protocol),
-            (_, None) => return protocol::by_name(name).map(Self::from_protocol),
-            (_, Some(ports)) => ports,
+    /// Parses the two parts that [`split_traffic`] returns. `argument` is a port or port range, except in
+    /// `proto:47`, where it is the protocol number.
+    fn from_parts(name: &str, argument: Option<&str>) -> Option<Self> {
+        let keyword = name.to_ascii_lowercase();
+        let Some(argument) = argument else {
+            return match keyword.as_str() {
+                "any" | "all" => Some(Self::Any),
+                _ => protocol::by_name(name).map(Self::from_protocol),
+            };
         };
-        let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
+        if keyword == "proto" {
+            return protocol::by_number(argument).map(Self::from_protocol);
+        }
+
+        let (first, last) = argument.split_once(['-', ':']).unwrap_or((argument, argument));
         // Port 0 is not usable, but ranges are often written from it.
         let first = first.trim().parse::<u16>().ok()?.max(1);
         let last: u16 = last.trim().parse().ok()?;
@@ -294,20 +301,19 @@ impl FromStr for Peer {
             OUTSIDE => return Ok(Self::Outside),
             _ => {}
         }
-        if let Ok(address) = text.parse() {
+        if let Ok(address) = text.parse::<Ipv4Addr>() {
             return Ok(Self::Network(address, 32));
         }
-        if let Ok(address) = text.parse() {
+        if let Ok(address) = text.parse::<Ipv6Addr>() {
             return Ok(Self::Network6(address, 128));
         }
         if text.contains(':') {
-            let network = text
-                .parse::<Ipv6Net>()
-                .ok()
-                .filter(|network| *network == network.trunc());
-            return network
-                .map(|network| Self::Network6(network.addr(), network.prefix_len()))
-                .ok_or_else(invalid);
+            let network: Ipv6Net = text.parse().map_err(|_| invalid())?;
+            let has_host_bits = network != network.trunc();
+            if has_host_bits {
+                return Err(invalid());
+            }
+            return Ok(Self::Network6(network.addr(), network.prefix_len()));
         }
         if !text.contains('/') {
             return text.parse().map(Self::Group).map_err(|_| invalid());

@@ -18,9 +18,9 @@
 //! phase follows `Gone` within an epoch, and a node cannot report `Scheduled`, which means that there is no
 //! report yet.
 //!
-//! `Gone` releases claims only if deletion was requested. A VM that is gone unexpectedly is shown as failed,
-//! and keeps its name and address until a user deletes it. An unreachable node never causes anything to be
-//! released.
+//! A VM has *claims* on its node's CPUs, memory and disk. `Gone` releases them only if deletion was
+//! requested. A VM that is gone unexpectedly is shown as failed, and keeps its name and address until a user
+//! deletes it. An unreachable node never causes anything to be released.
 
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +62,7 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackedVm {
     pub desired: Desired,
-    /// The VM's current incarnation. Each placement increments it.
+    /// Identifies the VM's current placement on a node. Each placement increments it.
     pub epoch: u64,
     /// The current version of the VM's spec.
     pub generation: u64,
@@ -77,7 +77,7 @@ pub struct TrackedVm {
 /// A node's report about one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The incarnation of the VM that the report refers to.
+    /// The placement of the VM that the report refers to.
     pub epoch: u64,
     /// The version of the spec that the node is acting on.
     pub generation: u64,
@@ -101,7 +101,7 @@ pub struct IllegalTransition {
 /// Why a report was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportError {
-    /// The report refers to another incarnation of the VM.
+    /// The report refers to another placement of the VM.
     #[error("the report is of epoch {reported}, the VM is in epoch {current}")]
     Epoch { current: u64, reported: u64 },
     /// The report refers to a version of the spec that does not exist yet.
@@ -115,7 +115,7 @@ pub enum ReportError {
     Illegal(#[from] IllegalTransition),
 }
 
-/// What happens to a VM's published name.
+/// What happens to the name by which a VM can be resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Publication {
     /// The name is published.
@@ -228,11 +228,13 @@ pub const fn next_step(desired: Desired, phase: Phase) -> Step {
 /// being deleted or is already known to be gone.
 #[must_use]
 pub const fn display_state(desired: Desired, phase: Phase, node_alive: bool) -> DisplayState {
-    match (desired, phase) {
-        (Desired::Deleted, _) => DisplayState::Deleting,
-        (_, Phase::Gone) => DisplayState::Lost,
-        _ if !node_alive => DisplayState::Unknown,
-        (_, phase) => DisplayState::Phase(phase),
+    match desired {
+        Desired::Deleted => DisplayState::Deleting,
+        Desired::Running | Desired::Stopped => match phase {
+            Phase::Gone => DisplayState::Lost,
+            _ if node_alive => DisplayState::Phase(phase),
+            _ => DisplayState::Unknown,
+        },
     }
 }
 
@@ -264,6 +266,7 @@ mod tests {
         }
     }
 
+    /// Returns the next report that the VM from [`tracked`] expects.
     fn report(phase: Phase) -> Report {
         Report {
             epoch: 2,
@@ -277,24 +280,20 @@ mod tests {
     /// Renders one row per current phase and one column per reported phase. `+`: the name is published, `-`:
     /// it is withdrawn, `R`: the VM is released, `x`: the report is rejected.
     fn transition_table(desired: Desired) -> String {
-        PHASES
-            .iter()
-            .map(|from| {
-                let cells: String = PHASES
-                    .iter()
-                    .map(|to| match accept(&tracked(desired, *from), &report(*to)) {
-                        Err(_) => 'x',
-                        Ok(Effects { release: true, .. }) => 'R',
-                        Ok(Effects {
-                            publication: Publication::Put,
-                            ..
-                        }) => '+',
-                        Ok(_) => '-',
-                    })
-                    .collect();
-                format!("{cells} {from:?}\n")
-            })
-            .collect()
+        let mut table = String::new();
+        for from in PHASES {
+            for to in PHASES {
+                let cell = match accept(&tracked(desired, from), &report(to)) {
+                    Err(_) => 'x',
+                    Ok(effects) if effects.release => 'R',
+                    Ok(effects) if effects.publication == Publication::Put => '+',
+                    Ok(_) => '-',
+                };
+                table.push(cell);
+            }
+            table.push_str(&format!(" {from:?}\n"));
+        }
+        table
     }
 
     #[test]
@@ -328,6 +327,8 @@ mod tests {
         let vm = tracked(Desired::Deleted, Phase::Running);
         let gone = report(Phase::Gone);
         assert!(accept(&vm, &gone).unwrap().release);
+
+        // The VM is in epoch 2, so both an earlier and a later epoch are rejected.
         for epoch in [1, 3] {
             let other = Report {
                 epoch,
@@ -341,17 +342,22 @@ mod tests {
                 })
             );
         }
+
+        // The VM's record has already accepted sequence number 5 from this process.
         let old = Report {
             seq: 5,
             ..gone.clone()
         };
         assert!(matches!(accept(&vm, &old), Err(ReportError::Stale { .. })));
+
+        // A new agent process starts its sequence numbers again.
         let restarted = Report {
             seq: 1,
             reporter: "b".to_owned(),
             ..gone.clone()
         };
         assert!(accept(&vm, &restarted).is_ok());
+
         let future = Report {
             generation: 4,
             ..gone

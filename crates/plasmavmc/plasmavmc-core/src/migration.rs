@@ -5,13 +5,14 @@
 //!       └─────────────────────────────┴── error on either side, conflicting request, lost node ──> Aborted
 //! ```
 //!
-//! A migration is identified by its epoch, which becomes the VM's epoch at [`Verdict::Moved`]. An aborted
-//! migration uses up its epoch, and the next one gets a higher epoch ([`next_epoch`]). A report, assignment
-//! or claim of one migration can therefore never be mistaken for that of another.
+//! A VM's *epoch* counts its placements on nodes. A migration is identified by an epoch of its own, which
+//! becomes the VM's at [`Verdict::Moved`]. An aborted migration uses up its epoch, and the next one gets a
+//! higher epoch ([`next_epoch`]). A message or record of one migration can therefore never be mistaken for
+//! that of another.
 //!
-//! During the handover, the guest is paused on both nodes. The source resumes it only after learning that the
-//! migration was aborted, and the target only after learning that it owns the VM, so the guest never runs on
-//! both.
+//! The *handover* begins when the source has sent everything. The guest is then paused on both nodes. The
+//! source resumes it only after learning that the migration was aborted, and the target only after learning
+//! that it owns the VM, so the guest never runs on both.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +44,7 @@ pub enum Side {
 pub struct MigrationReport {
     /// The epoch that identifies the migration.
     pub epoch: u64,
-    /// The address at which the target listens.
+    /// The address at which the target listens. Empty until it does.
     pub address: String,
     /// The source has sent everything, and keeps the guest paused until it learns the outcome.
     pub handed_over: bool,
@@ -79,12 +80,20 @@ pub fn evaluate_migration_report(migration: &Migration, side: Side, report: &Mig
         return Verdict::Aborted(report.error.clone());
     }
     match side {
-        Side::Source if report.handed_over && migration.address.is_some() => Verdict::Moved,
-        Side::Target if !report.address.is_empty() && migration.address.as_ref() != Some(&report.address) => {
-            Verdict::Reachable(report.address.clone())
+        Side::Source => {
+            let target_is_listening = migration.address.is_some();
+            if report.handed_over && target_is_listening {
+                return Verdict::Moved;
+            }
         }
-        Side::Source | Side::Target => Verdict::Unchanged,
+        Side::Target => {
+            let is_known_address = migration.address.as_ref() == Some(&report.address);
+            if !report.address.is_empty() && !is_known_address {
+                return Verdict::Reachable(report.address.clone());
+            }
+        }
     }
+    Verdict::Unchanged
 }
 
 /// Returns the epoch for a VM's next placement. `aborted` is the epoch of its last aborted migration.

@@ -64,8 +64,8 @@ impl MacAddress {
         Self([0x52, 0x54, a, b, c, d])
     }
 
-    /// Returns whether [`Self::derived`] can produce this address. QEMU's usual prefix, `52:54:00`, is not
-    /// reserved.
+    /// Returns whether this address is in the range that is reserved for [`Self::derived`]. QEMU's usual
+    /// prefix, `52:54:00`, is outside the range.
     #[must_use]
     pub const fn is_reserved(self) -> bool {
         matches!(self.0, [0x52, 0x54, 1..=255, ..])
@@ -94,16 +94,18 @@ impl FromStr for MacAddress {
     type Err = NicValueError;
 
     fn from_str(text: &str) -> Result<Self, NicValueError> {
-        let byte = |pair: &str| {
+        let parse_byte = |pair: &str| {
             let is_hex = pair.len() == 2 && pair.bytes().all(|digit| digit.is_ascii_hexdigit());
             if !is_hex {
                 return None;
             }
             u8::from_str_radix(pair, 16).ok()
         };
-        let bytes: Option<Vec<u8>> = text.splitn(7, [':', '-']).map(byte).collect();
-        let bytes = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
-        let bytes = bytes.ok_or_else(|| NicValueError::Mac(text.to_owned()))?;
+        // A seventh part is enough to reject text that is too long.
+        let bytes: Option<Vec<u8>> = text.splitn(7, [':', '-']).map(parse_byte).collect();
+        let invalid = || NicValueError::Mac(text.to_owned());
+        let bytes = bytes.ok_or_else(invalid)?;
+        let bytes = <[u8; 6]>::try_from(bytes).map_err(|_| invalid())?;
         let is_multicast = bytes[0] & 1 == 1;
         if is_multicast || bytes == [0; 6] {
             return Err(NicValueError::NotUnicast(text.to_owned()));
@@ -166,11 +168,11 @@ impl FromStr for AddressRange {
     type Err = NicValueError;
 
     fn from_str(text: &str) -> Result<Self, NicValueError> {
-        let single = text.parse::<Ipv4Addr>().ok().map(Ipv4Net::from);
-        let range = single.or_else(|| parse_cidr(text));
-        range
-            .map(Self)
-            .ok_or_else(|| NicValueError::Range(text.to_owned()))
+        let network = match text.parse::<Ipv4Addr>() {
+            Ok(address) => Ipv4Net::from(address),
+            Err(_) => parse_cidr(text).ok_or_else(|| NicValueError::Range(text.to_owned()))?,
+        };
+        Ok(Self(network))
     }
 }
 

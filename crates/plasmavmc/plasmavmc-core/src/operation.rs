@@ -108,7 +108,7 @@ pub struct Goal {
     pub generation: u64,
 }
 
-/// The last observed state of a VM in its current epoch.
+/// The last observed state of a VM on the node where it is now placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VmObservation<'a> {
     /// The version of the spec that the node is acting on.
@@ -139,31 +139,33 @@ pub enum Progress {
 /// Compares a goal with the observed state of the VM.
 #[must_use]
 pub fn progress(goal: &Goal, observation: &VmObservation<'_>) -> Progress {
-    if observation.generation < goal.generation {
+    let node_has_seen_goal =
+        observation.generation >= goal.generation && observation.phase != Phase::Scheduled;
+    if !node_has_seen_goal {
         return Progress::Pending;
     }
-    let with_reason = |message: &str| match observation.reason {
-        "" => message.to_owned(),
-        reason => format!("{message}: {reason}"),
+    // Even `Gone` does not complete a deletion: the VM's records still have to be released.
+    if goal.desired == Desired::Deleted {
+        return in_progress(observation);
+    }
+
+    let failed = |message: &str| match observation.reason {
+        "" => Progress::Failed(message.to_owned()),
+        reason => Progress::Failed(format!("{message}: {reason}")),
     };
+    let pause_and_resets_match = observation.paused == goal.paused && observation.resets >= goal.resets;
     match (goal.desired, observation.phase) {
-        (_, Phase::Scheduled) => Progress::Pending,
-        // Even `Gone` does not complete a deletion: the VM's records still have to be released.
-        (Desired::Deleted, phase) => Progress::Running(phase, failure_reason(observation)),
-        (_, Phase::Gone) => Progress::Failed(with_reason("the VM no longer exists on its node")),
-        (Desired::Running, Phase::Running)
-            if observation.paused == goal.paused && observation.resets >= goal.resets =>
-        {
-            Progress::Done
-        }
-        (Desired::Running, Phase::Stopped) => Progress::Failed(with_reason("the VM stopped again")),
+        (_, Phase::Gone) => failed("the VM no longer exists on its node"),
+        (Desired::Running, Phase::Running) if pause_and_resets_match => Progress::Done,
+        (Desired::Running, Phase::Stopped) => failed("the VM stopped again"),
         (Desired::Stopped, Phase::Stopped) => Progress::Done,
-        (Desired::Running | Desired::Stopped, phase) => Progress::Running(phase, failure_reason(observation)),
+        _ => in_progress(observation),
     }
 }
 
-fn failure_reason(observation: &VmObservation<'_>) -> Option<String> {
-    (observation.phase == Phase::Failed).then(|| observation.reason.to_owned())
+fn in_progress(observation: &VmObservation<'_>) -> Progress {
+    let last_error = (observation.phase == Phase::Failed).then(|| observation.reason.to_owned());
+    Progress::Running(observation.phase, last_error)
 }
 
 #[cfg(test)]
@@ -181,8 +183,8 @@ mod tests {
         Phase::Gone,
     ];
 
-    /// Renders one character per phase. `.`: pending, `r`: running, `!`: running with an error, `D`: done,
-    /// `x`: failed.
+    /// Renders the progress of a VM that reports generation 3, `paused` and `resets`, with one character for
+    /// each of [`PHASES`]. `.`: pending, `r`: running, `!`: running with an error, `D`: done, `x`: failed.
     fn progress_row(goal: Goal, paused: bool, resets: u64) -> String {
         let symbol = |phase| {
             let observation = VmObservation {

@@ -132,27 +132,36 @@ impl Requirement {
     /// emulation.
     #[must_use]
     pub fn running_on(mut self, source: Option<&Host>) -> Self {
-        let Some(source) = source.filter(|source| !source.cpu_vendor.is_empty()) else {
+        let Some(source) = source else {
             return self;
         };
+        let is_emulated = source.cpu_vendor.is_empty();
+        if is_emulated {
+            return self;
+        }
         self.cpu_vendor.get_or_insert_with(|| source.cpu_vendor.clone());
         // Require the lower of the two known values. Older releases gave a named CPU model 40 address bits
         // even on a node with fewer, but the guest cannot have used more than its node has.
-        self.address_bits = self.address_bits.into_iter().chain(source.address_bits).min();
+        self.address_bits = match (self.address_bits, source.address_bits) {
+            (Some(guest_bits), Some(source_bits)) => Some(guest_bits.min(source_bits)),
+            (guest_bits, source_bits) => guest_bits.or(source_bits),
+        };
         let uses_host_cpu = self.cpu_model.is_none();
         if uses_host_cpu {
-            // A guest can see the flags of each node that it has migrated to, so require those of its current
-            // node.
+            // After a migration, such a guest can see the flags of the node that it has moved to. The flags
+            // of its current node are therefore required, rather than those of the node where it booted.
             self.cpu_flags.clone_from(&source.cpu_flags);
         }
         self
     }
 
-    /// Returns every requirement that `host` does not meet.
+    /// Returns every requirement that `host` does not meet. `host` is `None` if the node's agent is too old
+    /// to report its capabilities.
     #[must_use]
     pub fn mismatches(&self, host: Option<&Host>) -> Vec<Mismatch> {
         let Some(host) = host else {
-            if *self == Self::default() {
+            let requires_nothing = *self == Self::default();
+            if requires_nothing {
                 return Vec::new();
             }
             return vec![Mismatch::Unknown];
@@ -179,15 +188,18 @@ impl Requirement {
                 running: running.clone(),
             });
         }
-        let missing: Vec<&str> = self
+        let missing_flags: Vec<&str> = self
             .cpu_flags
             .difference(&host.cpu_flags)
             .map(String::as_str)
             .collect();
-        match &self.cpu_vendor {
-            Some(vendor) if *vendor != host.cpu_vendor => mismatches.push(Mismatch::Vendor(vendor.clone())),
-            _ if !missing.is_empty() => mismatches.push(Mismatch::Flags(summarize_flags(&missing))),
-            _ => {}
+        // If the vendor differs, the missing flags are not reported as well.
+        if let Some(vendor) = &self.cpu_vendor
+            && *vendor != host.cpu_vendor
+        {
+            mismatches.push(Mismatch::Vendor(vendor.clone()));
+        } else if !missing_flags.is_empty() {
+            mismatches.push(Mismatch::Flags(summarize_flags(&missing_flags)));
         }
         // Older agents report neither address bits nor Hyper-V support. They pass both checks, because nodes
         // could otherwise not be drained during a rolling upgrade.
@@ -212,21 +224,24 @@ fn major_minor(version: &str) -> [u32; 2] {
 }
 
 fn summarize_flags(flags: &[&str]) -> String {
-    match flags.split_at_checked(MAX_LISTED_FLAGS) {
-        Some((listed, rest)) if !rest.is_empty() => {
-            format!("{} and {} more flags", listed.join(" "), rest.len())
-        }
-        _ => flags.join(" "),
+    if flags.len() <= MAX_LISTED_FLAGS {
+        return flags.join(" ");
     }
+    let (listed, rest) = flags.split_at(MAX_LISTED_FLAGS);
+    format!("{} and {} more flags", listed.join(" "), rest.len())
 }
 
 /// Returns the named CPU models that every host can run.
 #[must_use]
 pub fn common_cpu_models<'a>(hosts: &[&'a Host]) -> Vec<&'a str> {
-    let candidates = hosts.first().into_iter().flat_map(|host| &host.cpu_models);
-    let common = candidates
-        .filter(|model| *model != HOST_CPU && hosts.iter().all(|host| host.cpu_models.contains(*model)));
-    common.map(String::as_str).collect()
+    let Some(first) = hosts.first() else {
+        return Vec::new();
+    };
+    let is_on_every_host = |model: &str| hosts.iter().all(|host| host.cpu_models.contains(model));
+    let models = first.cpu_models.iter().map(String::as_str);
+    models
+        .filter(|model| *model != HOST_CPU && is_on_every_host(model))
+        .collect()
 }
 
 /// Returns the highest x86-64 level that every host can run.
@@ -248,6 +263,7 @@ pub fn latest_machine_type<'a>(hosts: &[&'a Host]) -> Option<&'a str> {
 mod tests {
     use super::*;
 
+    /// `machine_types`, `models` and `flags` are lists separated by spaces.
     fn host(version: &str, machine_types: &str, models: &str, vendor: &str, flags: &str) -> Host {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         Host {
@@ -273,7 +289,7 @@ mod tests {
             ..GuestPlatform::default()
         };
         // `required_bits` is the number in the expected mismatch, or `None` if the target is accepted.
-        for (guest_bits, source, target, required_bits) in [
+        for (guest_bits, source_bits, target_bits, required_bits) in [
             // The lower of the guest's and the source's bits counts.
             (Some(39), Some(46), Some(39), None),
             (Some(40), Some(39), Some(39), None),
@@ -284,21 +300,29 @@ mod tests {
             (None, None, Some(39), None),
             (Some(46), Some(46), None, None),
         ] {
-            let requirement = Requirement::to_migrate(&guest(guest_bits), Some(&node("Intel", source)));
-            let expected =
-                Vec::from_iter(required_bits.map(|needed| Mismatch::AddressBits { bits: 39, needed }));
+            let source = node("Intel", source_bits);
+            let target = node("Intel", target_bits);
+            let requirement = Requirement::to_migrate(&guest(guest_bits), Some(&source));
+            let expected = match required_bits {
+                Some(needed) => vec![Mismatch::AddressBits { bits: 39, needed }],
+                None => Vec::new(),
+            };
             assert_eq!(
-                requirement.mismatches(Some(&node("Intel", target))),
+                requirement.mismatches(Some(&target)),
                 expected,
-                "{guest_bits:?} {source:?}"
+                "{guest_bits:?} {source_bits:?}"
             );
         }
 
         let intel = node("Intel", None);
         let mut amd = node("AMD", None);
         let vendor = || Mismatch::Vendor("Intel".to_owned());
+        // A guest that reports nothing is assumed to have the vendor of its node.
         let unreported = Requirement::default().running_on(Some(&intel));
         assert_eq!(unreported.mismatches(Some(&amd)), [vendor()]);
+
+        // A guest that reports its vendor and uses Hyper-V enlightenments. The Intel node does not mention
+        // the feature and is accepted. The AMD node reports it as unavailable.
         let windows = GuestPlatform {
             cpu_vendor: Some("Intel".to_owned()),
             hyper_v: true,
@@ -354,6 +378,8 @@ mod tests {
             ["it cannot run the CPU model x86-64-v3", "its QEMU 7.2.22 does not have the machine type q10", "its QEMU 7.2.22 is older than the guest's QEMU 10.0.2"]
         "#]]
         .assert_eq(&table);
+
+        // A VM with the CPU model `host` can boot even on a node that reports nothing.
         assert_eq!(Requirement::to_boot(Some("host"), None).mismatches(None), []);
 
         assert_eq!(cpu_baseline(&[&new, &amd]), Some("x86-64-v3"));

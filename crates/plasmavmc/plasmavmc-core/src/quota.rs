@@ -64,7 +64,11 @@ impl Quota {
             volume_bytes: used.volume_bytes.saturating_add(bytes),
             ..used
         };
-        if let Some(limit) = self.volumes.filter(|limit| count > 0 && after.volumes > *limit) {
+        // A request that adds no volume passes even if the project already has too many.
+        if let Some(limit) = self.volumes
+            && count > 0
+            && after.volumes > limit
+        {
             return Err(OverQuota::Volumes {
                 used: used.volumes,
                 limit,
@@ -158,7 +162,7 @@ impl Usage {
     }
 
     /// Returns the usage with one VM removed. The subtraction saturates, because a VM that predates quotas is
-    /// not counted until the next sweep.
+    /// missing from the usage until the server next recounts it.
     #[must_use]
     pub const fn without(self, vm: Resources) -> Self {
         Self {
@@ -173,20 +177,23 @@ impl Usage {
 
 #[cfg(test)]
 mod tests {
+    use expect_test::expect;
     use proptest::prelude::*;
 
     use super::*;
 
-    fn vm(vcpus: u32, memory: u64, disk: u64) -> Resources {
+    fn vm(vcpus: u32, memory_gib: u64, disk_gib: u64) -> Resources {
         Resources {
             vcpus,
-            memory_bytes: memory << 30,
-            disk_bytes: disk << 30,
+            memory_bytes: memory_gib << 30,
+            disk_bytes: disk_gib << 30,
         }
     }
 
     #[test]
     fn each_limit_is_enforced_and_reports_the_usage() {
+        // The project has two VMs. Each check tries to add a third with 1 vCPU, 1 GiB of memory and 1 GiB of
+        // disk.
         let used = Usage::default().with(vm(2, 4, 10)).with(vm(2, 4, 10));
         let check = |quota: Quota, expected: &expect_test::Expect| {
             let text = match quota.admit(used, vm(1, 1, 1)) {
@@ -195,9 +202,8 @@ mod tests {
             };
             expected.assert_eq(&text);
         };
-        use expect_test::expect;
-        check(Quota::default(), &expect!["ok: 3 VMs"]);
         let unlimited = Quota::default();
+        check(unlimited, &expect!["ok: 3 VMs"]);
         check(
             Quota {
                 vms: Some(2),

@@ -327,20 +327,18 @@ fn check_placement_constraints(raw: &RawRequest, limits: &Limits) -> Result<BTre
     if raw.groups.len() > limits.max_groups {
         return Err(too_many(raw.groups.len(), "groups", limits.max_groups));
     }
+    let is_allowed_byte = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.');
     for word in raw.architecture.iter().chain(&raw.features) {
-        let is_valid = (1..=63).contains(&word.len())
-            && word
-                .bytes()
-                .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.'));
+        let is_valid = (1..=63).contains(&word.len()) && word.bytes().all(is_allowed_byte);
         if !is_valid {
             return Err(InvalidRequest::ArchitectureOrFeature(word.clone()));
         }
     }
-    Ok(raw
-        .groups
-        .iter()
-        .map(|name| name.parse())
-        .collect::<Result<_, _>>()?)
+    let mut groups = BTreeSet::new();
+    for name in &raw.groups {
+        groups.insert(name.parse::<Name>()?);
+    }
+    Ok(groups)
 }
 
 /// Validates the SSH key entries, and returns one `authorized_keys` line per key.
@@ -384,7 +382,7 @@ mod tests {
 
     use super::*;
 
-    fn raw() -> RawRequest {
+    fn valid_request() -> RawRequest {
         RawRequest {
             name: "web".to_owned(),
             vcpus: 1,
@@ -406,8 +404,9 @@ mod tests {
         }
     }
 
+    /// Applies `change` to a valid request, and compares the outcome of its validation with `expected`.
     fn check(change: impl FnOnce(&mut RawRequest), expected: &expect_test::Expect) {
-        let mut request = raw();
+        let mut request = valid_request();
         change(&mut request);
         let text = match validate(&request, &Limits::default()) {
             Ok(valid) => format!("ok: {:?}", valid.resources),
@@ -482,7 +481,7 @@ mod tests {
         ) {
             let limits = Limits::default();
             for memory_bytes in [memory, mib * MIB] {
-                let request = RawRequest { vcpus, memory_bytes, disk_bytes: disk, image_disk_bytes: image, ..raw() };
+                let request = RawRequest { vcpus, memory_bytes, disk_bytes: disk, image_disk_bytes: image, ..valid_request() };
                 if let Ok(valid) = validate(&request, &limits) {
                     prop_assert!((1..=limits.max_vcpus).contains(&valid.resources.vcpus));
                     prop_assert!(valid.resources.memory_bytes <= limits.max_memory_bytes);

@@ -15,6 +15,7 @@ impl Quota {
     /// Returns the usage after a VM is resized, or the first limit that the growth would exceed.
     pub fn admit_resize(&self, used: Usage, from: Resources, to: Resources) -> Result<Usage, OverQuota> {
         let growth = to.saturating_sub(from);
+        // Keep only the limits of the resources that grow, and check the growth as if it were another VM.
         let mut growth_quota = Self::default();
         if growth.vcpus > 0 {
             growth_quota.vcpus = self.vcpus;
@@ -39,8 +40,9 @@ impl Usage {
 }
 
 impl Policy {
-    /// Returns the name of a resource that a node or one of its NUMA cells lacks to change its claims from
-    /// `before` to `after`, if there is one.
+    /// Checks whether a node can change the resources that its VMs claim from `before` to `after`. Returns
+    /// the name of a resource that the node or one of its NUMA cells is short of, or `None` if the change
+    /// fits.
     #[must_use]
     pub fn shortage(
         &self,
@@ -53,20 +55,25 @@ impl Policy {
             return Some(resource);
         }
         let cells_before = before.in_cells();
-        after.in_cells().into_iter().find_map(|(number, claimed)| {
-            let limit = self.cell_allocatable(*cells.get(usize::from(number))?);
-            exceeded_resource(
-                cells_before.get(&number).copied().unwrap_or_default(),
-                claimed,
-                limit,
-            )
-        })
+        for (number, claimed_after) in after.in_cells() {
+            let Some(cell) = cells.get(usize::from(number)) else {
+                continue;
+            };
+            let claimed_before = cells_before.get(&number).copied().unwrap_or_default();
+            let limit = self.cell_allocatable(*cell);
+            if let Some(resource) = exceeded_resource(claimed_before, claimed_after, limit) {
+                return Some(resource);
+            }
+        }
+        None
     }
 }
 
 /// Returns the name of the first resource that both grows and ends up above `limit`.
 fn exceeded_resource(before: Resources, after: Resources, limit: Resources) -> Option<&'static str> {
-    let excess = after.saturating_sub(limit.each_max(before));
+    // What was already claimed stays allowed, even if it is above the limit.
+    let allowed = limit.each_max(before);
+    let excess = after.saturating_sub(allowed);
     if excess.vcpus > 0 {
         Some("CPUs")
     } else if excess.memory_bytes > 0 {
@@ -98,6 +105,7 @@ mod tests {
             memory_bytes: Some(100),
             ..Quota::default()
         };
+        // The project is already over its vCPU limit, but the VM's vCPUs shrink. Only its memory grows.
         let used = Usage::default().with(size(8, 50));
         let after = quota.admit_resize(used, size(8, 50), size(6, 100));
         assert_eq!(after, Ok(Usage::default().with(size(6, 100))));

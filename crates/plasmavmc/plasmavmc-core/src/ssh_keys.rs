@@ -36,6 +36,10 @@ const OPTIONS_WITH_VALUE: [&str; 8] = [
     "tunnel",
 ];
 
+const CERTIFICATE_WARNING: &str = "is a certificate, which sshd ignores in authorized_keys; \
+    give the plain public key, or the CA's key with the option `cert-authority`";
+const DSA_WARNING: &str = "is a DSA key, which OpenSSH 7.0 and later do not accept by default";
+
 /// A valid public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorizedKey {
@@ -68,7 +72,9 @@ pub enum KeyProblem {
     Pem,
     Fingerprint,
     Quoted,
+    /// Holds the key's actual type.
     MissingType(String),
+    /// Holds the key's actual type.
     WrongType(String),
     Wrapped,
     Damaged,
@@ -118,7 +124,7 @@ impl Explain for KeyProblem {
 /// Parses all keys in `text`. Blank lines and comment lines are skipped, so the result may be empty.
 ///
 /// # Errors
-/// Fails at the first other line that is not a valid public key.
+/// Fails at the first line that is neither skipped nor a valid public key.
 pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
     let text = text.replace("\r\n", "\n");
     // If several files were concatenated, any line may start with a byte order mark.
@@ -131,19 +137,21 @@ pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+        // An RFC 4716 key continues on the following lines. So may a key that only looks damaged.
         let mut following = lines.by_ref().map(|(_, line)| line);
-        let key = if line == RFC4716_BEGIN {
+        let parsed = if line == RFC4716_BEGIN {
             parse_rfc4716_block(&mut following)
         } else {
-            parse_openssh_line(line).map_err(|problem| match problem {
-                KeyProblem::Damaged if is_wrapped(line, &mut following) => KeyProblem::Wrapped,
+            match parse_openssh_line(line) {
+                Err(KeyProblem::Damaged) if is_wrapped(line, &mut following) => Err(KeyProblem::Wrapped),
                 other => other,
-            })
+            }
         };
-        keys.push(key.map_err(|problem| SshKeyError {
+        let key = parsed.map_err(|problem| SshKeyError {
             line: number,
             problem,
-        })?);
+        })?;
+        keys.push(key);
     }
     Ok(keys)
 }
@@ -153,40 +161,48 @@ fn parse_openssh_line(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     if line.starts_with("PuTTY-User-Key-File") {
         return Err(KeyProblem::Private);
     }
-    let (options, rest) = match line.split_whitespace().next() {
-        Some(first) if is_key_type(first) => ("", line),
-        _ => {
-            let options_end = unquoted_separators(line, char::is_whitespace).next();
-            line.split_at(options_end.unwrap_or(line.len()))
-        }
+
+    // Options come first, if there are any. They end at the first whitespace outside quotes.
+    let starts_with_key_type = line.split_whitespace().next().is_some_and(is_key_type);
+    let options_end = if starts_with_key_type {
+        0
+    } else {
+        unquoted_separators(line, char::is_whitespace)
+            .next()
+            .unwrap_or(line.len())
     };
+    let (options, rest) = line.split_at(options_end);
+
     let mut words = rest.split_whitespace();
     let Some(declared_type) = words.next().filter(|word| is_key_type(word)) else {
         return Err(diagnose(line));
     };
     let encoded = words.next().ok_or(KeyProblem::Damaged)?;
-    let (kind, warning) = decode(encoded)?;
+    let comment_words: Vec<&str> = words.collect();
+
+    let key = decode(encoded)?;
     // RSA keys may be named by their signature algorithms.
-    let is_rsa_alias = declared_type.starts_with("rsa-sha2-") && kind.starts_with("ssh-rsa");
-    if declared_type != kind && !is_rsa_alias {
-        return Err(KeyProblem::WrongType(kind));
+    let is_rsa_alias = declared_type.starts_with("rsa-sha2-") && key.key_type.starts_with("ssh-rsa");
+    if declared_type != key.key_type && !is_rsa_alias {
+        return Err(KeyProblem::WrongType(key.key_type));
     }
     if !options.is_empty() && !are_valid_options(options) {
         return Err(KeyProblem::Options);
     }
     // OpenSSH would treat a second key as part of the comment.
-    if words.clone().any(|word| decode(word).is_ok()) {
+    if comment_words.iter().any(|word| decode(word).is_ok()) {
         return Err(KeyProblem::TwoKeys);
     }
-    assemble([options, &kind, encoded].into_iter().chain(words), warning)
+
+    let mut fields = vec![options, key.key_type.as_str(), encoded];
+    fields.extend(comment_words);
+    assemble(fields, key.warning)
 }
 
 /// Joins the non-empty fields into one `authorized_keys` line.
-fn assemble<'a>(
-    fields: impl Iterator<Item = &'a str>,
-    warning: Option<&'static str>,
-) -> Result<AuthorizedKey, KeyProblem> {
-    let line = Vec::from_iter(fields.filter(|field| !field.is_empty())).join(" ");
+fn assemble(mut fields: Vec<&str>, warning: Option<&'static str>) -> Result<AuthorizedKey, KeyProblem> {
+    fields.retain(|field| !field.is_empty());
+    let line = fields.join(" ");
     if line.contains(char::is_control) {
         return Err(KeyProblem::Control);
     }
@@ -202,21 +218,24 @@ fn parse_rfc4716_block<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<
         if line == RFC4716_END {
             break;
         }
+        // A trailing backslash continues a header on the next line.
         while line.ends_with('\\') {
             line.pop();
             line.push_str(lines.next().ok_or(KeyProblem::Unterminated)?);
         }
+        // A line with a colon is a header. All other lines are parts of the Base64 key.
         match line.split_once(':') {
             Some((tag, value)) if tag.eq_ignore_ascii_case("comment") => {
-                value.trim().trim_matches('"').clone_into(&mut comment);
+                comment = value.trim().trim_matches('"').to_owned();
             }
             Some(_other_header) => {}
             None => encoded.push_str(&line),
         }
     }
-    let (kind, warning) = decode(&encoded)?;
-    let fields = [kind.as_str(), &encoded].into_iter();
-    assemble(fields.chain(comment.split_whitespace()), warning)
+    let key = decode(&encoded)?;
+    let mut fields = vec![key.key_type.as_str(), encoded.as_str()];
+    fields.extend(comment.split_whitespace());
+    assemble(fields, key.warning)
 }
 
 fn is_key_type(word: &str) -> bool {
@@ -224,46 +243,56 @@ fn is_key_type(word: &str) -> bool {
     Algorithm::new(word).is_ok_and(is_known) || Algorithm::new_certificate(word).is_ok_and(is_known)
 }
 
-/// Checks the Base64 field of a key. Returns its type and [`AuthorizedKey::warning`].
-fn decode(encoded: &str) -> Result<(String, Option<&'static str>), KeyProblem> {
+/// What the Base64 field of a valid key says about the key.
+struct DecodedKey {
+    key_type: String,
+    /// See [`AuthorizedKey::warning`].
+    warning: Option<&'static str>,
+}
+
+/// Checks the Base64 field of a key, which holds either a certificate or a plain public key.
+fn decode(encoded: &str) -> Result<DecodedKey, KeyProblem> {
     let blob = STANDARD.decode(encoded).map_err(|_| KeyProblem::Damaged)?;
     let certificate = Certificate::from_bytes(&blob).ok();
-    let key = match &certificate {
+    let key: KeyData = match &certificate {
         Some(certificate) => certificate.public_key().clone(),
         None => PublicKey::from_bytes(&blob)
             .map_err(|_| KeyProblem::Damaged)?
             .into(),
     };
-    match (&key, certificate) {
-        (KeyData::Other(_), _) => Err(KeyProblem::Damaged),
-        (KeyData::Rsa(rsa), _) if !RSA_BITS.contains(&rsa_bits(rsa)) => {
-            Err(KeyProblem::RsaSize(rsa_bits(rsa)))
-        }
-        (_, Some(_)) => Ok((
-            key.algorithm().to_certificate_type(),
-            Some(
-                "is a certificate, which sshd ignores in authorized_keys; give the plain public key, or the CA's key with the option `cert-authority`",
-            ),
-        )),
-        (KeyData::Dsa(_), None) => Ok((
-            key.algorithm().to_string(),
-            Some("is a DSA key, which OpenSSH 7.0 and later do not accept by default"),
-        )),
-        (_, None) => Ok((key.algorithm().to_string(), None)),
+
+    if matches!(key, KeyData::Other(_)) {
+        return Err(KeyProblem::Damaged);
     }
+    if let KeyData::Rsa(rsa) = &key {
+        let bits = rsa_bits(rsa);
+        if !RSA_BITS.contains(&bits) {
+            return Err(KeyProblem::RsaSize(bits));
+        }
+    }
+
+    if certificate.is_some() {
+        return Ok(DecodedKey {
+            key_type: key.algorithm().to_certificate_type(),
+            warning: Some(CERTIFICATE_WARNING),
+        });
+    }
+    let is_dsa = matches!(key, KeyData::Dsa(_));
+    Ok(DecodedKey {
+        key_type: key.algorithm().to_string(),
+        warning: is_dsa.then_some(DSA_WARNING),
+    })
 }
 
 /// Returns the exact size of the modulus in bits. `key_size` counts whole bytes, which would hide the
 /// 1023-bit keys that older versions of PuTTY generated.
 fn rsa_bits(key: &RsaPublicKey) -> u32 {
-    let bytes = key.n().as_bytes().iter().skip_while(|byte| **byte == 0);
-    bytes.fold(0, |bits, byte| {
-        if bits == 0 {
-            8 - byte.leading_zeros()
-        } else {
-            bits + 8
-        }
-    })
+    let mut bytes = key.n().as_bytes().iter().skip_while(|byte| **byte == 0);
+    let Some(first_byte) = bytes.next() else {
+        return 0;
+    };
+    let bits_in_first_byte = 8 - first_byte.leading_zeros();
+    bits_in_first_byte + 8 * bytes.count() as u32
 }
 
 /// Returns the positions of the separators that are outside double quotes.
@@ -281,8 +310,9 @@ fn unquoted_separators(text: &str, is_separator: fn(char) -> bool) -> impl Itera
 
 /// Returns whether `list` contains only options that sshd knows. sshd skips a key that has an unknown option.
 fn are_valid_options(list: &str) -> bool {
+    let option_ends = unquoted_separators(list, |c| c == ',').chain([list.len()]);
     let mut start = 0;
-    for end in unquoted_separators(list, |c| c == ',').chain([list.len()]) {
+    for end in option_ends {
         if !is_valid_option(list.get(start..end).unwrap_or_default()) {
             return false;
         }
@@ -298,8 +328,8 @@ fn is_valid_option(option: &str) -> bool {
             OPTIONS_WITH_VALUE.contains(&name) && value.starts_with('"') && value.ends_with('"')
         }
         None => {
-            matches!(option.as_str(), "restrict" | "cert-authority")
-                || SWITCHES.contains(&option.strip_prefix("no-").unwrap_or(&option))
+            let switch = option.strip_prefix("no-").unwrap_or(&option);
+            matches!(option.as_str(), "restrict" | "cert-authority") || SWITCHES.contains(&switch)
         }
     }
 }
@@ -309,11 +339,10 @@ fn is_wrapped<'a>(line: &str, following: impl Iterator<Item = &'a str>) -> bool 
     /// An RSA key of 16384 bits has 44 lines of 64 characters.
     const MAX_LINES: usize = 64;
     // The key starts in the line's last word, unless the line was wrapped right after the key type.
-    let last = line.split_whitespace().next_back();
-    let mut joined = last
-        .filter(|word| !is_key_type(word))
-        .unwrap_or_default()
-        .to_owned();
+    let mut joined = match line.split_whitespace().next_back() {
+        Some(last_word) if !is_key_type(last_word) => last_word.to_owned(),
+        _ => String::new(),
+    };
     for next_line in following.take(MAX_LINES) {
         let first_word = next_line.split_whitespace().next().unwrap_or_default();
         joined.push_str(first_word);
@@ -336,8 +365,8 @@ fn diagnose(line: &str) -> KeyProblem {
         KeyProblem::Fingerprint
     } else if is_key_type(first.trim_start_matches(['"', '\'', '`', '“', '„', '‘'])) {
         KeyProblem::Quoted
-    } else if let Ok((kind, _)) = decode(first) {
-        KeyProblem::MissingType(kind)
+    } else if let Ok(key) = decode(first) {
+        KeyProblem::MissingType(key.key_type)
     } else if words.any(is_key_type) {
         KeyProblem::Options
     } else {

@@ -5,9 +5,11 @@
 //!                              └──any failure────> the new copy is discarded
 //! ```
 //!
-//! The epoch is a volume's fencing token, and its holder is the only party that may open it.
-//! A request to discard a copy carries an epoch, and every later copy has a higher epoch. A delayed discard
-//! request can therefore never delete the live volume.
+//! Only a volume's *holder* may open it. The holder is either a VM, or the *keeper*: a node that creates,
+//! resizes or deletes the file while no VM has the volume.
+//!
+//! The *epoch* is a volume's fencing token. A request to discard a copy carries an epoch, and every later
+//! copy has a higher epoch. A delayed discard request can therefore never delete the live volume.
 
 use std::fmt;
 
@@ -87,10 +89,10 @@ impl Volume {
         epoch
     }
 
-    /// Returns the volume after switching to its copy at `to`, with its holder on `node`, and the epoch for
-    /// discarding the old copy.
+    /// Switches the volume to its new copy at `to`. Returns the updated volume, and the epoch for the request
+    /// that discards the old copy. That epoch is above every earlier copy's and below the volume's new epoch.
     ///
-    /// The discard epoch is above that of every earlier copy and below the volume's new epoch.
+    /// A VM that holds the volume keeps it, now on `node`. Any other volume goes to the keeper on `node`.
     #[must_use]
     pub fn relocated(&self, to: Location, node: &str) -> (Self, u64) {
         let node = node.to_owned();
@@ -179,16 +181,21 @@ mod tests {
         // `sample` maps a minute to the sent and remaining bytes. Returns when and why the copy is aborted.
         let run = |sample: fn(u64) -> (u64, u64)| {
             let mut convergence = Convergence::default();
-            (0..5000).find_map(|minute| {
+            for minute in 0..5000 {
                 let (sent, left) = sample(minute);
-                let error = convergence.observe(minute * 60_000, sent, left).err()?;
-                Some((minute, error))
-            })
+                if let Err(error) = convergence.observe(minute * 60_000, sent, left) {
+                    return Some((minute, error));
+                }
+            }
+            None
         };
+        // As with QEMU, the first sample does not know the remaining bytes yet.
         let slow_but_steady = run(|minute| (minute, if minute == 0 { 0 } else { 5000 - minute }));
         assert_eq!(slow_but_steady, None);
+        // Minute 13 is the first sample that is more than two minutes after the last progress.
         let stops_after_ten_minutes = run(|minute| (minute.min(10), 7));
         assert_eq!(stops_after_ten_minutes, Some((13, NoProgress::Stalled)));
+        // The first period of 30 minutes sets the baseline, and the second fails.
         let never_catches_up = run(|minute| (minute, 7));
         assert_eq!(never_catches_up, Some((60, NoProgress::Diverging)));
     }
@@ -198,7 +205,8 @@ mod tests {
         let mut volume = Volume::new(StorageClass::Local, "a", 1 << 20);
         let aborted = volume.reserve_copy();
         let retried = volume.reserve_copy();
-        let (mut moved, discard) = volume.relocated(Volume::new(StorageClass::Local, "b", 0).location(), "b");
+        let destination = Volume::new(StorageClass::Local, "b", 0).location();
+        let (mut moved, discard) = volume.relocated(destination, "b");
         let epochs = [
             volume.epoch,
             aborted,

@@ -25,13 +25,15 @@ impl Subnet6 {
     /// Returns the subnet that contains `address`.
     #[must_use]
     pub const fn of(address: Ipv6Addr) -> Self {
-        Self(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64))
+        let prefix = address.to_bits() >> 64;
+        Self(Ipv6Addr::from_bits(prefix << 64))
     }
 
     /// Returns a unique local subnet (RFC 4193) built from 56 bits of `random`.
     #[must_use]
     pub const fn unique_local(random: u64) -> Self {
-        Self(Ipv6Addr::from_bits(((0xfd << 56 | random >> 8) as u128) << 64))
+        let prefix: u64 = (0xfd << 56) | (random >> 8);
+        Self(Ipv6Addr::from_bits((prefix as u128) << 64))
     }
 
     /// Returns the network address.
@@ -68,15 +70,14 @@ impl FromStr for Subnet6 {
     type Err = Subnet6Error;
 
     fn from_str(text: &str) -> Result<Self, Subnet6Error> {
-        let usable = |network: &Ipv6Net| {
-            network.prefix_len() == Self::PREFIX_LENGTH
-                && *network == network.trunc()
-                && matches!(network.addr().octets()[0], 0x20..=0x3f | 0xfd)
-        };
-        let network = text.parse().ok().filter(usable);
-        network
-            .map(|network| Self(network.addr()))
-            .ok_or_else(|| Subnet6Error(text.to_owned()))
+        let invalid = || Subnet6Error(text.to_owned());
+        let network: Ipv6Net = text.parse().map_err(|_| invalid())?;
+        let has_host_bits = network != network.trunc();
+        let is_global_or_unique_local = matches!(network.addr().octets()[0], 0x20..=0x3f | 0xfd);
+        if network.prefix_len() != Self::PREFIX_LENGTH || has_host_bits || !is_global_or_unique_local {
+            return Err(invalid());
+        }
+        Ok(Self(network.addr()))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Parsing and storage of cloud-init user data, and warnings about common mistakes in it.
 //!
-//! User data is stored as text. Compressed data is decompressed if it then fits the limit, so that guests
-//! without cloud-init can read it. Otherwise it is stored as a MIME message with a gzip body. The agent
-//! passes only the gzip data to the guest. Older agents pass the whole message, which cloud-init can also
-//! read.
+//! User data is stored as text. Compressed input is stored decompressed if it then fits the size limit, so
+//! that guests without cloud-init can read it. Otherwise it is stored as a MIME message with a gzip body.
+//! The node's agent passes only the gzip data to the guest. Older agents pass the whole message, which
+//! cloud-init can also read.
 
 use std::fmt;
 use std::io::{Read, Write};
@@ -92,6 +92,7 @@ impl Explain for UserDataError {
 pub struct UserData {
     /// The decoded input, before line endings are normalised.
     text: String,
+    /// The normalised text, or a MIME message with that text as gzip data.
     stored: String,
 }
 
@@ -104,6 +105,7 @@ impl UserData {
         if !bytes.starts_with(GZIP_MAGIC) {
             return Self::from_text(&decode_text(bytes)?, max);
         }
+        // Reading one byte more than the maximum shows whether the data is longer.
         let mut unpacked = Vec::new();
         MultiGzDecoder::new(bytes)
             .take(MAX_UNPACKED_BYTES as u64 + 1)
@@ -113,28 +115,31 @@ impl UserData {
             return Err(UserDataError::TooLongUnpacked);
         }
         let text = decode_text(&unpacked)?;
-        let mut stored = normalise(&text);
-        if stored.len() > max && must_stay_uncompressed(&stored) {
+        let plain = normalise(&text);
+        if plain.len() <= max {
+            return Ok(Self { text, stored: plain });
+        }
+        if must_stay_uncompressed(&plain) {
             return Err(UserDataError::TooLongPlain {
-                bytes: stored.len(),
+                bytes: plain.len(),
                 max,
             });
         }
-        if stored.len() > max {
-            // Reuse the user's gzip data unless decoding or normalising changed the text.
-            let packed = if stored.as_bytes() == unpacked {
-                bytes.to_vec()
-            } else {
-                gzip(stored.as_bytes()).map_err(|_| UserDataError::Gzip)?
-            };
-            if packed.len() > max {
-                return Err(UserDataError::TooLongCompressed {
-                    bytes: packed.len(),
-                    max,
-                });
-            }
-            stored = wrap_in_mime(&packed);
+
+        // The data can only fit compressed. Reuse the user's gzip data, unless decoding or normalising
+        // changed the text.
+        let packed = if plain.as_bytes() == unpacked {
+            bytes.to_vec()
+        } else {
+            gzip(plain.as_bytes()).map_err(|_| UserDataError::Gzip)?
+        };
+        if packed.len() > max {
+            return Err(UserDataError::TooLongCompressed {
+                bytes: packed.len(),
+                max,
+            });
         }
+        let stored = wrap_in_mime(&packed);
         Ok(Self { text, stored })
     }
 
@@ -166,38 +171,53 @@ impl UserData {
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let text = self.text.as_str();
-        let head = text
-            .trim_start()
-            .chars()
-            .take(MIME_WINDOW)
-            .collect::<String>()
-            .to_lowercase();
-        let warning = if head.is_empty() {
-            "it is empty"
-        } else if head.starts_with("#!") && !text.starts_with("#!") {
-            "the script will not run: remove the blank space in front of `#!`"
-        } else if head.starts_with("#!") {
-            if !has_crlf(text) {
-                return None;
-            }
-            "the script has Windows line endings (CRLF), with which it would not run; the guest gets it with LF"
-        } else if OTHER_HEADERS.iter().any(|header| head.starts_with(header)) {
+        // cloud-init recognises the type by a header, ignoring case and leading whitespace.
+        let head: String = text.trim_start().chars().take(MIME_WINDOW).collect();
+        let head = head.to_lowercase();
+        if head.is_empty() {
+            return Some("it is empty".to_owned());
+        }
+        if head.starts_with("#!") {
+            return script_warning(text).map(str::to_owned);
+        }
+        if OTHER_HEADERS.iter().any(|header| head.starts_with(header)) {
             return None;
-        } else if head.starts_with("#cloud-config-archive") {
+        }
+        if head.starts_with("#cloud-config-archive") {
             return yaml_warning(text, Shape::List);
-        } else if head.starts_with("#cloud-config") {
+        }
+        if head.starts_with("#cloud-config") {
             return yaml_warning(text, Shape::Mapping);
-        } else if head.contains("mime-version:") || is_talos(text) {
+        }
+
+        // The remaining formats are recognised by their content.
+        if head.contains("mime-version:") || is_talos(text) {
             return None;
-        } else if is_ignition(text) {
-            let error = serde_json::from_str::<IgnoredAny>(text).err()?;
-            return Some(format!("Ignition will stop the boot: invalid JSON: {error}"));
-        } else if has_key(text, "variant:") && has_key(text, "version:") {
+        }
+        if is_ignition(text) {
+            return match serde_json::from_str::<IgnoredAny>(text) {
+                Ok(_) => None,
+                Err(error) => Some(format!("Ignition will stop the boot: invalid JSON: {error}")),
+            };
+        }
+        let warning = if has_key(text, "variant:") && has_key(text, "version:") {
             "it is a Butane file, which guests cannot read: convert it with `butane`"
         } else {
             "cloud-init will ignore it: its first line must be `#cloud-config`, `#!/bin/sh` or another header that cloud-init knows"
         };
         Some(warning.to_owned())
+    }
+}
+
+fn script_warning(script: &str) -> Option<&'static str> {
+    if !script.starts_with("#!") {
+        Some("the script will not run: remove the blank space in front of `#!`")
+    } else if has_crlf(script) {
+        Some(
+            "the script has Windows line endings (CRLF), with which it would not run; the guest gets it with LF",
+        )
+    } else {
+        None
     }
 }
 
@@ -219,22 +239,29 @@ fn has_key(yaml: &str, key: &str) -> bool {
 /// Converts stored user data to the bytes that the guest receives.
 #[must_use]
 pub fn for_guest(stored: &str) -> Vec<u8> {
-    let extract_gzip = || {
-        let body = stored.strip_prefix(ENVELOPE)?;
-        let packed = STANDARD.decode(body.replace('\n', "")).ok()?;
-        // Accept only the exact layout that `from_bytes` writes, so that the limit also bounds the stored
-        // size.
-        (body.matches('\n').count() == packed.len().div_ceil(BYTES_PER_LINE)).then_some(packed)
-    };
-    extract_gzip().unwrap_or_else(|| stored.into())
+    unwrap_from_mime(stored).unwrap_or_else(|| stored.into())
 }
 
-/// Returns the stored form of gzip data, which [`for_guest`] unwraps.
+/// Returns the stored form of gzip data.
 fn wrap_in_mime(packed: &[u8]) -> String {
-    let lines = packed
-        .chunks(BYTES_PER_LINE)
-        .map(|line| STANDARD.encode(line) + "\n");
-    ENVELOPE.to_owned() + &lines.collect::<String>()
+    let mut message = ENVELOPE.to_owned();
+    for line in packed.chunks(BYTES_PER_LINE) {
+        message.push_str(&STANDARD.encode(line));
+        message.push('\n');
+    }
+    message
+}
+
+/// Reverses [`wrap_in_mime`]. Returns `None` if `stored` has any other form.
+fn unwrap_from_mime(stored: &str) -> Option<Vec<u8>> {
+    let body = stored.strip_prefix(ENVELOPE)?;
+    let packed = STANDARD.decode(body.replace('\n', "")).ok()?;
+    // The limit applies to the gzip data. Extra line breaks would let the stored form grow without bound.
+    let expected_lines = packed.len().div_ceil(BYTES_PER_LINE);
+    if body.matches('\n').count() != expected_lines {
+        return None;
+    }
+    Some(packed)
 }
 
 /// Returns whether `text` is for a guest that cannot read gzip.
@@ -248,13 +275,14 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     encoder.finish()
 }
 
+/// Returns whether the first line ends in CRLF.
 fn has_crlf(text: &str) -> bool {
     text.split_once('\n')
         .is_some_and(|(first, _)| first.ends_with('\r'))
 }
 
 /// Converts CRLF to LF in scripts and cloud-config. cloud-init does this itself, but CirrOS, FreeBSD and the
-/// tiny image do not.
+/// tiny image that ships with Hearth do not.
 fn normalise(text: &str) -> String {
     if has_crlf(text) && (text.starts_with("#!") || text.starts_with("#cloud-config")) {
         text.replace("\r\n", "\n")
@@ -269,19 +297,20 @@ fn yaml_warning(text: &str, expected: Shape) -> Option<String> {
         ignore_binary_tag_for_string: true,
     };
     match serde_saphyr::from_str_with_options::<Option<Shape>>(text, options) {
+        // The document is empty.
         Ok(None) => None,
         Ok(Some(shape)) if shape == expected => None,
         Ok(Some(_)) => Some(format!(
             "cloud-init will ignore it: its top level must be {expected}"
         )),
-        Err(error) => Some(format!(
-            "cloud-init will ignore all or part of it: invalid YAML: {}",
+        Err(error) => {
             // Remove the library's hint, which is meant for programmers.
-            error
-                .without_snippet()
-                .to_string()
-                .replace(", set DuplicateKeyPolicy in Options if acceptable", "")
-        )),
+            let problem = error.without_snippet().to_string();
+            let problem = problem.replace(", set DuplicateKeyPolicy in Options if acceptable", "");
+            Some(format!(
+                "cloud-init will ignore all or part of it: invalid YAML: {problem}"
+            ))
+        }
     }
 }
 
@@ -319,11 +348,13 @@ impl<'de> Visitor<'de> for ShapeVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Shape, A::Error> {
-        IgnoredAny.visit_map(map).map(|_| Shape::Mapping)
+        IgnoredAny.visit_map(map)?;
+        Ok(Shape::Mapping)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Shape, A::Error> {
-        IgnoredAny.visit_seq(list).map(|_| Shape::List)
+        IgnoredAny.visit_seq(list)?;
+        Ok(Shape::List)
     }
 
     fn visit_str<E>(self, _: &str) -> Result<Shape, E> {
@@ -389,17 +420,22 @@ mod tests {
     #[test]
     fn damaged_and_oversized_input_is_refused() {
         let packed = gzip(CONFIG.as_bytes()).unwrap();
-        for length in 2..packed.len() {
+        // Every truncation that still has the gzip magic.
+        for length in GZIP_MAGIC.len()..packed.len() {
             assert_eq!(
                 UserData::from_bytes(&packed[..length], MAX),
                 Err(UserDataError::Gzip)
             );
         }
+
+        // Concatenated gzip streams, which unpack to about 400 MB.
         let bomb = gzip(&[b'#'; 4096]).unwrap().repeat(100_000);
         assert_eq!(
             UserData::from_bytes(&bomb, MAX),
             Err(UserDataError::TooLongUnpacked)
         );
+
+        // Empty lines in the MIME envelope decode to nothing, but must still count towards the limit.
         let padded = ENVELOPE.to_owned() + &"\n".repeat(MAX);
         assert!(matches!(
             UserData::from_text(&padded, MAX),
@@ -475,19 +511,16 @@ mod tests {
             assert_eq!(data.warning(), None);
             assert_eq!(for_guest(&data.into_stored()), text.as_bytes());
         }
+
+        // Talos cannot read gzip, so compression does not get the data under a limit of 1000 bytes.
         let packed = UserData::from_bytes(&gzip(talos.as_bytes()).unwrap(), 1000);
         assert!(matches!(packed, Err(UserDataError::TooLongPlain { .. })));
         for (text, expected) in [
             (r#"{"ignition": {,}}"#, "invalid JSON"),
             ("variant: fcos\nversion: 1.5.0\n", "Butane"),
         ] {
-            assert!(
-                UserData::from_text(text, max)
-                    .unwrap()
-                    .warning()
-                    .unwrap()
-                    .contains(expected)
-            );
+            let warning = UserData::from_text(text, max).unwrap().warning().unwrap();
+            assert!(warning.contains(expected));
         }
     }
 }

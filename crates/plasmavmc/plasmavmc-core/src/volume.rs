@@ -13,7 +13,8 @@
 //! later attempt with a lower epoch is refused ([`crate::fence::may_open`]). A holder is removed only after
 //! its node has reported that the file is closed, or has been fenced.
 //!
-//! Some stored names differ from the diagram: `Keeper` is the reconciling node, and `leaving` means detaching.
+//! The *reconciler* is a node that holds a volume without a VM in order to create, resize or delete its file.
+//! Stored records call it `Keeper`, and call a detaching volume `leaving`.
 
 use std::str::FromStr;
 
@@ -94,6 +95,18 @@ pub enum Holder {
     },
 }
 
+impl Holder {
+    /// Returns the holder of a volume that is attached to `vm` and is not being detached.
+    fn attached(vm: VmId, node: &str, plugged: bool) -> Self {
+        Self::Vm {
+            vm,
+            node: node.to_owned(),
+            leaving: false,
+            plugged,
+        }
+    }
+}
+
 /// The desired and observed state of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
@@ -144,9 +157,11 @@ pub struct Volume {
     pub restore: Option<Box<TrashSource>>,
 }
 
-/// A trash entry that a node moves into place as a disk. It has no effect once the entry no longer exists.
+/// A disk in the trash, which a node restores by moving it into the place of the current disk. This record
+/// has no effect once the entry no longer exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashSource {
+    /// The trash entry that has the disk to restore.
     pub entry: String,
     /// The trash item that receives the replaced disk.
     pub replaced_item: String,
@@ -371,8 +386,8 @@ impl Volume {
     /// Returns whether the file has to be created, resized or deleted, and the volume has no holder to do it.
     #[must_use]
     pub fn needs_reconciler(&self) -> bool {
-        let done = self.provisioned && self.observed_bytes >= self.size_bytes && !self.deleting;
-        self.holder == Holder::Nobody && !done && self.moving.is_none()
+        let file_is_as_desired = self.provisioned && self.observed_bytes >= self.size_bytes && !self.deleting;
+        self.holder == Holder::Nobody && !file_is_as_desired && self.moving.is_none()
     }
 
     /// Returns the volume with a new holder in a higher epoch, which fences the previous holder.
@@ -431,7 +446,9 @@ impl Volume {
             Holder::Vm { .. } => return Err(VolumeRequestError::Attached),
             Holder::Nobody | Holder::Keeper { .. } => {}
         }
-        if let Some(volume_node) = self.node.as_deref().filter(|volume_node| *volume_node != node) {
+        if let Some(volume_node) = &self.node
+            && volume_node != node
+        {
             return Err(VolumeRequestError::WrongNode {
                 volume: volume_node.to_owned(),
                 vm: node.to_owned(),
@@ -453,6 +470,7 @@ impl Volume {
             Holder::Vm { leaving: true, .. } => Ok(self.clone()),
             Holder::Vm { vm, node, .. } => {
                 let mut next = self.clone();
+                // The volume counts as plugged until the node reports that it is closed.
                 next.holder = Holder::Vm {
                     vm: *vm,
                     node: node.clone(),
@@ -479,22 +497,19 @@ impl Volume {
     /// volume is attached and on shared storage.
     #[must_use]
     pub fn moved(&self, to: &str) -> Option<Self> {
-        match &self.holder {
-            Holder::Vm {
-                vm,
-                leaving: detaching,
-                ..
-            } if self.class.is_shared() => {
-                let holder = Holder::Vm {
-                    vm: *vm,
-                    node: to.to_owned(),
-                    leaving: *detaching,
-                    plugged: false,
-                };
-                Some(self.with_new_holder(holder))
-            }
-            Holder::Vm { .. } | Holder::Nobody | Holder::Keeper { .. } => None,
+        if !self.class.is_shared() {
+            return None;
         }
+        let Holder::Vm { vm, leaving, .. } = self.holder else {
+            return None;
+        };
+        let holder = Holder::Vm {
+            vm,
+            node: to.to_owned(),
+            leaving,
+            plugged: false,
+        };
+        Some(self.with_new_holder(holder))
     }
 
     /// Requests a larger size. The holder resizes the file; a volume without a holder then needs a
@@ -553,7 +568,8 @@ impl Volume {
             ReconcilerOutcome::Ready(bytes) => {
                 next.provisioned = true;
                 next.observed_bytes = *bytes;
-                if is_current && !self.deleting && *bytes >= self.size_bytes {
+                let reconciler_is_done = is_current && !self.deleting && *bytes >= self.size_bytes;
+                if reconciler_is_done {
                     next = next.freed();
                 }
             }
@@ -570,8 +586,8 @@ impl Volume {
         let Holder::Vm {
             vm,
             node,
-            leaving: detaching,
-            plugged,
+            leaving: is_detaching,
+            plugged: was_plugged,
         } = &self.holder
         else {
             return VolumeTransition::Unchanged;
@@ -581,44 +597,34 @@ impl Volume {
         }
         let mut next = self.clone();
 
-        match observation.entry.as_ref() {
-            Some(entry) if entry.epoch == self.epoch => {
-                next.provisioned |= entry.size_bytes > 0;
-                next.observed_bytes = next.observed_bytes.max(entry.size_bytes);
-                next.last_error.clone_from(&entry.error);
-                if observation.up_to_date && *detaching && entry.detach_refused {
-                    // The guest did not release the volume: cancel the detach and keep the error.
-                    let error = entry.error.clone();
-                    next.holder = Holder::Vm {
-                        vm: *vm,
-                        node: node.clone(),
-                        leaving: false,
-                        plugged: true,
-                    };
-                    next = next.next_generation();
-                    next.last_error = error;
-                } else if !detaching {
-                    next.holder = Holder::Vm {
-                        vm: *vm,
-                        node: node.clone(),
-                        leaving: false,
-                        plugged: entry.plugged,
-                    };
-                }
-            }
+        if let Some(entry) = &observation.entry {
             // An entry for another epoch of the volume says nothing about the current attachment.
-            Some(_) => {}
+            if entry.epoch != self.epoch {
+                return VolumeTransition::Unchanged;
+            }
+            next.provisioned |= entry.size_bytes > 0;
+            next.observed_bytes = next.observed_bytes.max(entry.size_bytes);
+            if !*is_detaching {
+                next.holder = Holder::attached(*vm, node, entry.plugged);
+            } else if observation.up_to_date && entry.detach_refused {
+                // The guest did not release the volume, so the detach is cancelled.
+                let still_plugged = true;
+                next.holder = Holder::attached(*vm, node, still_plugged);
+                next = next.next_generation();
+            }
+            next.last_error.clone_from(&entry.error);
+        } else {
             // A missing entry proves nothing if the report is partial or outdated.
-            None if !(observation.is_complete && observation.up_to_date) => {}
-            None if *detaching => next = next.freed(),
-            // A stopped VM has no volumes open. It gets this one at its next start, which counts as plugged.
-            None => {
-                next.holder = Holder::Vm {
-                    vm: *vm,
-                    node: node.clone(),
-                    leaving: false,
-                    plugged: *plugged || observation.vm_stopped,
-                };
+            if !observation.is_complete || !observation.up_to_date {
+                return VolumeTransition::Unchanged;
+            }
+            if *is_detaching {
+                next = next.freed();
+            } else {
+                // A stopped VM has no volumes open. It gets this one at its next start, which counts as
+                // plugged.
+                let plugged = *was_plugged || observation.vm_stopped;
+                next.holder = Holder::attached(*vm, node, plugged);
                 next.last_error = None;
             }
         }
@@ -653,11 +659,11 @@ pub enum VolumeGoal {
     Gone,
 }
 
-/// Compares the goal of an operation with a volume. Returns `Ok(None)` if the goal is reached, and
-/// `Ok(Some(error))` while the operation is in progress, where `error` is the node's last error or empty.
+/// Compares the goal of an operation with a volume. The result is one of:
 ///
-/// # Errors
-/// Returns the reason if the goal can no longer be reached.
+/// * `Ok(None)`: the goal is reached.
+/// * `Ok(Some(error))`: the operation is in progress. `error` is the node's last error, or empty.
+/// * `Err(reason)`: the goal can no longer be reached.
 pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<String>, String> {
     let reached = Ok(None);
     let in_progress = || Ok(Some(volume.last_error.clone().unwrap_or_default()));
@@ -665,45 +671,38 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
         Some(error) => Err(format!("{message}: {error}")),
         None => Err(message.to_owned()),
     };
-    match (goal, &volume.holder) {
-        (VolumeGoal::Provisioned, _) if volume.provisioned => reached,
-        (VolumeGoal::Size(bytes), _) if volume.observed_bytes >= bytes => reached,
-        (VolumeGoal::Provisioned | VolumeGoal::Size(_), _) if volume.deleting => {
-            failed("it is being deleted")
+    let is_detaching = matches!(volume.holder, Holder::Vm { leaving: true, .. });
+    let is_plugged = matches!(volume.holder, Holder::Vm { plugged: true, .. });
+    match goal {
+        VolumeGoal::Provisioned if volume.provisioned => reached,
+        VolumeGoal::Size(bytes) if volume.observed_bytes >= bytes => reached,
+        VolumeGoal::Provisioned | VolumeGoal::Size(_) => {
+            if volume.deleting {
+                failed("it is being deleted")
+            } else {
+                in_progress()
+            }
         }
-        (
-            VolumeGoal::Attached(vm),
-            Holder::Vm {
-                vm: holder,
-                leaving: false,
-                plugged,
-                ..
-            },
-        ) if *holder == vm => {
-            if *plugged {
+        VolumeGoal::Attached(vm) => {
+            if volume.vm() != Some(vm) || is_detaching {
+                failed("it was detached again")
+            } else if is_plugged {
                 reached
             } else {
                 in_progress()
             }
         }
-        (VolumeGoal::Attached(_), _) => failed("it was detached again"),
-        (
-            VolumeGoal::Detached(vm),
-            Holder::Vm {
-                vm: holder,
-                leaving: detaching,
-                ..
-            },
-        ) if *holder == vm => {
-            if *detaching {
+        VolumeGoal::Detached(vm) => {
+            if volume.vm() != Some(vm) {
+                reached
+            } else if is_detaching {
                 in_progress()
             } else {
                 failed("it is still attached")
             }
         }
-        (VolumeGoal::Detached(_), _) => reached,
         // `Gone` is not reached while there is still a record to compare.
-        (VolumeGoal::Provisioned | VolumeGoal::Size(_) | VolumeGoal::Gone, _) => in_progress(),
+        VolumeGoal::Gone => in_progress(),
     }
 }
 

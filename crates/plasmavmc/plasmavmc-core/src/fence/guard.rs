@@ -9,8 +9,11 @@
 //!    └──────────────────── lease granted or renewed ─────────┘
 //! ```
 //!
-//! A *proof* is evidence that the node cannot be fenced soon, such as a lease renewal; the parent module has
-//! the details. A fenced guard may request a new lease only once no movable guest is left.
+//! A *proof* is evidence that the node cannot be fenced soon. There are two kinds: a renewal of the guard's
+//! lease in Chainfire (the cluster's Raft store), and a *round* of polling Chainfire's members which shows
+//! that a majority has no leader. The parent module explains why each is safe.
+//!
+//! A fenced guard may request a new lease only once no movable guest is left.
 //!
 //! All times are on the node's own clock, which must keep advancing while the process is stopped
 //! (`CLOCK_BOOTTIME`).
@@ -81,8 +84,8 @@ pub struct Guard {
     renewed_ms: Option<u64>,
     /// Since when the lease has been held without interruption.
     held_since_ms: Option<u64>,
-    /// For each member that refuses connections, the end of the first of the consecutive rounds in which it
-    /// did.
+    /// For each member that currently refuses connections, since when it has done so in every round. The
+    /// time is the end of the first such round.
     refusing_since_ms: Vec<Option<u64>>,
     /// When the last round ended.
     last_round_ms: Option<u64>,
@@ -142,9 +145,8 @@ impl Guard {
             self.refusing_since_ms.clear();
         }
         self.refusing_since_ms.resize(responses.len(), None);
-        // A member counts only if it had no leader for this long before the round began. A response may date
-        // from the end of the round, so the round's duration is added to the time that the member must
-        // report.
+
+        // Count the members that had been leaderless, or not running, for `required_ms` when the round began.
         let required_ms = self.timings.leaderless_ms;
         let mut leaderless = 0;
         let mut refused = 0;
@@ -159,6 +161,8 @@ impl Guard {
                 }
                 MemberResponse::NoLeader { for_ms } => {
                     *refusing_since_ms = None;
+                    // The member may have responded as late as the end of the round, so the time that it
+                    // reports must cover the round too.
                     if *for_ms >= required_ms + round_ms {
                         leaderless += 1;
                     }
@@ -166,6 +170,7 @@ impl Guard {
                 MemberResponse::Leader | MemberResponse::Nothing => *refusing_since_ms = None,
             }
         }
+
         // A round can only extend a lease that is still held. After a loss or at `Kill`, only a renewal
         // helps.
         let can_extend = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
@@ -179,15 +184,18 @@ impl Guard {
     /// Returns the fencing level at `now_ms`.
     #[must_use]
     pub fn level(&self, now_ms: u64) -> Level {
-        let Some(proof_ms) = self.last_proof_ms else {
+        let Some(last_proof_ms) = self.last_proof_ms else {
             return Level::Kill;
         };
-        // A lease that is longer than the default delays the deadlines by `grace_ms`. A proof saved by a
-        // previous process gets no such delay, because this process may have taken a shorter lease.
-        let proof_ms = self.renewed_ms.map_or(proof_ms, |renewed| {
-            proof_ms.max(renewed.saturating_add(self.timings.grace_ms))
-        });
-        let mut kill_at = proof_ms.saturating_add(self.timings.kill_ms);
+        // A lease that is longer than the default lets a renewal delay the deadlines by `grace_ms`. A proof
+        // saved by a previous process gets no such delay, because this process may have taken a shorter
+        // lease.
+        let countdown_start_ms = match self.renewed_ms {
+            Some(renewed_ms) => last_proof_ms.max(renewed_ms.saturating_add(self.timings.grace_ms)),
+            None => last_proof_ms,
+        };
+        let pause_at = countdown_start_ms.saturating_add(self.timings.pause_ms);
+        let mut kill_at = countdown_start_ms.saturating_add(self.timings.kill_ms);
         match self.lease {
             Lease::Held => {}
             Lease::Gone { reported_ms } => {
@@ -197,7 +205,7 @@ impl Guard {
         }
         if now_ms >= kill_at {
             Level::Kill
-        } else if now_ms >= proof_ms.saturating_add(self.timings.pause_ms) || self.lease != Lease::Held {
+        } else if now_ms >= pause_at || self.lease != Lease::Held {
             Level::Pause
         } else {
             Level::Run
@@ -206,8 +214,9 @@ impl Guard {
 
     /// Returns the deadline for starting a movable guest, or `None` if the lease is not held.
     ///
-    /// The deadline is early, because a start takes time and must finish before the lease can end. It has no
-    /// grace period, because the agent also uses it as evidence that a guard is running.
+    /// The deadline is early, because a start takes time and must finish before the lease can end. A longer
+    /// lease does not delay it by `grace_ms`: the node's VM agent also takes a deadline in the future as
+    /// evidence that a guard is running.
     #[must_use]
     pub fn may_start_until_ms(&self) -> Option<u64> {
         Some(self.renewed_ms()?.saturating_add(self.timings.start_ms))
@@ -261,9 +270,10 @@ impl Guard {
 
 #[cfg(test)]
 mod tests {
-    use super::super::DEFAULT_TIMINGS;
+    use super::super::{DEFAULT_TIMINGS, FENCE_TIMEOUTS_S};
     use super::*;
 
+    /// Returns a guard whose renewal was sent at `at_ms` and confirmed 10 ms later.
     fn guard_renewed_at(at_ms: u64) -> Guard {
         let mut guard = Guard::new(DEFAULT_TIMINGS, None, None);
         guard.handle_input(GuardInput::Held { sent_ms: at_ms }, at_ms + 10);
@@ -283,17 +293,16 @@ mod tests {
 
     #[test]
     fn a_longer_timeout_extends_only_what_the_lease_covers() {
-        assert!(
-            super::super::FENCE_TIMEOUTS_S
-                .map(FenceTimings::with_timeout)
-                .all(|timings| timings.unwrap().are_safe())
-        );
+        for timeout_s in FENCE_TIMEOUTS_S {
+            assert!(FenceTimings::with_timeout(timeout_s).unwrap().are_safe());
+        }
+        // The valid timeouts are 20 s, which is the default, to 600 s.
         assert_eq!(
             [19, 20, 601].map(FenceTimings::with_timeout),
             [None, Some(DEFAULT_TIMINGS), None]
         );
 
-        // A renewal gets the extra time.
+        // A timeout of 60 s gives a renewal 36 s of grace, so the deadlines are at 44 s and 47 s.
         let timings = FenceTimings::with_timeout(60).unwrap();
         let mut guard = Guard::new(timings, None, None);
         guard.handle_input(GuardInput::Held { sent_ms: 0 }, 10);
@@ -302,11 +311,13 @@ mod tests {
             [Level::Run, Level::Pause, Level::Kill]
         );
 
-        // A saved proof and a leaderless round do not.
+        // A saved proof does not get the grace.
         assert_eq!(
             levels(&Guard::new(timings, guard.last_proof_ms(), None)),
             "rrrrrrrrpppKKKKK"
         );
+
+        // Nor does a leaderless round: 8 s and 11 s after the round at 40 s, the usual deadlines apply.
         guard.record_round(40_000, 40_000, &[MemberResponse::NoLeader { for_ms: 9000 }]);
         assert_eq!(
             [47_999, 51_000].map(|ms| guard.level(ms)),
@@ -316,10 +327,13 @@ mod tests {
 
     #[test]
     fn deadlines_count_from_when_the_last_renewal_was_sent() {
+        // Without any proof, guests may never run.
         assert_eq!(
             levels(&Guard::new(DEFAULT_TIMINGS, None, None)),
             "KKKKKKKKKKKKKKKK"
         );
+
+        // The second renewal is sent at 2 s and confirmed at 9 s. The deadlines move by only 2 s.
         let mut guard = guard_renewed_at(0);
         assert_eq!(levels(&guard), "rrrrrrrrpppKKKKK");
         guard.handle_input(GuardInput::Held { sent_ms: 2000 }, 9000);
@@ -330,6 +344,8 @@ mod tests {
             "rrrrrrrrrrpppKKK",
             "a late response must not move the deadlines back"
         );
+
+        // A proof that a previous process saved sets the same deadlines as a renewal.
         assert_eq!(
             levels(&Guard::new(DEFAULT_TIMINGS, Some(0), None)),
             "rrrrrrrrpppKKKKK"
@@ -353,14 +369,23 @@ mod tests {
         guard.handle_input(GuardInput::Fenced, 100);
         assert_eq!(guard.level(101), Level::Kill);
         assert_eq!(guard.last_proof_ms(), None);
-        assert!(!guard.may_acquire(true, 1));
-        assert!(guard.may_acquire(true, 0));
+
+        // The guard may request a new lease only when no movable guest is alive.
+        let fenced = true;
+        assert!(!guard.may_acquire(fenced, 1));
+        assert!(guard.may_acquire(fenced, 0));
+
+        // The end of the old lease does not clear the fence.
         guard.handle_input(GuardInput::Gone, 200);
         assert!(guard.is_fenced());
         assert_eq!(guard.held_since_ms(), Some(10));
+
+        // A new lease clears the fence, and counts as held from its confirmation.
         guard.handle_input(GuardInput::Held { sent_ms: 300 }, 310);
         assert_eq!(guard.level(320), Level::Run);
         assert_eq!(guard.held_since_ms(), Some(310));
+
+        // This renewal arrives when the guests are paused, but before they must be killed.
         guard.handle_input(GuardInput::Held { sent_ms: 9000 }, 9100);
         assert_eq!(
             guard.held_since_ms(),
@@ -370,8 +395,11 @@ mod tests {
     }
 
     const LONG_LEADERLESS: MemberResponse = MemberResponse::NoLeader { for_ms: 60_000 };
+    /// Just short of the 2.3 s that a proof requires.
     const BRIEFLY_LEADERLESS: MemberResponse = MemberResponse::NoLeader { for_ms: 2_200 };
 
+    /// Renders the [`levels`] of a guard that renewed at 0 s and then polled three members in `rounds`. Each
+    /// round begins at the given time and takes 50 ms.
     fn levels_after(rounds: &[(u64, [MemberResponse; 3])]) -> String {
         let mut guard = guard_renewed_at(0);
         for (began_ms, responses) in rounds {
@@ -382,6 +410,7 @@ mod tests {
 
     #[test]
     fn a_majority_without_a_leader_for_long_counts_as_a_renewal() {
+        // Each round begins at 4 s. If it counts as a proof, both deadlines move by 4 s.
         let renewed = "rrrrrrrrrrrrpppK";
         let not_renewed = "rrrrrrrrpppKKKKK";
         assert_eq!(
@@ -411,6 +440,7 @@ mod tests {
             )]),
             not_renewed
         );
+        // Guests may be started only until 5 s after the renewal at 0 s.
         let mut guard = guard_renewed_at(0);
         guard.record_round(
             4000,
@@ -428,21 +458,22 @@ mod tests {
     fn a_member_that_keeps_refusing_connections_counts_as_leaderless() {
         let refused = [LONG_LEADERLESS, MemberResponse::Refused, MemberResponse::Refused];
         let rounds = |times: &[u64]| times.iter().map(|at| (*at, refused)).collect::<Vec<_>>();
+        // The refusals count from the end of the first round, at 1.65 s, and must last for 2.3 s.
         assert_eq!(
             levels_after(&rounds(&[1600, 2700])),
             "rrrrrrrrpppKKKKK",
             "not long enough"
         );
         assert_eq!(levels_after(&rounds(&[1600, 2700, 4000])), "rrrrrrrrrrrrpppK");
+
+        // Rounds that are more than 1.5 s apart are not consecutive.
         assert_eq!(
             levels_after(&rounds(&[1000, 4000])),
             "rrrrrrrrpppKKKKK",
             "the members may have run between the rounds"
         );
-        let mut all_refused = rounds(&[1600, 2700, 4000, 5000]);
-        all_refused
-            .iter_mut()
-            .for_each(|(_, responses)| *responses = [MemberResponse::Refused; 3]);
+
+        let all_refused = [1600, 2700, 4000, 5000].map(|at| (at, [MemberResponse::Refused; 3]));
         assert_eq!(
             levels_after(&all_refused),
             "rrrrrrrrpppKKKKK",
@@ -452,9 +483,12 @@ mod tests {
 
     #[test]
     fn a_leaderless_round_does_not_restore_a_lost_lease() {
+        // The round comes too late: the guard reached `Kill` at 11 s.
         let mut guard = guard_renewed_at(0);
         guard.record_round(11_000, 11_100, &[LONG_LEADERLESS; 3]);
         assert_eq!(guard.level(12_500), Level::Kill);
+
+        // The round comes after Chainfire has reported that the lease has ended.
         let mut guard = guard_renewed_at(0);
         guard.handle_input(GuardInput::Gone, 100);
         guard.record_round(200, 300, &[LONG_LEADERLESS; 3]);

@@ -11,7 +11,8 @@
 //!  |        |            |                     |<-- margin -->|  restarted elsewhere, in a higher epoch
 //! ```
 //!
-//! Fencing applies only to *movable* guests, which are those that could be restarted on another node.
+//! Fencing applies only to *movable* guests, which are those that could be restarted on another node. Each
+//! guard holds a lease in Chainfire, the cluster's Raft store.
 //!
 //! # Proofs
 //!
@@ -31,18 +32,21 @@
 //!
 //! # The fence
 //!
-//! A fence is a mark in the guard's record. The transaction that writes it checks that the lease is absent,
-//! that the record's revision is unchanged (so the guard has not come back since the timer started), and that
-//! the writer still holds the election. Only the guard removes the mark, and only when no movable guest is
-//! left. No later step therefore depends on a clock: while the record is at the revision of the fence, the
-//! node runs no movable guest.
+//! A fence is a mark in the guard's record in Chainfire. The transaction that writes it checks that:
+//!
+//! * the lease is absent;
+//! * the record's revision is unchanged, so the guard has not come back since the timer started;
+//! * the writer is still the elected leader of the control plane.
+//!
+//! Only the guard removes the mark, and only when no movable guest is left. No later step therefore depends
+//! on a clock: while the record is at the revision of the fence, the node runs no movable guest.
 //!
 //! # Longer timeouts
 //!
-//! A longer fence timeout ([`FenceTimings::with_timeout`]) only extends one guard's lease and the time that its
-//! renewals cover. The control plane waits for that lease anyway, so it needs no setting, and the timeout may
-//! differ between nodes and releases. Only restoring Chainfire from a backup can lose the lease, and the
-//! runbooks take that into account.
+//! A longer fence timeout ([`FenceTimings::with_timeout`]) lengthens one guard's lease, and lets its guests
+//! run longer after each renewal. The control plane never fences a node whose lease exists, so it does not
+//! need to know the timeout, which may differ between nodes and releases. The one event that can lose a lease
+//! early is a restore of Chainfire from a backup, and the runbooks take that into account.
 
 mod eligible;
 mod guard;
@@ -77,7 +81,8 @@ pub struct FenceTimings {
     pub margin_ms: u64,
     /// How long the control plane must have observed Chainfire without a gap before it fences a node.
     pub steady_ms: u64,
-    /// Maximum time from sending one read to receiving the response to the next. Anything longer is a gap.
+    /// Maximum time from sending one of the control plane's reads to receiving the response to the next.
+    /// Anything longer is a gap.
     pub gap_ms: u64,
     /// How long a majority of members must have had no leader for that to count as a proof.
     pub leaderless_ms: u64,
@@ -143,17 +148,20 @@ impl FenceTimings {
     /// case: the guard's clock is slow and the other clock is fast, each by [`DRIFT_PER_MILLE`].
     #[must_use]
     pub const fn are_safe(&self) -> bool {
+        // In real time after a proof: the latest moment at which the guests are dead, and the earliest fence
+        // after each kind of proof.
         let dead_at = longest_real_ms(self.kill_ms + self.killing_ms);
-        let fenced_by_lease = shortest_real_ms(self.lease_ms + self.margin_ms);
-        let gap = longest_real_ms(self.gap_ms);
-        let leaderless = shortest_real_ms(self.leaderless_ms);
-        let fenced_when_steady = shortest_real_ms(self.steady_ms);
+        let earliest_fence_after_renewal = shortest_real_ms(self.lease_ms + self.margin_ms);
+        let earliest_fence_after_gap = shortest_real_ms(self.steady_ms);
+        // A time without a leader is a proof only if the control plane is sure to see it as a gap.
+        let leaderless_time_is_a_gap = longest_real_ms(self.gap_ms) < shortest_real_ms(self.leaderless_ms);
+
         let deadlines_are_ordered = self.renew_ms < self.start_ms
             && self.start_ms < self.pause_ms
             && self.pause_ms < self.kill_ms
             && self.kill_ms + self.grace_ms < self.lease_ms;
-        let renewal_proof_is_safe = dead_at + longest_real_ms(self.grace_ms) < fenced_by_lease;
-        let leaderless_proof_is_safe = gap < leaderless && dead_at < fenced_when_steady;
+        let renewal_proof_is_safe = dead_at + longest_real_ms(self.grace_ms) < earliest_fence_after_renewal;
+        let leaderless_proof_is_safe = leaderless_time_is_a_gap && dead_at < earliest_fence_after_gap;
         deadlines_are_ordered && renewal_proof_is_safe && leaderless_proof_is_safe
     }
 }

@@ -40,17 +40,23 @@ pub enum OpenRefused {
 ///
 /// On success, the caller must durably write `opener` as the new owner record before it opens the disk.
 pub fn may_open(last: Option<&Owner>, opener: &Owner, has_lock: bool) -> Result<(), OpenRefused> {
-    match (last, has_lock) {
-        (Some(last), _) if last.epoch > opener.epoch => Err(OpenRefused::Stale {
-            last: last.clone(),
-            requested_epoch: opener.epoch,
-        }),
-        (Some(last), _) if last.epoch == opener.epoch && last.node != opener.node => {
-            Err(OpenRefused::EpochConflict(last.clone()))
+    if let Some(last) = last {
+        if last.epoch > opener.epoch {
+            return Err(OpenRefused::Stale {
+                last: last.clone(),
+                requested_epoch: opener.epoch,
+            });
         }
-        (Some(last), false) => Err(OpenRefused::Locked(last.clone())),
-        (None, false) => Err(OpenRefused::LockedByUnknown),
-        (_, true) => Ok(()),
+        if last.epoch == opener.epoch && last.node != opener.node {
+            return Err(OpenRefused::EpochConflict(last.clone()));
+        }
+    }
+    if has_lock {
+        return Ok(());
+    }
+    match last {
+        Some(last) => Err(OpenRefused::Locked(last.clone())),
+        None => Err(OpenRefused::LockedByUnknown),
     }
 }
 

@@ -2,10 +2,13 @@
 //! fenced. The lease is held by the node's guard, its fencing agent.
 //!
 //! ```text
-//!   Held <──lease──> Gone ──margin elapsed, Chainfire stable──> MayFence ──transaction──> Fenced
+//!   Held <──lease──> Gone ──margin elapsed, Chainfire steady──> MayFence ──transaction──> Fenced
 //!     ^                                                                                     │
 //!     └───────────────────────────── the guard clears the fence ────────────────────────────┘
 //! ```
+//!
+//! Two timers must run out before a fence. The lease must have been absent for the *margin*. Chainfire, the
+//! Raft store that holds the lease, must also have been *steady*: it has answered reads without a gap.
 //!
 //! This state is kept in memory by the elected leader and starts afresh in each term, because a leader can
 //! only rely on an absence of the lease that it has timed itself.
@@ -92,6 +95,7 @@ impl FencingTracker {
             // Count from the response, because the request may have been waiting for a leader.
             self.steady_since_ms = Some(observation.received_at_ms);
         }
+
         let Some(record) = observation.record else {
             self.absent_since = None;
             return FencingState::Unguarded;
@@ -105,18 +109,22 @@ impl FencingTracker {
                 revision: record.revision,
             };
         }
+
         // A new revision means that the guard came back in between, so the margin starts again.
-        let since = match self.absent_since {
-            Some((since, revision)) if revision == record.revision => since,
+        let absent_since_ms = match self.absent_since {
+            Some((since_ms, revision)) if revision == record.revision => since_ms,
             _ => observation.received_at_ms,
         };
-        self.absent_since = Some((since, record.revision));
-        let steady_since = self.steady_since_ms.unwrap_or(observation.received_at_ms);
-        // Count only up to when the request was sent, because the result may be that old.
-        let remaining =
-            |since: u64, required_ms: u64| (since + required_ms).saturating_sub(observation.sent_at_ms);
-        let left_ms =
-            remaining(since, self.timings.margin_ms).max(remaining(steady_since, self.timings.steady_ms));
+        self.absent_since = Some((absent_since_ms, record.revision));
+        let steady_since_ms = self.steady_since_ms.unwrap_or(observation.received_at_ms);
+
+        // Both timers must have run out. They count only up to when the request was sent, because the result
+        // may be that old.
+        let margin_ends_ms = absent_since_ms + self.timings.margin_ms;
+        let steady_ends_ms = steady_since_ms + self.timings.steady_ms;
+        let left_ms = margin_ends_ms
+            .max(steady_ends_ms)
+            .saturating_sub(observation.sent_at_ms);
         if left_ms > 0 {
             return FencingState::Gone { left_ms };
         }
@@ -169,24 +177,29 @@ mod tests {
 
     #[test]
     fn the_margin_counts_from_the_first_observation_without_a_lease() {
-        let text = states((0..33).map(|s| observation_at(s, s < 25, 7)));
+        // The lease ends at 25 s, so the margin of 5 s ends at 30 s.
+        let text = states((0..33).map(|second| observation_at(second, second < 25, 7)));
         assert_eq!(text, "hhhhhhhhhhhhhhhhhhhhhhhhhgggggFFF");
     }
 
     #[test]
     fn a_gap_in_observations_restarts_the_timers() {
-        let gap = states(
-            (0..60)
-                .filter(|s| !(26..30).contains(s))
-                .map(|s| observation_at(s, false, 7)),
-        );
-        assert_eq!(gap.find('F'), Some(20));
-        assert_eq!(&gap[26..50], "ggggggggggggggggggggFFFF");
+        // The lease is absent throughout, and there are no observations from 26 s to 29 s.
+        let seconds = (0..26).chain(30..60);
+        let text = states(seconds.map(|second| observation_at(second, false, 7)));
+        // A fence needs 20 s of steady observations, both at the start and after the gap.
+        assert_eq!(text.find('F'), Some(20));
+        assert_eq!(&text[26..50], "ggggggggggggggggggggFFFF");
     }
 
     #[test]
     fn a_new_record_revision_restarts_the_margin() {
-        let text = states((0..40).map(|s| observation_at(s, s < 22, if s < 25 { 7 } else { 8 })));
+        // The lease ends at 22 s and the record changes at 25 s, so the margin of 5 s ends at 30 s.
+        let text = states((0..40).map(|second| {
+            let lease_exists = second < 22;
+            let revision = if second < 25 { 7 } else { 8 };
+            observation_at(second, lease_exists, revision)
+        }));
         assert_eq!(&text[22..32], "ggggggggFF");
     }
 

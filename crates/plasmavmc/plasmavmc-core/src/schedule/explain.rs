@@ -47,6 +47,7 @@ impl Cluster {
 }
 
 impl NodeVerdict {
+    /// Returns the sort key, which puts rejected nodes last.
     const fn rank(&self) -> u64 {
         match &self.verdict {
             Verdict::Fits(score) => score.total(),

@@ -1,7 +1,7 @@
 //! The scheduler's filters, which reject nodes that cannot run a VM.
 //!
-//! All filters run in [`apply_filters`], which passes each rejection to a [`RejectionSink`]. Scheduling stops at the first
-//! rejection and builds no text, while an explanation collects all of them.
+//! All filters run in [`apply_filters`], which passes each rejection to a [`RejectionSink`]. Scheduling stops
+//! at the first rejection and builds no text, while an explanation collects all of them.
 
 use std::ops::ControlFlow;
 
@@ -94,6 +94,7 @@ pub(super) fn fits(entry: &NodeEntry, placement: &Placement) -> bool {
 /// Returns all reasons why the node cannot run the VM.
 pub(super) fn reasons(entry: &NodeEntry, placement: &Placement) -> Vec<RejectionReason> {
     let mut collector = CollectAll(Vec::new());
+    // `CollectAll` never stops the filters, so the result says nothing.
     let _ = apply_filters(entry, placement, &mut collector);
     collector.0
 }
@@ -108,6 +109,7 @@ fn apply_filters(entry: &NodeEntry, placement: &Placement, sink: &mut impl Rejec
     }
     check_capacity(entry, placement, sink)?;
     check_requirements(entry, placement, sink)?;
+    // Groups that are not strict only affect the score.
     for group in placement.groups.iter().filter(|group| group.strict) {
         let has_member = group.members_on(&node.name) > 0;
         match group.rule {
@@ -152,10 +154,12 @@ fn check_capacity(
             allocatable: allocatable.disk_bytes,
         })?;
     }
-    for (pool, bytes) in &placement.pools {
-        match entry.pools.get(pool) {
+    for (pool, needed_bytes) in &placement.pools {
+        match entry.pool_free_bytes.get(pool) {
             None => sink.reject(|| RejectionReason::NoPool(pool.clone()))?,
-            Some(free) if free < bytes => sink.reject(|| RejectionReason::Pool(pool.clone(), *free))?,
+            Some(free) if free < needed_bytes => {
+                sink.reject(|| RejectionReason::Pool(pool.clone(), *free))?
+            }
             Some(_) => {}
         }
     }
@@ -176,26 +180,21 @@ fn check_requirements(
             sink.reject(|| RejectionReason::Label(format!("{key}={value}")))?;
         }
     }
-    if placement
-        .network_mode
-        .is_some_and(|mode| mode != node.network_mode)
+    if let Some(mode) = placement.network_mode
+        && mode != node.network_mode
     {
         sink.reject(|| RejectionReason::NetworkMode(node.network_mode))?;
     }
     if !node.hypervisors.contains(&placement.hypervisor) {
         sink.reject(|| RejectionReason::Hypervisor(placement.hypervisor.clone()))?;
     }
-    if placement
-        .architecture
-        .as_ref()
-        .is_some_and(|architecture| *architecture != node.architecture)
+    if let Some(architecture) = &placement.architecture
+        && *architecture != node.architecture
     {
         sink.reject(|| RejectionReason::Architecture(node.architecture.clone()))?;
     }
-    if let Some(volume_node) = placement
-        .node
-        .as_ref()
-        .filter(|volume_node| **volume_node != node.name)
+    if let Some(volume_node) = &placement.node
+        && *volume_node != node.name
     {
         sink.reject(|| RejectionReason::Volume(volume_node.clone()))?;
     }

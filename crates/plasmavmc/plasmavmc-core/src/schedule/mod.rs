@@ -4,12 +4,15 @@
 //! a decision does no I/O. [`Cluster::decide`] chooses a node. [`Cluster::explain`] returns each node's score
 //! or the reasons why it was rejected. Both use the same filters.
 //!
-//! The random number is an input. It selects among at most [`MAX_CANDIDATES`] nodes, and on the first attempt only
-//! among those that score nearly as well as the best ([`Pick::NearBest`]), so three VMs on three empty nodes land
-//! on three different nodes. It also breaks ties, so that several schedulers with the same view rarely pick
-//! the same node. A scheduler that loses a race retries with [`Pick::AnyCandidate`].
+//! A random number, which is an input, selects among the [`MAX_CANDIDATES`] best nodes. It also breaks ties,
+//! so that several schedulers with the same view rarely pick the same node.
 //!
-//! A decision takes effect only through a transaction that compares the revision of the node's claims.
+//! Each node has a record of *claims*: the resources that are reserved for its VMs. A decision takes effect
+//! only through a transaction that compares the revision of that record, so a scheduler can lose a race.
+//!
+//! The first attempt considers only nodes that score nearly as well as the best ([`Pick::NearBest`]), so
+//! three VMs on three empty nodes land on three different nodes. After a lost race, the scheduler retries
+//! with [`Pick::AnyCandidate`].
 //!
 //! Invariants:
 //! * The chosen node has enough of every resource for the VM.
@@ -113,12 +116,8 @@ impl Cluster {
     /// Inserts a node, or replaces the node with the same name.
     pub fn upsert(&mut self, node: NodeView) {
         let entry = NodeEntry::new(node, &self.policy);
-        match self
-            .index
-            .get(&entry.node.name)
-            .and_then(|position| self.entries.get_mut(*position))
-        {
-            Some(existing) => *existing = entry,
+        match self.index.get(&entry.node.name) {
+            Some(&position) => self.entries[position] = entry,
             None => {
                 self.index.insert(entry.node.name.clone(), self.entries.len());
                 self.entries.push(entry);
@@ -164,19 +163,22 @@ impl Cluster {
     /// If no node fits, the error lists every reason for every node.
     pub fn decide(&self, placement: &Placement, pick: Pick, random: u64) -> Result<Decision, PlacementError> {
         let best = self.best_candidates(placement, random);
-        let Some(first) = best.first().copied().flatten() else {
+        let Some(first) = best[0] else {
             return Err(self.placement_error(placement));
         };
 
-        // Choose at random among the candidates within the score limit.
+        // Choose at random among the candidates within the score limit. The first is always among them.
         let limit = match pick {
             Pick::NearBest => first.score.saturating_add(TIE_MARGIN),
             Pick::AnyCandidate => u64::MAX,
         };
-        let candidates = best.iter().flatten().filter(|ranked| ranked.score <= limit);
-        let count = candidates.clone().count() as u64;
-        let index = usize::try_from(mix(random, CHOICE_SALT) % count).unwrap_or(0);
-        let chosen = candidates.clone().nth(index).unwrap_or(&first).entry;
+        let candidates: Vec<_> = best
+            .iter()
+            .flatten()
+            .filter(|ranked| ranked.score <= limit)
+            .collect();
+        let index = mix(random, CHOICE_SALT) % candidates.len() as u64;
+        let chosen = candidates[index as usize].entry;
         let decision = Decision {
             node: chosen.node.name.clone(),
             network_mode: chosen.node.network_mode,
@@ -198,7 +200,7 @@ impl Cluster {
         Ok(decision)
     }
 
-    /// Returns the best nodes that fit, best first.
+    /// Returns the best nodes that fit, best first. If too few nodes fit, the last slots are `None`.
     fn best_candidates(&self, placement: &Placement, random: u64) -> [Option<Ranked<'_>>; MAX_CANDIDATES] {
         let mut best: [Option<Ranked<'_>>; MAX_CANDIDATES] = [None; MAX_CANDIDATES];
         for entry in &self.entries {
@@ -228,7 +230,7 @@ impl Cluster {
     }
 }
 
-/// A node that fits, with its sort keys: the score, then a random tie-breaker.
+/// A node that fits, with its sort keys: the score (lower is better), then a random tie-breaker.
 #[derive(Clone, Copy)]
 struct Ranked<'a> {
     score: u64,
@@ -238,23 +240,24 @@ struct Ranked<'a> {
 
 impl Ranked<'_> {
     fn ranks_before(&self, other: &Self) -> bool {
-        let key = |ranked: &Self| (ranked.score, ranked.tie_breaker);
-        // Fall back to the name, so that the order is total even if two names have the same hash.
-        key(self) < key(other) || (key(self) == key(other) && self.entry.node.name < other.entry.node.name)
+        // The name comes last, so that the order is total even if two names have the same hash.
+        let own_key = (self.score, self.tie_breaker, &self.entry.node.name);
+        let other_key = (other.score, other.tie_breaker, &other.entry.node.name);
+        own_key < other_key
     }
 }
 
 /// Inserts a node into the sorted list of the best candidates, dropping the worst if the list is full.
 fn insert_candidate<'a>(best: &mut [Option<Ranked<'a>>; MAX_CANDIDATES], ranked: Ranked<'a>) {
-    // `next` is the node that still needs a place: first the new one, then each one that is displaced.
-    let mut next = Some(ranked);
-    for place in best {
-        if let Some(candidate) = next
-            && place
-                .as_ref()
-                .is_none_or(|existing| candidate.ranks_before(existing))
-        {
-            next = place.replace(candidate);
+    // `unplaced` is the node that still needs a slot: first the new one, then each one that is displaced.
+    let mut unplaced = ranked;
+    for slot in best {
+        let Some(occupant) = slot else {
+            *slot = Some(unplaced);
+            return;
+        };
+        if unplaced.ranks_before(occupant) {
+            std::mem::swap(occupant, &mut unplaced);
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct NodeView {
     pub schedulable: bool,
     /// The resources available to guests, before reserves and overcommit.
     pub capacity: Resources,
-    /// The sum of all claims on the node.
+    /// The sum of all claims on the node, which are the resources reserved for its VMs.
     pub claimed: Resources,
     /// The size and the claimed bytes of each named storage pool.
     pub pools: BTreeMap<String, (u64, u64)>,
@@ -134,9 +134,10 @@ pub(super) struct NodeEntry {
     pub(super) allocatable: Resources,
     /// The part of `allocatable` that is not claimed.
     pub(super) free: Resources,
-    /// The free bytes in each named pool.
-    pub(super) pools: BTreeMap<String, u64>,
+    /// The free bytes in each named storage pool.
+    pub(super) pool_free_bytes: BTreeMap<String, u64>,
     cells: Vec<CellCapacity>,
+    /// Mixed with the scheduler's random number to break ties between nodes.
     pub(super) name_hash: u64,
 }
 
@@ -149,47 +150,44 @@ struct CellCapacity {
 impl NodeEntry {
     pub(super) fn new(node: NodeView, policy: &Policy) -> Self {
         let allocatable = policy.allocatable(node.capacity);
-        let whole_node = Cell {
+
+        let whole_node = [Cell {
             vcpus: node.capacity.vcpus,
             memory_bytes: node.capacity.memory_bytes,
-        };
-        let cells = if node.cells.is_empty() {
-            &[whole_node][..]
+        }];
+        let numa_cells: &[Cell] = if node.cells.is_empty() {
+            &whole_node
         } else {
             &node.cells
         };
-        let cells = (0_u16..)
-            .zip(cells)
-            .map(|(number, cell)| {
-                let allocatable = policy.cell_allocatable(*cell);
-                let claimed = node.claimed_in_cells.get(&number).copied().unwrap_or_default();
-                CellCapacity {
-                    allocatable,
-                    free: allocatable.saturating_sub(claimed),
-                }
-            })
-            .collect();
+        let mut cells = Vec::new();
+        for (number, cell) in (0_u16..).zip(numa_cells) {
+            let cell_allocatable = policy.cell_allocatable(*cell);
+            let claimed = node.claimed_in_cells.get(&number).copied().unwrap_or_default();
+            cells.push(CellCapacity {
+                allocatable: cell_allocatable,
+                free: cell_allocatable.saturating_sub(claimed),
+            });
+        }
+
+        let mut pool_free_bytes = BTreeMap::new();
+        for (name, (size, claimed)) in &node.pools {
+            let free = policy.pool_allocatable(*size).saturating_sub(*claimed);
+            pool_free_bytes.insert(name.clone(), free);
+        }
+
         Self {
             allocatable,
             free: allocatable.saturating_sub(node.claimed),
-            pools: node
-                .pools
-                .iter()
-                .map(|(name, (size, claimed))| {
-                    (
-                        name.clone(),
-                        policy.pool_allocatable(*size).saturating_sub(*claimed),
-                    )
-                })
-                .collect(),
+            pool_free_bytes,
             cells,
             name_hash: fnv(node.name.as_bytes()),
             node,
         }
     }
 
-    /// Chooses the NUMA cell for a VM that requires one: the cell with the least free memory that still fits
-    /// the VM.
+    /// Chooses the NUMA cell with the least free memory that still fits the VM. Returns `None` if no cell
+    /// fits, and also if the VM does not require one.
     pub(super) fn cell_for(&self, placement: &Placement) -> Option<CellLimit> {
         if !placement.one_cell {
             return None;

@@ -51,10 +51,10 @@ pub(super) fn score_node(entry: &NodeEntry, placement: &Placement, policy: &Poli
 
 /// Returns the utilisation of the node's scarcest resource after adding `demand`.
 fn peak_utilisation(entry: &NodeEntry, demand: Resources) -> u64 {
-    // Sizes are converted to MiB, so that multiplying by the scale cannot overflow 64 bits.
     let share = |claimed: u64, added: u64, allocatable: u64| {
-        (claimed.saturating_add(added)).saturating_mul(SCORE_SCALE) / allocatable.max(1)
+        claimed.saturating_add(added).saturating_mul(SCORE_SCALE) / allocatable.max(1)
     };
+    // Sizes are converted to MiB, so that multiplying by the scale cannot overflow 64 bits.
     let mib = |bytes: u64| bytes >> 20;
     let claimed = entry.node.claimed;
     let allocatable = entry.allocatable;
@@ -77,14 +77,15 @@ fn peak_utilisation(entry: &NodeEntry, demand: Resources) -> u64 {
 }
 
 fn group_penalty(entry: &NodeEntry, placement: &Placement) -> u64 {
-    let soft = placement.groups.iter().filter(|group| !group.strict);
-    soft.map(|group| {
+    let mut total: u64 = 0;
+    for group in placement.groups.iter().filter(|group| !group.strict) {
         let members_on_node = u64::from(group.members_on(&entry.node.name));
-        match group.rule {
+        let penalty = match group.rule {
             GroupRule::Apart => members_on_node.saturating_mul(AFFINITY_PENALTY),
             GroupRule::Together if members_on_node == 0 && !group.members.is_empty() => AFFINITY_PENALTY,
             GroupRule::Together => 0,
-        }
-    })
-    .fold(0, u64::saturating_add)
+        };
+        total = total.saturating_add(penalty);
+    }
+    total
 }

@@ -1,16 +1,15 @@
 //! Scheduler tests: examples, property tests against an independent oracle, and mutants that the properties
-//! must detect.
+//! must detect. A mutant is a scheduler with one deliberate bug.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_types::VmId;
+use hearth_types::{Labels, VmId};
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::test_runner::{Config, TestRng, TestRunner};
 
 use super::*;
 use crate::platform::{Host, Mismatch, Requirement};
 use crate::{Alloc, Hypervisor, Resources};
-use hearth_types::Labels;
 
 const GIB: u64 = 1 << 30;
 /// The random number for decisions that have at most one candidate.
@@ -21,6 +20,7 @@ fn labels(pairs: &[(&str, &str)]) -> Labels {
     Labels::try_from(pairs.collect::<BTreeMap<_, _>>()).unwrap()
 }
 
+/// Returns a node with 8 GiB of memory, of which `claimed_gib` are claimed.
 fn node(name: &str, claimed_gib: u64) -> NodeView {
     NodeView {
         name: name.to_owned(),
@@ -77,6 +77,7 @@ fn cluster(nodes: impl IntoIterator<Item = NodeView>, policy: Policy) -> Cluster
     cluster
 }
 
+/// `members` has the number of the group's VMs on each node.
 fn group(rule: GroupRule, strict: bool, members: &[(&str, u32)]) -> Group {
     Group {
         name: "g".to_owned(),
@@ -208,7 +209,8 @@ fn unevenly_filled_cluster() -> Cluster {
     cluster(nodes, Policy::default())
 }
 
-/// Returns the first node of the explanation, and checks that the scheduler chooses it at times.
+/// Returns the node that the explanation ranks first, and checks that the scheduler chooses that node for
+/// some random number.
 fn best_node(request: &Placement, cluster: &Cluster) -> String {
     let explained = cluster.explain(request);
     assert_eq!(explained.len(), cluster.len());
@@ -222,58 +224,45 @@ fn best_node(request: &Placement, cluster: &Cluster) -> String {
 
 #[test]
 fn groups_influence_placement() {
-    let plain = unevenly_filled_cluster();
-    let with_group = |group| Placement {
-        groups: vec![group],
-        ..placement_with_memory(1)
+    let cluster = unevenly_filled_cluster();
+    let best_with = |group| {
+        let request = Placement {
+            groups: vec![group],
+            ..placement_with_memory(1)
+        };
+        best_node(&request, &cluster)
     };
-    assert_eq!(best_node(&placement_with_memory(1), &plain), "node0");
+    assert_eq!(best_node(&placement_with_memory(1), &cluster), "node0");
+
+    // Anti-affinity chooses the emptiest node that has no member.
+    assert_eq!(best_with(soft_group(GroupRule::Apart, &[("node0", 1)])), "node1");
     assert_eq!(
-        best_node(&with_group(soft_group(GroupRule::Apart, &[("node0", 1)])), &plain),
-        "node1"
-    );
-    assert_eq!(
-        best_node(
-            &with_group(strict_group(GroupRule::Apart, &[("node0", 1), ("node1", 1)])),
-            &plain
-        ),
+        best_with(strict_group(GroupRule::Apart, &[("node0", 1), ("node1", 1)])),
         "node2"
     );
+
+    // Affinity chooses the member's node, although it is the fullest.
     assert_eq!(
-        best_node(
-            &with_group(soft_group(GroupRule::Together, &[("node3", 1)])),
-            &plain
-        ),
+        best_with(soft_group(GroupRule::Together, &[("node3", 1)])),
         "node3"
     );
     assert_eq!(
-        best_node(
-            &with_group(strict_group(GroupRule::Together, &[("node3", 1)])),
-            &plain
-        ),
+        best_with(strict_group(GroupRule::Together, &[("node3", 1)])),
         "node3"
     );
-    // The first member of a group may go to any node, and a soft rule that cannot be satisfied does not block
-    // placement.
-    assert_eq!(
-        best_node(&with_group(strict_group(GroupRule::Together, &[])), &plain),
-        "node0"
-    );
-    assert_eq!(
-        best_node(
-            &with_group(soft_group(
-                GroupRule::Apart,
-                &[("node0", 2), ("node1", 1), ("node2", 1), ("node3", 1)]
-            )),
-            &plain
-        ),
-        "node1"
-    );
+
+    // The first member of a group may go to any node.
+    assert_eq!(best_with(strict_group(GroupRule::Together, &[])), "node0");
+
+    // A soft rule that cannot be satisfied does not block placement. A node with the fewest members wins.
+    let on_every_node = [("node0", 2), ("node1", 1), ("node2", 1), ("node3", 1)];
+    assert_eq!(best_with(soft_group(GroupRule::Apart, &on_every_node)), "node1");
 }
 
 #[test]
 fn a_node_that_has_cached_the_image_is_preferred() {
     let mut cached = unevenly_filled_cluster();
+    // `node3` becomes as empty as `node0`, and is the only node that has the image.
     cached.upsert(NodeView {
         images: BTreeSet::from(["abc".to_owned()]),
         ..node("node3", 0)
@@ -327,27 +316,33 @@ fn real_scheduler(cluster: &Cluster, placement: &Placement, random: u64) -> Resu
 
 /// An independent implementation of the filters. Returns the number of reasons to reject `node`.
 fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
-    let base = node.capacity.saturating_sub(policy.reserve);
-    let exceeds = |claimed: u64, added: u64, base: u64, percent: u32| {
-        let allocatable = u128::from(base) * u128::from(percent) / 100;
+    let usable = node.capacity.saturating_sub(policy.reserve);
+    let need = placement.resources;
+    let exceeds = |claimed: u64, added: u64, capacity: u64, percent: u32| {
+        let allocatable = u128::from(capacity) * u128::from(percent) / 100;
         u128::from(claimed) + u128::from(added) > allocatable
     };
-    let need = placement.resources;
-    let in_use = node.claimed;
-    let cell_fits = |number: usize, cell: &Cell| {
-        let in_use = node.claimed_in_cells.get(&u16::try_from(number).unwrap());
-        let in_use = in_use.copied().unwrap_or_default();
-        !exceeds(
-            in_use.vcpus.into(),
+    let exceeds_vcpus = |claimed: Resources, capacity: u32| {
+        exceeds(
+            claimed.vcpus.into(),
             need.vcpus.into(),
-            cell.vcpus.into(),
+            capacity.into(),
             policy.vcpu_percent,
-        ) && !exceeds(
-            in_use.memory_bytes,
+        )
+    };
+    let exceeds_memory = |claimed: Resources, capacity: u64| {
+        exceeds(
+            claimed.memory_bytes,
             need.memory_bytes,
-            cell.memory_bytes,
+            capacity,
             policy.memory_percent,
         )
+    };
+
+    let cell_fits = |number: usize, cell: &Cell| {
+        let claimed = node.claimed_in_cells.get(&u16::try_from(number).unwrap());
+        let claimed = claimed.copied().unwrap_or_default();
+        !exceeds_vcpus(claimed, cell.vcpus) && !exceeds_memory(claimed, cell.memory_bytes)
     };
     let whole_node = [Cell {
         vcpus: node.capacity.vcpus,
@@ -359,32 +354,23 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
         &node.cells
     };
 
+    let some_cell_fits = cells
+        .iter()
+        .enumerate()
+        .any(|(number, cell)| cell_fits(number, cell));
+
     let violations = [
         !node.alive,
         !node.schedulable,
+        exceeds_vcpus(node.claimed, usable.vcpus),
+        exceeds_memory(node.claimed, usable.memory_bytes),
         exceeds(
-            in_use.vcpus.into(),
-            need.vcpus.into(),
-            base.vcpus.into(),
-            policy.vcpu_percent,
-        ),
-        exceeds(
-            in_use.memory_bytes,
-            need.memory_bytes,
-            base.memory_bytes,
-            policy.memory_percent,
-        ),
-        exceeds(
-            in_use.disk_bytes,
+            node.claimed.disk_bytes,
             need.disk_bytes,
-            base.disk_bytes,
+            usable.disk_bytes,
             policy.disk_percent,
         ),
-        placement.one_cell
-            && !cells
-                .iter()
-                .enumerate()
-                .any(|(number, cell)| cell_fits(number, cell)),
+        placement.one_cell && !some_cell_fits,
         placement.pools.iter().any(|(pool, bytes)| {
             node.pools
                 .get(pool)
@@ -402,6 +388,7 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
             .node
             .as_ref()
             .is_some_and(|volume_node| *volume_node != node.name),
+        // A node that reports its platform always has the one CPU model that requests ask for.
         placement.platform != Requirement::default() && node.host.is_none(),
     ];
     let violated_groups = placement.groups.iter().filter(|group| {
@@ -433,8 +420,10 @@ fn check_history(
     policy: &Policy,
     steps: &[HistoryStep],
 ) -> Result<(), String> {
+    // The claims on each node, in the order of `nodes`.
     let mut allocs = vec![Alloc::default(); nodes.len()];
     let mut view = cluster(nodes.clone(), policy.clone());
+    // The index of each VM's node.
     let mut placed: BTreeMap<VmId, usize> = BTreeMap::new();
     // The members per node of the one anti-affinity group and the one affinity group.
     let mut apart: BTreeMap<String, u32> = BTreeMap::new();
@@ -447,6 +436,7 @@ fn check_history(
                 GroupRule::Together => together.clone(),
             };
         }
+        // The ids increase with the step, so the first entry of `placed` is the oldest VM.
         let vm: VmId = format!("0190d0c0-0000-7000-8000-{number:012}").parse().unwrap();
         let reason_counts: Vec<usize> = nodes.iter().map(|node| oracle(node, &request, policy)).collect();
 
@@ -475,17 +465,16 @@ fn check_history(
                 changed.push(index);
             }
             Err(error) => {
-                let reported_counts: Vec<usize> =
-                    error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
-                let by_name: BTreeMap<&str, usize> = nodes
-                    .iter()
-                    .zip(&reason_counts)
-                    .map(|(node, n)| (node.name.as_str(), *n))
-                    .collect();
                 if reason_counts.contains(&0) {
                     return Err("refused although a node fits".to_owned());
                 }
-                if reported_counts != by_name.into_values().collect::<Vec<_>>() {
+                // The error lists the nodes by name, so sort the oracle's counts in the same way.
+                let names = nodes.iter().map(|node| node.name.as_str());
+                let counts_by_name: BTreeMap<&str, usize> = names.zip(reason_counts).collect();
+                let expected_counts: Vec<usize> = counts_by_name.into_values().collect();
+                let reported_counts: Vec<usize> =
+                    error.rejected.iter().map(|(_, reasons)| reasons.len()).collect();
+                if reported_counts != expected_counts {
                     return Err("the number of reported reasons differs from the oracle's".to_owned());
                 }
             }
@@ -519,6 +508,7 @@ fn any_resources() -> impl Strategy<Value = Resources> {
     })
 }
 
+/// Generates nodes without a name, which the caller assigns.
 fn any_node() -> impl Strategy<Value = NodeView> {
     let cells = prop::collection::vec((1_u32..8, 1_u64..8), 0..3);
     let flags = (
@@ -535,11 +525,20 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             has_kvm,
             reports_host,
         ] = traits;
-        // Half of the nodes have a pool. The vCPU count doubles as the random input for it.
+        // Nodes with an even number of vCPUs have a pool. That number is reused as the GiB claimed in the
+        // pool.
         let mut pools = BTreeMap::new();
         if capacity.vcpus % 2 == 0 {
             let claimed_bytes = u64::from(capacity.vcpus) * GIB;
             pools.insert("fast".to_owned(), (8 * GIB, claimed_bytes));
+        }
+        let mut hypervisors = BTreeSet::from([Hypervisor::KVM]);
+        if has_firecracker {
+            hypervisors.insert("firecracker".parse().unwrap());
+        }
+        let mut features = BTreeSet::new();
+        if has_kvm {
+            features.insert("kvm".to_owned());
         }
         NodeView {
             alive,
@@ -565,11 +564,8 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             },
             pools,
             architecture: if is_x86 { "x86_64" } else { "aarch64" }.to_owned(),
-            hypervisors: [Hypervisor::KVM]
-                .into_iter()
-                .chain(has_firecracker.then(|| "firecracker".parse().unwrap()))
-                .collect(),
-            features: has_kvm.then(|| "kvm".to_owned()).into_iter().collect(),
+            hypervisors,
+            features,
             host: reports_host.then(|| {
                 std::sync::Arc::new(Host {
                     cpu_models: ["Nehalem".to_owned()].into(),
@@ -581,8 +577,9 @@ fn any_node() -> impl Strategy<Value = NodeView> {
     })
 }
 
+/// Generates small requests. Each requirement is rare, so that many requests fit some node.
 fn any_request() -> impl Strategy<Value = Placement> {
-    let small = (0_u32..6, 0_u64..6, 0_u64..12);
+    let size = (0_u32..6, 0_u64..6, 0_u64..12);
     let rare_flag = || prop::bool::weighted(0.15);
     let requirements = (
         rare_flag(),
@@ -595,47 +592,52 @@ fn any_request() -> impl Strategy<Value = Placement> {
     let volume_node =
         (rare_flag(), 0_usize..3).prop_map(|(is_set, number)| is_set.then(|| format!("node{number}")));
     let groups = (rare_flag(), rare_flag(), any::<bool>());
-    (small, requirements, groups, volume_node, rare_flag()).prop_map(
-        |((vcpus, memory, disk), requirements, (apart, together, strict), node, named_cpu)| {
-            let (label, network, architecture, firecracker, feature, one_cell) = requirements;
-            // A VM that needs no space on the node's disk gets a volume in a pool instead.
-            let mut pools = BTreeMap::new();
-            if disk == 0 {
-                pools.insert("fast".to_owned(), (1 + memory) * GIB);
-            }
-            Placement {
-                excluded: BTreeMap::new(),
-                node,
-                pools,
-                platform: Requirement::to_boot(named_cpu.then_some("Nehalem"), None),
+    (size, requirements, groups, volume_node, rare_flag()).prop_map(
+        |(size, requirements, groups, volume_node, needs_named_cpu)| {
+            let (vcpus, memory_gib, disk_gib) = size;
+            let (needs_label, needs_routed, needs_x86, needs_firecracker, needs_kvm, one_cell) = requirements;
+            let (joins_apart, joins_together, strict) = groups;
+
+            let mut placement = Placement {
                 resources: Resources {
                     vcpus,
-                    memory_bytes: memory * GIB,
-                    disk_bytes: disk * GIB,
+                    memory_bytes: memory_gib * GIB,
+                    disk_bytes: disk_gib * GIB,
                 },
+                node: volume_node,
                 one_cell,
-                node_selector: if label {
-                    labels(&[("rack", "a")])
-                } else {
-                    Labels::default()
-                },
-                network_mode: network.then_some(NetworkMode::Routed),
-                hypervisor: if firecracker {
-                    "firecracker".parse().unwrap()
-                } else {
-                    Hypervisor::KVM
-                },
-                architecture: architecture.then(|| "x86_64".to_owned()),
-                features: feature.then(|| "kvm".to_owned()).into_iter().collect(),
-                image: None,
-                groups: [
-                    apart.then(|| group(GroupRule::Apart, strict, &[])),
-                    together.then(|| group(GroupRule::Together, strict, &[])),
-                ]
-                .into_iter()
-                .flatten()
-                .collect(),
+                ..placement_with_memory(0)
+            };
+            // A VM that needs no space on the node's disk gets a volume in a pool instead.
+            if disk_gib == 0 {
+                placement.pools.insert("fast".to_owned(), (1 + memory_gib) * GIB);
             }
+            if needs_named_cpu {
+                placement.platform = Requirement::to_boot(Some("Nehalem"), None);
+            }
+            if needs_label {
+                placement.node_selector = labels(&[("rack", "a")]);
+            }
+            if needs_routed {
+                placement.network_mode = Some(NetworkMode::Routed);
+            }
+            if needs_x86 {
+                placement.architecture = Some("x86_64".to_owned());
+            }
+            if needs_firecracker {
+                placement.hypervisor = "firecracker".parse().unwrap();
+            }
+            if needs_kvm {
+                placement.features.insert("kvm".to_owned());
+            }
+            // `check_history` fills in the members of the groups.
+            if joins_apart {
+                placement.groups.push(group(GroupRule::Apart, strict, &[]));
+            }
+            if joins_together {
+                placement.groups.push(group(GroupRule::Together, strict, &[]));
+            }
+            placement
         },
     )
 }
@@ -667,14 +669,12 @@ fn check_random_histories(scheduler: Scheduler, cases: u32) -> Result<(), String
         failure_persistence: None,
         ..Config::default()
     };
-    TestRunner::new_with_rng(
-        config,
-        proptest::test_runner::TestRng::deterministic_rng(Default::default()),
-    )
-    .run(&(nodes, policy, steps), |(nodes, policy, steps)| {
+    let rng = TestRng::deterministic_rng(Default::default());
+    let mut runner = TestRunner::new_with_rng(config, rng);
+    let result = runner.run(&(nodes, policy, steps), |(nodes, policy, steps)| {
         check_history(scheduler, nodes, &policy, &steps).map_err(TestCaseError::fail)
-    })
-    .map_err(|error| error.to_string())
+    });
+    result.map_err(|error| error.to_string())
 }
 
 #[test]
@@ -787,6 +787,8 @@ fn mutant(reason: &RejectionReason) -> Scheduler {
 
 #[test]
 fn every_mutant_is_detected() {
+    // Only the variant selects the mutant, so all fields are placeholders. `Device` is left out, because
+    // random requests never exclude a node.
     let text = String::new;
     let free = 0;
     let allocatable = 0;
@@ -821,18 +823,17 @@ fn every_mutant_is_detected() {
         },
         RejectionReason::Cell,
     ];
-    let others = other_mutants();
-    let mutants = reasons
-        .iter()
-        .map(|reason| (format!("{reason:?} is ignored"), mutant(reason)));
-    let others = others
-        .into_iter()
-        .map(|(description, scheduler)| (description.to_owned(), scheduler));
-    for (description, scheduler) in mutants.chain(others) {
+    let assert_detected = |description: &str, scheduler: Scheduler| {
         assert!(
             check_random_histories(scheduler, 400).is_err(),
             "mutant not detected: {description}"
         );
+    };
+    for reason in &reasons {
+        assert_detected(&format!("{reason:?} is ignored"), mutant(reason));
+    }
+    for (description, scheduler) in other_mutants() {
+        assert_detected(description, scheduler);
     }
 }
 
@@ -844,20 +845,17 @@ fn other_mutants() -> [(&'static str, Scheduler); 3] {
                 reserve: Resources::default(),
                 ..view.policy.clone()
             };
-            cluster(view.entries.iter().map(|entry| entry.node.clone()), policy).decide(
-                request,
-                Pick::AnyCandidate,
-                random,
-            )
+            let nodes = view.entries.iter().map(|entry| entry.node.clone());
+            cluster(nodes, policy).decide(request, Pick::AnyCandidate, random)
         }),
         ("only the first reason is reported", |view, request, random| {
-            real_scheduler(view, request, random).map_err(|mut error| {
-                error
-                    .rejected
-                    .iter_mut()
-                    .for_each(|(_, reasons)| reasons.truncate(1));
-                error
-            })
+            let mut result = real_scheduler(view, request, random);
+            if let Err(error) = &mut result {
+                for (_, reasons) in &mut error.rejected {
+                    reasons.truncate(1);
+                }
+            }
+            result
         }),
         ("a busy cluster is reported as full", |view, request, random| {
             if view.entries.iter().any(|entry| entry.node.claimed.vcpus > 4) {
@@ -876,21 +874,34 @@ proptest! {
         request in any_request(),
         random in any::<u64>(),
     ) {
-        let named: Vec<(NodeView, u32)> = nodes.into_iter().enumerate()
-            .map(|(i, (node, order))| (NodeView { name: format!("node{i}"), ..node }, order)).collect();
+        // Each node comes with a random number, which decides its position in the second cluster.
+        let mut named: Vec<(NodeView, u32)> = Vec::new();
+        for (i, (node, order)) in nodes.into_iter().enumerate() {
+            named.push((NodeView { name: format!("node{i}"), ..node }, order));
+        }
         let in_order = cluster(named.iter().map(|(node, _)| node.clone()), Policy::default());
-        let mut shuffled = named.clone();
+
+        // The second cluster starts with outdated nodes in another order, and with one extra node.
+        let mut shuffled = named;
         shuffled.sort_by_key(|(_, order)| *order);
-        let mut reordered = cluster(shuffled.iter().map(|(node, _)| NodeView { alive: !node.alive, ..node.clone() }), Policy::default());
+        let outdated = shuffled.iter().map(|(node, _)| NodeView { alive: !node.alive, ..node.clone() });
+        let mut reordered = cluster(outdated, Policy::default());
         reordered.upsert(node("gone", 0));
+
+        // Bring it up to date. About half of the nodes are removed first; the others are replaced in place.
         for (node, order) in shuffled {
             if order % 2 == 0 {
                 reordered.remove(&node.name);
             }
             reordered.upsert(node);
         }
-        prop_assert!(reordered.remove("gone") && !reordered.remove("gone"));
-        prop_assert_eq!(in_order.decide(&request, Pick::NearBest, random), reordered.decide(&request, Pick::NearBest, random));
+        prop_assert!(reordered.remove("gone"));
+        prop_assert!(!reordered.remove("gone"));
+
+        prop_assert_eq!(
+            in_order.decide(&request, Pick::NearBest, random),
+            reordered.decide(&request, Pick::NearBest, random)
+        );
         prop_assert_eq!(in_order.explain(&request), reordered.explain(&request));
     }
 }

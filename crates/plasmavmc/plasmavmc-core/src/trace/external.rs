@@ -1,6 +1,7 @@
 //! Traces packets that are addressed to the project's floating IPs and load balancers.
 //!
-//! A floating IP either forwards chosen ports, or is *attached* to one NIC (a [`Port`]) and forwards everything.
+//! A floating IP either forwards chosen TCP or UDP ports, or is *attached* to one NIC and forwards
+//! everything. The type [`Port`] is a VM's NIC, and a [`Flow`] is the packet that is being traced.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -35,48 +36,60 @@ impl External {
         let all = self.forwards.iter().flatten();
         all.filter(move |forward| forward.target == port.name)
     }
+
+    fn is_attached_to(&self, port: &Port) -> bool {
+        self.forwards_to(port)
+            .any(|forward| forward.traffic == Traffic::Any)
+    }
 }
 
 impl Flow<'_> {
     /// Returns the steps of a packet addressed to `external`. A packet from a guest leaves like any other,
     /// and then re-enters from outside.
     pub(super) fn steps_via_external(&self, external: &External) -> Vec<Step> {
-        let egress = self
-            .from
-            .port
-            .map(|port| self.security_group_step(port, Direction::Egress, self.to));
-        egress.into_iter().chain(self.translate(external)).collect()
+        let mut steps = Vec::new();
+        if let Some(sender) = self.from.port {
+            steps.push(self.security_group_step(sender, Direction::Egress, self.to));
+        }
+        steps.extend(self.steps_from_nat(external));
+        steps
+    }
+
+    /// Returns the first of `forwards` that matches the packet and whose target exists, with that NIC.
+    fn matching_forward<'f>(&self, forwards: &'f [Forward]) -> Option<(&'f Forward, &Port)> {
+        for forward in forwards {
+            if self.matches_traffic(forward.traffic)
+                && let Some(nic) = self.topology.ports.iter().find(|nic| nic.name == forward.target)
+            {
+                return Some((forward, nic));
+            }
+        }
+        None
     }
 
     /// Returns the steps from destination NAT to the receiving NIC.
-    fn translate(&self, external: &External) -> Vec<Step> {
+    fn steps_from_nat(&self, external: &External) -> Vec<Step> {
         let name = &external.name;
         let Some(forwards) = &external.forwards else {
             let detail =
                 format!("load balancer `{name}` chooses a healthy backend; trace to a backend instead");
             return vec![step(Stage::Route, Verdict::Unknown, detail)];
         };
-        let matched = forwards
-            .iter()
-            .filter(|forward| self.matches_traffic(forward.traffic))
-            .find_map(|forward| {
-                let nic = self
-                    .topology
-                    .ports
-                    .iter()
-                    .find(|nic| nic.name == forward.target)?;
-                Some((forward, nic))
-            });
-        let Some((forward, receiver)) = matched else {
+        let Some((forward, receiver)) = self.matching_forward(forwards) else {
             let detail = format!("floating IP `{name}` passes {} to no VM", self.traffic);
             return vec![step(Stage::Route, Verdict::Dropped, detail)];
         };
 
         // Translate the destination port, keeping its offset in the forwarded range.
-        let shifted = |port: u16, first: u16| forward.target_port.saturating_add(port - first);
         let traffic = match (forward.traffic, self.destination_port) {
-            (Traffic::Tcp(first, _), Some(port)) => Traffic::Tcp(shifted(port, first), shifted(port, first)),
-            (Traffic::Udp(first, _), Some(port)) => Traffic::Udp(shifted(port, first), shifted(port, first)),
+            (Traffic::Tcp(first, _), Some(port)) => {
+                let port = forward.target_port.saturating_add(port - first);
+                Traffic::Tcp(port, port)
+            }
+            (Traffic::Udp(first, _), Some(port)) => {
+                let port = forward.target_port.saturating_add(port - first);
+                Traffic::Udp(port, port)
+            }
             _ => self.traffic,
         };
         let translated = Flow {
@@ -111,20 +124,18 @@ impl Flow<'_> {
             )
         };
         let Some(sender) = self.from.port else {
+            // The packet comes from outside the project, and keeps its source address.
             return ingress_from(self.from.address);
         };
         let ipv6 = self.from.address.is_ipv6();
-        let is_attached_to_sender = |external: &&External| {
-            external.address.is_ipv6() == ipv6
-                && external
-                    .forwards_to(sender)
-                    .any(|forward| forward.traffic == Traffic::Any)
-        };
-        if let Some(sender_ip) = self.topology.external.iter().find(is_attached_to_sender) {
-            return ingress_from(sender_ip.address);
+        for external in &self.topology.external {
+            if external.address.is_ipv6() == ipv6 && external.is_attached_to(sender) {
+                return ingress_from(external.address);
+            }
         }
-        // The source is now an unknown address of the sender's node. Only rules with a network as their peer
-        // could tell it from any other outside address, so first evaluate a placeholder address.
+
+        // Without an attached floating IP, the source becomes an address of the sender's node, which the
+        // topology does not know. Most rules treat all outside addresses alike, so a placeholder stands in.
         let placeholder: IpAddr = if ipv6 {
             Ipv6Addr::UNSPECIFIED.into()
         } else {
@@ -134,6 +145,8 @@ impl Flow<'_> {
         if placeholder_step.verdict == Verdict::Allowed {
             return placeholder_step;
         }
+
+        // The placeholder is dropped, but the node's real address could still match a rule for a network.
         let mut rules = receiver
             .groups
             .iter()

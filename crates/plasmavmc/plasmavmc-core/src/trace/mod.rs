@@ -4,7 +4,8 @@
 //! [`Topology`] contains only one project, so a trace cannot reveal anything about another.
 //!
 //! A [`Port`] is a VM's NIC, not a TCP or UDP port. Its *neighbors* are the addresses in its network, and its
-//! *allowed addresses* are those that it may use besides its own.
+//! *allowed addresses* are those that it may use besides its own. Its network, a [`Segment`], is either the
+//! one that all projects share or a private one. An [`External`] is a floating IP or a load balancer.
 
 mod external;
 #[cfg(test)]
@@ -188,12 +189,15 @@ fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
 }
 
 /// Returns a step that drops the packet if the NIC has no address of its family or the VM is not running.
+/// Returns `None` if the NIC is usable, or if this end of the packet is not a NIC.
 fn check_nic_state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
     let port = port?;
-    let problem = match port.address_of(ipv6) {
-        None => "has no IPv6 address",
-        Some(_) if !port.running => "is not running",
-        Some(_) => return None,
+    let problem = if port.address_of(ipv6).is_none() {
+        "has no IPv6 address"
+    } else if !port.running {
+        "is not running"
+    } else {
+        return None;
     };
     Some(step(
         stage,
@@ -227,17 +231,23 @@ pub fn choose_endpoints<'a>(
     senders: &[Endpoint<'a>],
     receivers: &[Endpoint<'a>],
 ) -> Option<(Endpoint<'a>, Endpoint<'a>)> {
-    let mut pairs = senders
-        .iter()
-        .flat_map(|from| receivers.iter().map(|to| (*from, *to)));
-    let first = pairs.clone().next();
-    let adjacent = pairs.find(|pair| match *pair {
+    for &from in senders {
+        for &to in receivers {
+            if are_in_same_network(from, to) {
+                return Some((from, to));
+            }
+        }
+    }
+    Some((*senders.first()?, *receivers.first()?))
+}
+
+fn are_in_same_network(from: Endpoint<'_>, to: Endpoint<'_>) -> bool {
+    match (from, to) {
         (Endpoint::Port(from), Endpoint::Port(to)) => from.segment == to.segment,
-        (Endpoint::Port(port), Endpoint::Address(address))
-        | (Endpoint::Address(address), Endpoint::Port(port)) => port.is_neighbor(address),
+        (Endpoint::Port(port), Endpoint::Address(address)) => port.is_neighbor(address),
+        (Endpoint::Address(address), Endpoint::Port(port)) => port.is_neighbor(address),
         (Endpoint::Address(_), Endpoint::Address(_)) => false,
-    });
-    adjacent.or(first)
+    }
 }
 
 /// Returns whether the packet is IPv6, or an error if its parts imply both families.
@@ -269,26 +279,29 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
     let protocol = traffic.protocol().ok_or(TraceError::NotOnePacket(traffic))?;
     let ipv6 = is_ipv6_packet(packet, protocol)?;
 
-    let resolve = |end: Endpoint<'a>, other: Option<&Port>| match end {
+    // Find the NIC and the address of each end.
+    let resolve = |end: Endpoint<'a>, other_nic: Option<&Port>| match end {
         Endpoint::Port(port) => (Some(port), port.address_of(ipv6)),
-        Endpoint::Address(address) => (topology.owner(address, other), Some(address)),
+        Endpoint::Address(address) => (topology.owner(address, other_nic), Some(address)),
     };
-    // The owner of an allowed address depends on the NIC at the other end, so the receiver is resolved twice.
-    let (direct_receiver, _) = resolve(packet.to, None);
-    let (sender, source) = resolve(packet.from, direct_receiver);
+    // An allowed address resolves to its NIC only if the NIC at the other end is in the same network. Each
+    // end therefore depends on the other. The receiver is first resolved without the sender, and then again.
+    let (provisional_receiver, _) = resolve(packet.to, None);
+    let (sender, source) = resolve(packet.from, provisional_receiver);
     let (receiver, destination) = resolve(packet.to, sender);
+
     let is_to_external = destination.is_some_and(|address| topology.external_at(address).is_some());
-    match (sender, receiver) {
-        (None, None) if !is_to_external => {
-            return Err(TraceError::NoVm);
-        }
-        (Some(sender), Some(receiver)) if sender == receiver => {
-            return Err(TraceError::SameEnd(sender.name.clone()));
-        }
-        _ => {}
+    if sender.is_none() && receiver.is_none() && !is_to_external {
+        return Err(TraceError::NoVm);
+    }
+    if let (Some(sender), Some(receiver)) = (sender, receiver)
+        && sender == receiver
+    {
+        return Err(TraceError::SameEnd(sender.name.clone()));
     }
 
-    let mut steps = Vec::from_iter(check_nic_state(Stage::Source, sender, ipv6));
+    let mut steps = Vec::new();
+    steps.extend(check_nic_state(Stage::Source, sender, ipv6));
     // An address is missing only if a NIC has no IPv6, which `check_nic_state` reports.
     if let (Some(source), Some(destination)) = (source, destination) {
         let flow = Flow {
@@ -317,7 +330,9 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
 
 impl Flow<'_> {
     fn steps(&self) -> Vec<Step> {
-        if let Some(local) = self.from.port.and_then(|sender| self.node_local_step(sender)) {
+        if let Some(sender) = self.from.port
+            && let Some(local) = self.node_local_step(sender)
+        {
             return vec![local];
         }
         if let Some(external) = self.topology.external_at(self.to.address) {
@@ -327,46 +342,59 @@ impl Flow<'_> {
         if route.verdict == Verdict::Dropped {
             return vec![route];
         }
-        let egress = self
-            .from
-            .port
-            .map(|port| self.security_group_step(port, Direction::Egress, self.to));
-        let ingress = self
-            .to
-            .port
-            .map(|port| self.security_group_step(port, Direction::Ingress, self.from));
-        [Some(route), egress, ingress].into_iter().flatten().collect()
+        let mut steps = vec![route];
+        if let Some(sender) = self.from.port {
+            steps.push(self.security_group_step(sender, Direction::Egress, self.to));
+        }
+        if let Some(receiver) = self.to.port {
+            steps.push(self.security_group_step(receiver, Direction::Ingress, self.from));
+        }
+        steps
     }
 
-    /// Returns the step for a packet to the metadata service or the gateway. The sender's node handles these
-    /// itself, regardless of security groups.
+    /// Returns the step for a packet to the metadata service or the gateway, and `None` for any other packet.
+    /// The sender's node handles these two destinations itself, regardless of security groups.
     fn node_local_step(&self, sender: &Port) -> Option<Step> {
         let to = self.to.address;
         let is_metadata = to == METADATA || FOREIGN_METADATA.iter().any(|address| to == *address);
-        let (verdict, detail) = match (self.protocol, self.destination_port) {
-            (TCP, Some(HTTP_PORT)) if to == METADATA => {
-                (Verdict::Allowed, "the metadata service is always reachable")
-            }
-            _ if is_metadata => (
-                Verdict::Dropped,
-                "the metadata service answers only on 169.254.169.254, tcp:80",
-            ),
-            _ if !sender.is_gateway(to) => return None,
-            (TCP | UDP, Some(DNS_PORT)) => {
-                (Verdict::Allowed, "the gateway's DNS resolver is always reachable")
-            }
-            (UDP, Some(DHCP_PORT)) if to.is_ipv4() => {
-                (Verdict::Allowed, "the gateway's DHCP server is always reachable")
-            }
-            (ICMP | ICMPV6, _) => (Verdict::Allowed, "the gateway always answers pings"),
-            _ => (Verdict::Dropped, "the gateway serves only DHCP, DNS and pings"),
+        let (verdict, detail) = if is_metadata {
+            self.metadata_verdict()
+        } else if sender.is_gateway(to) {
+            self.gateway_verdict()
+        } else {
+            return None;
         };
         Some(step(Stage::Destination, verdict, detail))
     }
 
+    fn metadata_verdict(&self) -> (Verdict, &'static str) {
+        let is_http = self.protocol == TCP && self.destination_port == Some(HTTP_PORT);
+        if self.to.address == METADATA && is_http {
+            (Verdict::Allowed, "the metadata service is always reachable")
+        } else {
+            (
+                Verdict::Dropped,
+                "the metadata service answers only on 169.254.169.254, tcp:80",
+            )
+        }
+    }
+
+    fn gateway_verdict(&self) -> (Verdict, &'static str) {
+        match (self.protocol, self.destination_port) {
+            (TCP | UDP, Some(DNS_PORT)) => {
+                (Verdict::Allowed, "the gateway's DNS resolver is always reachable")
+            }
+            (UDP, Some(DHCP_PORT)) if self.to.address.is_ipv4() => {
+                (Verdict::Allowed, "the gateway's DHCP server is always reachable")
+            }
+            (ICMP | ICMPV6, _) => (Verdict::Allowed, "the gateway always answers pings"),
+            _ => (Verdict::Dropped, "the gateway serves only DHCP, DNS and pings"),
+        }
+    }
+
     fn route(&self) -> Step {
         let (verdict, detail) = match (self.from.port, self.to.port) {
-            (Some(sender), _) if self.is_reserved(sender) => (
+            (Some(sender), _) if self.goes_to_reserved_port(sender) => (
                 Verdict::Dropped,
                 format!(
                     "{} is reserved for the cluster, and cannot leave the sender's subnet",
@@ -388,7 +416,8 @@ impl Flow<'_> {
     }
 
     /// Returns whether the packet goes to the cluster's tunnel or resolver port outside the sender's subnet.
-    fn is_reserved(&self, sender: &Port) -> bool {
+    /// The resolver port is reserved only if it is not the standard DNS port.
+    fn goes_to_reserved_port(&self, sender: &Port) -> bool {
         let reserved = match (self.protocol, self.destination_port) {
             (UDP, Some(TUNNEL_PORT)) => true,
             (TCP | UDP, Some(port)) => port == self.topology.resolver_port && port != DNS_PORT,
@@ -401,13 +430,12 @@ impl Flow<'_> {
     fn outbound(&self, sender: &Port) -> (Verdict, String) {
         let to = self.to.address;
         let segment = &sender.segment;
-        let shared = *segment == Segment::Shared;
         if !is_routable(to) {
             (
                 Verdict::Dropped,
                 format!("{to} is not a routable unicast address"),
             )
-        } else if sender.is_neighbor(to) && shared {
+        } else if sender.is_neighbor(to) && *segment == Segment::Shared {
             (Verdict::Unknown, foreign_address_detail(to))
         } else if sender.is_neighbor(to) {
             (
@@ -420,10 +448,11 @@ impl Flow<'_> {
                 format!("no route from {segment} to {}", Segment::Shared),
             )
         } else {
-            let is_global = sender
+            // Only a global IPv6 address is routed as it is.
+            let has_global_ipv6 = sender
                 .ipv6
                 .is_some_and(|address| !Subnet6::of(address).is_unique_local());
-            let with_or_without = if to.is_ipv6() && is_global {
+            let with_or_without = if to.is_ipv6() && has_global_ipv6 {
                 "without"
             } else {
                 "with"
@@ -445,14 +474,14 @@ impl Flow<'_> {
                 format!("{from} is not a routable unicast address"),
             )
         } else if *segment != Segment::Shared {
+            // Only a floating IP leads into a private network.
+            let mut detail = format!("no route from {from} into {segment}");
             let mut externals = self.topology.external.iter();
-            let external = externals.find(|external| external.forwards_to(receiver).next().is_some());
-            let hint =
-                external.map(|external| format!("; trace to its floating IP {} instead", external.address));
-            (
-                Verdict::Dropped,
-                format!("no route from {from} into {segment}{}", hint.unwrap_or_default()),
-            )
+            if let Some(external) = externals.find(|external| external.forwards_to(receiver).next().is_some())
+            {
+                detail += &format!("; trace to its floating IP {} instead", external.address);
+            }
+            (Verdict::Dropped, detail)
         } else if receiver.is_gateway(from) {
             (Verdict::Allowed, "sent by the receiver's node".to_owned())
         } else if receiver.is_neighbor(from) {
@@ -501,14 +530,16 @@ impl Flow<'_> {
     }
 
     fn matches_traffic(&self, traffic: Traffic) -> bool {
-        let in_range = |(first, last)| {
-            self.destination_port
-                .is_some_and(|port| (first..=last).contains(&port))
-        };
-        traffic
+        let protocol_matches = traffic
             .protocol()
-            .is_none_or(|protocol| protocol == self.protocol)
-            && traffic.ports().is_none_or(in_range)
+            .is_none_or(|protocol| protocol == self.protocol);
+        let port_matches = match traffic.ports() {
+            Some((first, last)) => self
+                .destination_port
+                .is_some_and(|port| (first..=last).contains(&port)),
+            None => true,
+        };
+        protocol_matches && port_matches
     }
 
     /// Returns whether `peer`, the other end of a connection with `port`, is covered by `rule_peer`.
@@ -538,9 +569,9 @@ fn foreign_address_detail(address: IpAddr) -> String {
 }
 
 fn is_routable(address: IpAddr) -> bool {
-    let scoped = match address {
+    let is_link_only = match address {
         IpAddr::V4(address) => address.is_broadcast(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
-    !(scoped || address.is_loopback() || address.is_multicast() || address.is_unspecified())
+    !(is_link_only || address.is_loopback() || address.is_multicast() || address.is_unspecified())
 }

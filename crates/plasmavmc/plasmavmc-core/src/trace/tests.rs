@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use super::*;
 
+/// Returns the dual-stack NIC of a running VM.
 fn port(name: &str, segment: Segment, address: &str, group: &str) -> Port {
     let (subnet, subnet6) = match segment {
         Segment::Shared => ("10.77.0.0/16", "fd77::/64"),
@@ -23,6 +24,8 @@ fn port(name: &str, segment: Segment, address: &str, group: &str) -> Port {
     }
 }
 
+/// Returns a project with `web`, `db` and the stopped `old` in the shared network, and `vault` in a private
+/// network behind the floating IP `door`. All VMs but `db` are in the security group `web`.
 fn topology() -> Topology {
     let rule = |text: &&str| {
         let words: Vec<&str> = text.split(' ').collect();
@@ -88,7 +91,10 @@ fn trace_query(query: &str) -> Result<Trace, TraceError> {
 
 #[test]
 fn the_deciding_rule_or_route_is_named() {
+    // `expected_detail` is a part of one step's text. For a dropped packet, "allows ..." is the end of the
+    // sentence "no rule in the security groups ... allows ...".
     for (query, verdict, expected_detail) in [
+        // Security groups between two VMs.
         (
             "web db tcp:5432",
             Verdict::Allowed,
@@ -101,8 +107,10 @@ fn the_deciding_rule_or_route_is_named() {
             "ingress: no rule in the security groups of `db` (db) allows tcp:22 from 10.77.0.5",
         ),
         ("web db 47", Verdict::Allowed, "allows gre from 0.0.0.0/0"),
+        // The rule for GRE covers only IPv4.
         ("web db gre -6", Verdict::Dropped, "allows gre from fd77::a4d:5"),
         ("db web tcp:443", Verdict::Dropped, "egress: no rule"),
+        // Addresses that are not the project's: outside, the gateway, and others in the shared network.
         (
             "2001:db8::7 web tcp:443",
             Verdict::Allowed,
@@ -119,6 +127,7 @@ fn the_deciding_rule_or_route_is_named() {
             Verdict::Unknown,
             "no VM of this project has 10.77.9.9",
         ),
+        // Routes from and to the private network, and out of the cluster.
         (
             "vault db tcp:5432",
             Verdict::Dropped,
@@ -137,6 +146,7 @@ fn the_deciding_rule_or_route_is_named() {
         ),
         ("vault 192.0.2.1 tcp:443", Verdict::Allowed, "with NAT"),
         ("web 192.0.2.1 udp:14789", Verdict::Dropped, "reserved"),
+        // The floating IP forwards 8443 to 443, which `vault` allows, and 8444 to 444, which it does not.
         (
             "192.0.2.1 192.0.2.80 tcp:8443",
             Verdict::Allowed,
@@ -155,9 +165,11 @@ fn the_deciding_rule_or_route_is_named() {
         ),
         ("web 192.0.2.80 tcp:8444", Verdict::Dropped, "no rule allows it"),
         ("web ff02::1 udp:9", Verdict::Dropped, "not a routable"),
+        // Services of the sender's node: the gateway and the metadata service.
         ("db fd77::1 udp:53", Verdict::Allowed, "DNS resolver"),
         ("web 10.77.0.1 tcp:22", Verdict::Dropped, "serves only"),
         ("db 169.254.169.254 tcp:80", Verdict::Allowed, "metadata"),
+        // NICs that cannot send or receive.
         (
             "old db tcp:5432",
             Verdict::Dropped,

@@ -101,21 +101,26 @@ impl Topology {
         in_subnet(self.shared, self.shared6, address)
     }
 
-    /// Returns the project's NIC that has `address`. An allowed address counts only if its NIC is in the same
-    /// network as `other`, the NIC at the other end.
+    /// Returns the project's NIC that has `address`. An address in [`Port::allowed`] counts only if its NIC
+    /// is in the same network as `other`, the NIC at the other end of the packet.
     pub(super) fn owner(&self, address: IpAddr, other: Option<&Port>) -> Option<&Port> {
-        let mut ports = self.ports.iter();
-        let nearby =
-            |port: &&Port| other.is_some_and(|other| other.segment == port.segment && other != *port);
-        let owner = ports.clone().find(|port| port.owns(address));
-        owner.or_else(|| ports.find(|port| nearby(port) && port.allows(address)))
+        if let Some(owner) = self.ports.iter().find(|port| port.owns(address)) {
+            return Some(owner);
+        }
+        let other = other?;
+        let is_next_to_other = |port: &Port| port.segment == other.segment && port != other;
+        self.ports
+            .iter()
+            .find(|port| is_next_to_other(port) && port.allows(address))
     }
 
-    /// Returns whether `address` is the primary address or a virtual IP of a member of `group`.
+    /// Returns whether `address` is the primary address or a virtual IP of a member of `group`. A virtual IP
+    /// is an entry of [`Port::allowed`] that is a single address.
     pub(super) fn is_member(&self, group: &Name, address: IpAddr) -> bool {
-        let mut ports = self.ports.iter();
         let has_address = |port: &Port| port.owns(address) || port.allowed.contains(&IpNet::from(address));
-        ports.any(|port| port.groups.contains(group) && has_address(port))
+        self.ports
+            .iter()
+            .any(|port| port.groups.contains(group) && has_address(port))
     }
 }
 

@@ -21,6 +21,7 @@ fn vm(number: u8) -> VmId {
         .unwrap()
 }
 
+/// Returns a volume of 1 GiB whose file node `a` has created. It has no holder.
 fn provisioned_volume(class: StorageClass) -> Volume {
     let ready = ReconcilerReport {
         epoch: 1,
@@ -130,6 +131,7 @@ fn a_detach_completes_only_on_a_complete_and_current_report() {
         size_bytes: GIB,
         error: None,
     };
+    // A complete and current report that omits the volume.
     let conclusive = || AttachmentObservation {
         vm: vm(1),
         up_to_date: true,
@@ -142,6 +144,8 @@ fn a_detach_completes_only_on_a_complete_and_current_report() {
         VolumeTransition::Unchanged | VolumeTransition::Released => false,
     };
     assert!(is_free(&conclusive()));
+
+    // The detach does not complete if the report lists the volume, is outdated, or is partial.
     for observation in [
         AttachmentObservation {
             entry: Some(entry.clone()),
@@ -170,6 +174,7 @@ fn a_detach_completes_only_on_a_complete_and_current_report() {
     };
     assert!(!is_free(&other), "a report about another VM must be ignored");
 
+    // A guest that refuses to release the volume cancels the detach, and the operation fails.
     let refused = ReportedAttachment {
         detach_refused: true,
         error: Some("busy".to_owned()),
@@ -223,6 +228,7 @@ enum Action {
     /// Attaches the volume to a VM on a node, both given by number.
     Attach(u8, u8),
     Detach,
+    /// Resizes the volume to this many GiB.
     Resize(u64),
     Delete,
     AssignReconciler(u8),
@@ -251,8 +257,10 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// A model of one volume, three nodes, the file's owner record and the messages in flight.
+/// A model of one volume, three nodes, the file's owner record and the messages in flight. The nodes are
+/// numbered from 0, and each node's name is its number.
 struct Model {
+    /// The control plane's record. `None` once the volume has been deleted.
     volume: Option<Volume>,
     last_owner: Option<Owner>,
     /// The nodes that have the file open, each with its epoch.
@@ -285,6 +293,7 @@ impl Model {
             epoch,
             node: node.to_string(),
         };
+        // The file's lock is free only while no node has the file open.
         let has_lock = self.open.is_empty();
         let is_allowed = may_open(self.last_owner.as_ref(), &opener, has_lock).is_ok();
         if is_allowed {
@@ -330,49 +339,58 @@ impl Model {
 
     fn apply(&mut self, action: &Action) {
         let Some(before) = self.volume.clone() else { return };
-        let next = match action {
-            Action::Attach(number, node) => before.attach(vm(*number), &node.to_string()).ok(),
-            Action::Detach => before.detach().ok(),
-            Action::Delete => before
-                .delete()
-                .ok()
-                .map(|deleting| deleting.assign_reconciler("1")),
-            Action::Resize(gib) => before.resize(gib * GIB).ok().map(|larger| {
-                if larger.needs_reconciler() {
-                    larger.assign_reconciler("2")
-                } else {
-                    larger
-                }
-            }),
-            Action::AssignReconciler(node) => before
-                .vm()
-                .is_none()
-                .then(|| before.assign_reconciler(&node.to_string())),
-            Action::Fence(to) => match &before.holder {
-                Holder::Vm { node, .. } => {
-                    self.open.remove(&node.parse().unwrap());
-                    before.moved(&to.to_string())
-                }
-                Holder::Nobody | Holder::Keeper { .. } => None,
-            },
-            Action::Gone => match &before.holder {
-                Holder::Vm { node, .. } => {
-                    // The node has reported the VM as gone, and processes no older messages after that.
-                    let node: u8 = node.parse().unwrap();
-                    self.open.remove(&node);
-                    self.in_flight
-                        .retain(|message| !matches!(message, Message::Open { node: n, .. } if *n == node));
-                    Some(before.freed())
-                }
-                Holder::Nobody | Holder::Keeper { .. } => None,
-            },
-            Action::Deliver(index, duplicate) => return self.deliver(*index, *duplicate),
-        };
-        if let Some(next) = next {
+        if let Some(next) = self.perform(action, &before) {
             self.commit(&before, next);
         }
     }
 
+    /// Performs an action, and returns the record that the control plane has to commit. Returns `None` if the
+    /// action is refused, does not apply, or only delivers a message.
+    fn perform(&mut self, action: &Action, before: &Volume) -> Option<Volume> {
+        match *action {
+            Action::Attach(vm_number, node) => before.attach(vm(vm_number), &node.to_string()).ok(),
+            Action::Detach => before.detach().ok(),
+            // In this model, node 1 performs deletions and node 2 performs resizes.
+            Action::Delete => {
+                let deleting = before.delete().ok()?;
+                Some(deleting.assign_reconciler("1"))
+            }
+            Action::Resize(gib) => {
+                let larger = before.resize(gib * GIB).ok()?;
+                if larger.needs_reconciler() {
+                    return Some(larger.assign_reconciler("2"));
+                }
+                Some(larger)
+            }
+            Action::AssignReconciler(node) => {
+                if before.vm().is_some() {
+                    return None;
+                }
+                Some(before.assign_reconciler(&node.to_string()))
+            }
+            Action::Fence(to) => {
+                let fenced_node = vm_node(before)?;
+                self.open.remove(&fenced_node);
+                before.moved(&to.to_string())
+            }
+            Action::Gone => {
+                // The node has reported the VM as gone, and processes no older messages after that.
+                let node = vm_node(before)?;
+                self.open.remove(&node);
+                self.in_flight.retain(|message| match message {
+                    Message::Open { node: receiver, .. } => *receiver != node,
+                    Message::Close { .. } | Message::Reconcile { .. } => true,
+                });
+                Some(before.freed())
+            }
+            Action::Deliver(index, duplicate) => {
+                self.deliver(index, duplicate);
+                None
+            }
+        }
+    }
+
+    /// Stores the record `next`, charges its growth to the quota, and sends a message to its holder's node.
     fn commit(&mut self, before: &Volume, next: Volume) {
         let grown = next.size_bytes - before.size_bytes;
         let added_volumes = 0;
@@ -396,58 +414,9 @@ impl Model {
             self.in_flight.remove(index)
         };
         let Some(volume) = self.volume.clone() else { return };
-        let outcome = match message {
-            Message::Open {
-                vm: number,
-                node,
-                epoch,
-            } => {
-                // An agent rejects a message that is older than the last one it received for this VM.
-                let is_current = volume.vm() == Some(vm(number)) && volume.epoch == epoch;
-                if !is_current && self.open.contains_key(&node) {
-                    return;
-                }
-                if self.try_take_ownership(node, epoch) {
-                    self.open.insert(node, epoch);
-                }
-                if !is_current {
-                    // The message was stale. The node closes the file once it learns that; until then, its
-                    // lock keeps others out.
-                    self.open.remove(&node);
-                    return;
-                }
-                let entry = self.open.get(&node).map(|epoch| ReportedAttachment {
-                    epoch: *epoch,
-                    plugged: true,
-                    detach_refused: false,
-                    size_bytes: volume.size_bytes,
-                    error: None,
-                });
-                let observation = AttachmentObservation {
-                    vm: vm(number),
-                    up_to_date: true,
-                    is_complete: true,
-                    vm_stopped: false,
-                    entry,
-                };
-                volume.apply_vm_report(&observation)
-            }
-            Message::Close { vm: number, node } => {
-                self.open.remove(&node);
-                // After the close, the node ignores any `Open` for this VM that is still in flight.
-                self.in_flight.retain(
-                    |message| !matches!(message, Message::Open { node: n, vm, .. } if *n == node && *vm == number),
-                );
-                let up_to_date = matches!(&volume.holder, Holder::Vm { node: n, leaving: true, .. } if *n == node.to_string());
-                let observation = AttachmentObservation {
-                    vm: vm(number),
-                    up_to_date,
-                    is_complete: true,
-                    vm_stopped: false,
-                    entry: None,
-                };
-                volume.apply_vm_report(&observation)
-            }
+        let transition = match message {
+            Message::Open { vm, node, epoch } => self.handle_open(&volume, vm, node, epoch),
+            Message::Close { vm, node } => self.handle_close(&volume, vm, node),
             Message::Reconcile {
                 node,
                 epoch,
@@ -463,17 +432,15 @@ impl Model {
                 } else {
                     ReconcilerOutcome::Ready(size)
                 };
-                volume.apply_reconciler_report(
-                    &node.to_string(),
-                    &ReconcilerReport {
-                        epoch,
-                        generation,
-                        outcome,
-                    },
-                )
+                let report = ReconcilerReport {
+                    epoch,
+                    generation,
+                    outcome,
+                };
+                volume.apply_reconciler_report(&node.to_string(), &report)
             }
         };
-        match outcome {
+        match transition {
             VolumeTransition::Unchanged => {}
             VolumeTransition::Changed(next) => self.volume = Some(next),
             VolumeTransition::Released => {
@@ -481,6 +448,80 @@ impl Model {
                 self.volume = None;
             }
         }
+    }
+
+    fn handle_open(&mut self, volume: &Volume, vm_number: u8, node: u8, epoch: u64) -> VolumeTransition {
+        let is_stale = volume.vm() != Some(vm(vm_number)) || volume.epoch != epoch;
+        // A node that has the file open has already received a newer message, so it rejects a stale one.
+        if is_stale && self.open.contains_key(&node) {
+            return VolumeTransition::Unchanged;
+        }
+        if self.try_take_ownership(node, epoch) {
+            self.open.insert(node, epoch);
+        }
+        if is_stale {
+            // A real node closes the file when it learns that the message was stale, and its lock keeps
+            // others out until then. The model closes the file at once, so only the owner record can have
+            // changed.
+            self.open.remove(&node);
+            return VolumeTransition::Unchanged;
+        }
+
+        let entry = self.open.get(&node).map(|epoch| ReportedAttachment {
+            epoch: *epoch,
+            plugged: true,
+            detach_refused: false,
+            size_bytes: volume.size_bytes,
+            error: None,
+        });
+        volume.apply_vm_report(&AttachmentObservation {
+            vm: vm(vm_number),
+            up_to_date: true,
+            is_complete: true,
+            vm_stopped: false,
+            entry,
+        })
+    }
+
+    fn handle_close(&mut self, volume: &Volume, vm_number: u8, node: u8) -> VolumeTransition {
+        self.open.remove(&node);
+        // After the close, the node ignores any `Open` for this VM that is still in flight.
+        self.in_flight.retain(|message| match message {
+            Message::Open {
+                vm, node: receiver, ..
+            } => *receiver != node || *vm != vm_number,
+            Message::Close { .. } | Message::Reconcile { .. } => true,
+        });
+        // The report is up to date only if the volume is still being detached on this node.
+        let is_detaching = matches!(volume.holder, Holder::Vm { leaving: true, .. });
+        volume.apply_vm_report(&AttachmentObservation {
+            vm: vm(vm_number),
+            up_to_date: is_detaching && vm_node(volume) == Some(node),
+            is_complete: true,
+            vm_stopped: false,
+            entry: None,
+        })
+    }
+}
+
+/// Returns the number of the node on which the volume's VM is placed. `None` if the volume is not attached.
+fn vm_node(volume: &Volume) -> Option<u8> {
+    match &volume.holder {
+        Holder::Vm { node, .. } => Some(node.parse().unwrap()),
+        Holder::Nobody | Holder::Keeper { .. } => None,
+    }
+}
+
+/// Clears the flags of a holder, which may change within an epoch.
+fn without_flags(holder: &Holder) -> Holder {
+    match holder {
+        Holder::Vm { vm, node, .. } => Holder::Vm {
+            vm: *vm,
+            node: node.clone(),
+            leaving: false,
+            plugged: false,
+        },
+        other => other.clone(),
     }
 }
 
@@ -496,22 +537,27 @@ proptest! {
         for action in &actions {
             model.apply(action);
             prop_assert!(model.open.len() <= 1, "{action:?}: {:?}", model.open);
+
             let bytes = model.volume.as_ref().map_or(0, |volume| volume.size_bytes);
             prop_assert_eq!(model.used.volume_bytes, bytes);
             prop_assert_eq!(model.used.volumes, u32::from(model.volume.is_some()));
-            if let Some(volume) = &model.volume {
-                // Clear the flags, which may change within an epoch.
-                let holder = match &volume.holder {
-                    Holder::Vm { vm, node, .. } => Holder::Vm { vm: *vm, node: node.clone(), leaving: false, plugged: false },
-                    other => other.clone(),
-                };
-                let first = holders.entry(volume.epoch).or_insert_with(|| holder.clone());
-                prop_assert!(*first == holder || holder == Holder::Nobody, "epoch {} had {first:?}, then {holder:?}", volume.epoch);
-                if let Some((node, epoch)) = model.open.iter().next() {
-                    prop_assert!(*epoch <= volume.epoch);
-                    let is_holder = matches!(&volume.holder, Holder::Vm { node: holder_node, .. } if *holder_node == node.to_string());
-                    prop_assert!(is_holder, "{node} has it open, the holder is {:?}", volume.holder);
-                }
+
+            let Some(volume) = &model.volume else { continue };
+
+            // An epoch keeps its first holder until the volume is freed.
+            let holder = without_flags(&volume.holder);
+            let first = holders.entry(volume.epoch).or_insert_with(|| holder.clone());
+            prop_assert!(
+                *first == holder || holder == Holder::Nobody,
+                "epoch {} had {first:?}, then {holder:?}",
+                volume.epoch
+            );
+
+            // Only the node of the attached VM has the file open.
+            if let Some((node, epoch)) = model.open.first_key_value() {
+                prop_assert!(*epoch <= volume.epoch);
+                let is_holder = vm_node(volume) == Some(*node);
+                prop_assert!(is_holder, "{node} has it open, the holder is {:?}", volume.holder);
             }
         }
     }
