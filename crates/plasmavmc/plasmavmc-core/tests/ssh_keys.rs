@@ -15,6 +15,7 @@ use tempfile::TempDir;
 struct OpenSsh(TempDir);
 
 impl OpenSsh {
+    /// Returns `None`, and marks the test as skipped, if `ssh-keygen` is not installed.
     fn new() -> Option<Self> {
         if Command::new("ssh-keygen").arg("-?").output().is_err() {
             test_env::skip("`ssh-keygen` is not installed (package openssh-client)");
@@ -73,6 +74,7 @@ fn parsed_lines(text: &str) -> Vec<String> {
     keys.into_iter().map(|key| key.line).collect()
 }
 
+/// Returns the base64 part of a key line `TYPE BLOB COMMENT`.
 fn blob(key: &str) -> &str {
     key.split(' ').nth(1).unwrap()
 }
@@ -115,7 +117,7 @@ fn every_key_type_is_read_in_every_layout() {
         "sk-ecdsa-sha2-nistp256@openssh.com",
         &[b"nistp256", &nistp256_point, b"ssh:"],
     ));
-    // Add a certificate for each key. Only certificates get a warning.
+    // Add a certificate for each key, with the Ed25519 key as the CA. Only certificates get a warning.
     let plain_key_count = keys.len();
     for index in 0..plain_key_count {
         let name = format!("user{index}.pub");
@@ -125,13 +127,16 @@ fn every_key_type_is_read_in_every_layout() {
     }
     for (index, key) in keys.iter().enumerate() {
         let warning = parse_ssh_keys(key).unwrap()[0].warning;
-        assert_eq!(warning.is_some(), index >= plain_key_count, "{key}");
+        let is_certificate = index >= plain_key_count;
+        assert_eq!(warning.is_some(), is_certificate, "{key}");
     }
 
+    // Write all keys in several layouts, with and without `authorized_keys` options. OpenSSH must find the
+    // same keys in each layout, and the parser must reduce each layout to the same clean lines.
     let options = r#"restrict,no-X11-forwarding,command="echo \"a, b\"",from="10.0.0.0/8" "#;
     for prefix in ["", "cert-authority ", options] {
         let clean: Vec<String> = keys.iter().map(|key| format!("{prefix}{key}")).collect();
-        let tabs = keys
+        let indented_with_tabs = keys
             .iter()
             .map(|key| format!("  {prefix}{}\n", key.replace(' ', "\t")));
         let expected = ssh.fingerprints(&clean.join("\n"));
@@ -140,7 +145,7 @@ fn every_key_type_is_read_in_every_layout() {
             clean.join("\n"),
             clean.join("\r\n"),
             format!("# team keys\n\n{}\n", clean.join("\n\n#bob\n")),
-            tabs.collect(),
+            indented_with_tabs.collect(),
         ] {
             assert_eq!(ssh.fingerprints(&text), expected);
             assert_eq!(parsed_lines(&text), clean);
@@ -158,12 +163,17 @@ fn rfc_4716_keys_are_converted() {
     let Some(ssh) = OpenSsh::new() else { return };
     let key = ssh.generate("rsa", "1024");
     let exported = ssh.run(&["-e", "-f", "rsa-1024.pub"]);
+
+    // The input holds the same key three times: in RFC 4716 format, in OpenSSH format, and in RFC 4716 format
+    // with CRLF line ends.
     let parsed = parsed_lines(&format!("{exported}{key}\n{}", exported.replace('\n', "\r\n")));
     assert_eq!(
         parsed.iter().map(|line| blob(line)).collect::<Vec<_>>(),
         [blob(&key); 3]
     );
     assert_eq!(ssh.fingerprints(&parsed[0]), ssh.fingerprints(&key));
+
+    // A backslash continues a header on the next line.
     let continued = format!(
         "---- BEGIN SSH2 PUBLIC KEY ----\nSubject: ada\nComment: \"ada@\\\nlaptop\"\n{}\n---- END SSH2 PUBLIC KEY ----",
         blob(&key)
@@ -176,11 +186,14 @@ fn invalid_input_is_rejected_with_its_cause_and_line() {
     let Some(ssh) = OpenSsh::new() else { return };
     let key = ssh.generate("ed25519", "256");
     let rsa = ssh.generate("rsa", "1024");
-    let kind = || "ssh-ed25519".to_owned();
-    let check = |text: &str, problem| {
+    let key_type = || "ssh-ed25519".to_owned();
+    // A comment and a valid key precede `text`, so the error must be reported for line 3.
+    let assert_rejected = |text: &str, problem| {
         let result = parse_ssh_keys(&format!("# keys\r\n{key}\r\n{text}\r\n"));
         assert_eq!(result, Err(SshKeyError { line: 3, problem }), "{text}");
     };
+
+    // OpenSSH finds no key in these either.
     for (text, problem) in [
         ("404: Not Found".to_owned(), KeyProblem::NotAKey),
         ("<!DOCTYPE html>".to_owned(), KeyProblem::NotAKey),
@@ -195,8 +208,11 @@ fn invalid_input_is_rejected_with_its_cause_and_line() {
             KeyProblem::Pem,
         ),
         (format!("\"{key}\""), KeyProblem::Quoted),
-        (format!("{} ada", blob(&key)), KeyProblem::MissingType(kind())),
-        (format!("ssh-rsa {}", blob(&key)), KeyProblem::WrongType(kind())),
+        (format!("{} ada", blob(&key)), KeyProblem::MissingType(key_type())),
+        (
+            format!("ssh-rsa {}", blob(&key)),
+            KeyProblem::WrongType(key_type()),
+        ),
         (format!("ssh-ed25519 {}AAAA", blob(&key)), KeyProblem::Damaged),
         (
             format!("{}\n{}\n{}", &rsa[..72], &rsa[72..144], &rsa[144..]),
@@ -214,16 +230,19 @@ fn invalid_input_is_rejected_with_its_cause_and_line() {
         ),
     ] {
         assert!(ssh.fingerprints(&text).is_empty(), "OpenSSH accepts {text}");
-        check(&text, problem);
+        assert_rejected(&text, problem);
     }
+
+    // An RSA key that is cut off anywhere in its blob.
     for length in "ssh-rsa ".len()..rsa.rfind(' ').unwrap() {
-        check(&rsa[..length], KeyProblem::Damaged);
+        assert_rejected(&rsa[..length], KeyProblem::Damaged);
     }
+
     // `ssh-keygen -l` accepts these, but in `authorized_keys` they would not let their owners log in.
-    check(&ssh.read("ed25519-256"), KeyProblem::Private);
-    check(&format!("example.org {key}"), KeyProblem::Options);
-    check(&format!("no-ptty {key}"), KeyProblem::Options);
-    check(&format!("from=10.0.0.1 {key}"), KeyProblem::Options);
-    check(&format!("{key}{rsa}"), KeyProblem::TwoKeys);
-    check(&format!("{key}\u{1b}[2J"), KeyProblem::Control);
+    assert_rejected(&ssh.read("ed25519-256"), KeyProblem::Private);
+    assert_rejected(&format!("example.org {key}"), KeyProblem::Options);
+    assert_rejected(&format!("no-ptty {key}"), KeyProblem::Options);
+    assert_rejected(&format!("from=10.0.0.1 {key}"), KeyProblem::Options);
+    assert_rejected(&format!("{key}{rsa}"), KeyProblem::TwoKeys);
+    assert_rejected(&format!("{key}\u{1b}[2J"), KeyProblem::Control);
 }

@@ -57,7 +57,8 @@ pub enum HeaderError {
     /// The header is incomplete; more bytes are needed.
     #[error("the PROXY header is cut short")]
     Short,
-    /// The header is malformed or not of the expected kind.
+    /// The header is malformed or of an unexpected kind. [`read_proxied`] also returns this for a missing
+    /// header.
     #[error("the PROXY header is not that of a node")]
     Foreign,
 }
@@ -78,15 +79,14 @@ impl Origin {
         payload.extend(u16::try_from(tlv_length).unwrap_or(u16::MAX).to_be_bytes());
         payload.extend(self.network.to_be_bytes());
         payload.extend(name.as_bytes());
+
+        let family = if is_connection {
+            TCP_OVER_IPV4
+        } else {
+            UDP_OVER_IPV4
+        };
         let mut header = SIGNATURE.to_vec();
-        header.extend([
-            COMMAND_PROXY,
-            if is_connection {
-                TCP_OVER_IPV4
-            } else {
-                UDP_OVER_IPV4
-            },
-        ]);
+        header.extend([COMMAND_PROXY, family]);
         header.extend(u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes());
         header.extend(payload);
         header
@@ -114,27 +114,31 @@ impl Origin {
     }
 
     /// Parses the IPv4 address block and the guest TLV, which must be the only TLV.
-    fn parse_payload(rest: &[u8]) -> Option<Self> {
-        let (address, rest) = rest.split_first_chunk::<4>()?;
+    fn parse_payload(payload: &[u8]) -> Option<Self> {
+        let (guest_address, rest) = payload.split_first_chunk::<4>()?;
         let (gateway, rest) = rest.split_first_chunk::<4>()?;
-        let (&[port_high, port_low, _, _], rest) = rest.split_first_chunk()?;
+        let (guest_port, rest) = rest.split_first_chunk::<2>()?;
+        let (_gateway_port, tlv) = rest.split_first_chunk::<2>()?;
+
+        let (tlv_header, tlv_value) = tlv.split_first_chunk::<TLV_HEADER_BYTES>()?;
         // A name has at most 63 bytes, so only the low byte of the TLV's length is read.
-        let (&[GUEST_TLV_TYPE, _, length, network_high, network_low], name) = rest.split_first_chunk()?
-        else {
-            return None;
-        };
-        if usize::from(length) != NETWORK_BYTES + name.len() {
+        let [tlv_type, _length_high, length_low] = *tlv_header;
+        if tlv_type != GUEST_TLV_TYPE || usize::from(length_low) != tlv_value.len() {
             return None;
         }
+
+        let (network, name) = tlv_value.split_first_chunk::<NETWORK_BYTES>()?;
         let name = std::str::from_utf8(name).ok()?;
+        // An empty name means that the node does not know the project.
+        let project = if name.is_empty() {
+            None
+        } else {
+            Some(name.parse().ok()?)
+        };
         Some(Self {
-            project: if name.is_empty() {
-                None
-            } else {
-                Some(name.parse().ok()?)
-            },
-            network: u16::from_be_bytes([network_high, network_low]),
-            guest: SocketAddrV4::new((*address).into(), u16::from_be_bytes([port_high, port_low])),
+            project,
+            network: u16::from_be_bytes(*network),
+            guest: SocketAddrV4::new((*guest_address).into(), u16::from_be_bytes(*guest_port)),
             gateway: (*gateway).into(),
         })
     }
@@ -146,20 +150,21 @@ struct HeaderParts<'a> {
     payload: &'a [u8],
 }
 
-/// Returns `None` if `bytes` differs from the signature. A prefix of the signature is an incomplete header.
+/// Splits the header at the start of `bytes` into its fields. Returns `None` if `bytes` differs from the
+/// signature. A prefix of the signature is an incomplete header.
 fn split_header(bytes: &[u8]) -> Result<Option<HeaderParts<'_>>, HeaderError> {
-    if !bytes
+    let matches_signature = bytes
         .iter()
         .zip(&SIGNATURE)
-        .all(|(byte, expected)| byte == expected)
-    {
+        .all(|(byte, expected)| byte == expected);
+    if !matches_signature {
         return Ok(None);
     }
     let (fixed, remainder) = bytes
         .split_first_chunk::<FIXED_HEADER_BYTES>()
         .ok_or(HeaderError::Short)?;
-    let [.., command, family, high, low] = *fixed;
-    let length = usize::from(u16::from_be_bytes([high, low]));
+    let [.., command, family, length_high, length_low] = *fixed;
+    let length = usize::from(u16::from_be_bytes([length_high, length_low]));
     if length > MAX_PAYLOAD_BYTES {
         return Err(HeaderError::Foreign);
     }
@@ -182,6 +187,7 @@ pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
         family,
         payload,
     } = split_header(bytes)?.ok_or(HeaderError::Foreign)?;
+    // The payload must hold a whole address block, which begins with the client's address.
     let client = match (command, family, payload.len()) {
         (COMMAND_LOCAL, ..) => Some(Ipv4Addr::UNSPECIFIED.into()),
         (COMMAND_PROXY, TCP_OVER_IPV4 | UDP_OVER_IPV4, IPV4_BLOCK_BYTES..) => {
@@ -192,10 +198,8 @@ pub fn read_proxied(bytes: &[u8]) -> Result<(IpAddr, usize), HeaderError> {
         }
         _ => None,
     };
-    Ok((
-        client.ok_or(HeaderError::Foreign)?.to_canonical(),
-        FIXED_HEADER_BYTES + payload.len(),
-    ))
+    let client = client.ok_or(HeaderError::Foreign)?;
+    Ok((client.to_canonical(), FIXED_HEADER_BYTES + payload.len()))
 }
 
 /// Sends `message`, a header followed by a query, to the name server at a loopback address and returns the
@@ -257,6 +261,7 @@ mod tests {
                 assert_eq!(Origin::read(&message), Err(HeaderError::Foreign));
             }
         }
+        // This message starts like the signature, but then differs from it.
         assert_eq!(Origin::read(b"\r\n\x01\0\0\x01"), Ok(None));
     }
 
@@ -270,14 +275,21 @@ mod tests {
         };
         let header = origin.header(false);
         assert_eq!(Origin::read(&header), Ok(Some((origin, header.len()))));
+
+        let command_offset = SIGNATURE.len();
+        let length_high_offset = command_offset + 2;
+        let tlv_offset = FIXED_HEADER_BYTES + IPV4_BLOCK_BYTES;
+        let tlv_length_low_offset = tlv_offset + 2;
+        let name_offset = tlv_offset + TLV_HEADER_BYTES + NETWORK_BYTES;
+        // Each case overwrites one byte. The correct TLV length is 6: the network number and `shop`.
         for (field, offset, value) in [
-            ("command", 12, COMMAND_LOCAL),
-            ("length above the limit", 14, 2),
-            ("type of the value", FIXED_HEADER_BYTES + 12, GUEST_TLV_TYPE + 1),
-            ("shorter value", FIXED_HEADER_BYTES + 14, 5),
-            ("longer value", FIXED_HEADER_BYTES + 14, 7),
-            ("invalid name", FIXED_HEADER_BYTES + 17, b'.'),
-            ("name that is not UTF-8", FIXED_HEADER_BYTES + 17, 0xff),
+            ("command", command_offset, COMMAND_LOCAL),
+            ("length above the limit", length_high_offset, 2),
+            ("type of the value", tlv_offset, GUEST_TLV_TYPE + 1),
+            ("shorter value", tlv_length_low_offset, 5),
+            ("longer value", tlv_length_low_offset, 7),
+            ("invalid name", name_offset, b'.'),
+            ("name that is not UTF-8", name_offset, 0xff),
         ] {
             let mut changed = header.clone();
             changed[offset] = value;

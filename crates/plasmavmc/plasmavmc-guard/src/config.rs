@@ -1,4 +1,5 @@
-//! Configuration of the guard (`hearthd guard`).
+//! Configuration of the guard (`hearthd guard`), the fencing agent that stops a node's highly available (HA)
+//! guests when the node loses contact with Chainfire, the cluster's store.
 
 use std::path::PathBuf;
 
@@ -32,6 +33,8 @@ pub struct GuardConfig {
     pub node: Name,
     /// Data directory of the node's agent, which holds the records of its VMs.
     pub agent_data_dir: PathBuf,
+    // In the doc comment, `address` is the setting in `hearth.toml` that machines of a multi-machine cluster
+    // have.
     /// Watchdog device that resets the machine if the guard hangs while HA guests run. Empty: none. Machines with an
     /// `address` use `/dev/watchdog`.
     #[serde(default)]
@@ -46,13 +49,13 @@ const fn default_fence_timeout_s() -> u64 {
     *FENCE_TIMEOUTS_S.start()
 }
 
-pub(crate) fn fence_times(timeout_s: u64) -> Result<FenceTimings, GuardError> {
+pub(crate) fn fence_timings(timeout_s: u64) -> Result<FenceTimings, GuardError> {
     FenceTimings::with_timeout(timeout_s).ok_or(GuardError::FenceTimeout(timeout_s))
 }
 
+/// Deserializes the fence timeout, and rejects a value outside the valid range.
 fn fence_timeout_s<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let seconds = u64::deserialize(deserializer)?;
-    fence_times(seconds)
-        .map(|_| seconds)
-        .map_err(serde::de::Error::custom)
+    fence_timings(seconds).map_err(<D::Error as serde::de::Error>::custom)?;
+    Ok(seconds)
 }

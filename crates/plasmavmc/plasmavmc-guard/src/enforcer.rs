@@ -1,5 +1,8 @@
-//! The thread that pauses, resumes or kills HA guests to match the current fencing level. HA (highly available)
-//! guests are also called *movable*, because the control plane may restart them on another node.
+//! The thread that pauses, resumes or kills HA (highly available) guests to match the current fencing level.
+//! It belongs to the *guard*, the node's fencing agent, which raises the level from `Run` to `Pause` and
+//! `Kill` as time passes without a renewal of the node's lease.
+//!
+//! HA guests are also called *movable*, because the control plane may restart them on another node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,16 +28,13 @@ pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Re
             let mut enforcer = Enforcer {
                 shared,
                 agent_data_dir,
-                machines: Vec::new(),
+                guests: Vec::new(),
                 last_scan: None,
             };
-            // The receiver is dropped only when the guard shuts down.
+            // The channel carries no message. The guard drops the receiver to tell this thread to exit.
             while !exit_sender.is_closed() {
                 enforcer.tick();
-                // Without guests, there is nothing to do between two scans.
-                let is_idle =
-                    enforcer.machines.is_empty() && matches!(enforcer.shared.level(), (Level::Run, _));
-                std::thread::sleep(if is_idle { SCAN_INTERVAL } else { TICK_INTERVAL });
+                std::thread::sleep(enforcer.time_to_next_tick());
             }
         })?;
     Ok(exit_receiver)
@@ -43,36 +43,47 @@ pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Re
 struct Enforcer {
     shared: Arc<Shared>,
     agent_data_dir: PathBuf,
-    machines: Vec<MovableMachine>,
+    /// The live HA guests, as of the last scan.
+    guests: Vec<MovableMachine>,
     last_scan: Option<Instant>,
 }
 
 impl Enforcer {
+    fn time_to_next_tick(&self) -> Duration {
+        // Without guests, there is nothing to do between two scans.
+        if self.guests.is_empty() && self.shared.level() == Level::Run {
+            SCAN_INTERVAL
+        } else {
+            TICK_INTERVAL
+        }
+    }
+
     fn tick(&mut self) {
-        let (level, mut paused) = self.shared.level();
+        let (level, mut paused) = self.shared.level_and_paused();
         // Signal the known guests first, because scanning the records can block on a slow disk.
-        let mut killed = enforce_level(level, &self.machines, &mut paused);
+        let mut killed = enforce_level(level, &self.guests, &mut paused);
         if level != Level::Run || self.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL) {
             self.last_scan = Some(Instant::now());
             match movable_machines(&self.agent_data_dir) {
-                Ok(machines) => self.machines = machines,
+                Ok(guests) => self.guests = guests,
                 Err(error) => tracing::error!(%error, "cannot list the guests"),
             }
-            killed += enforce_level(level, &self.machines, &mut paused);
+            killed += enforce_level(level, &self.guests, &mut paused);
         }
-        self.machines.retain(|machine| machine.process.is_alive());
+
+        self.guests.retain(|machine| machine.process.is_alive());
         paused.retain(ProcessIdentity::is_alive);
         self.shared
-            .record_enforcement(level, paused, self.machines.len(), killed);
-        self.shared.watchdog.tick(!self.machines.is_empty());
+            .record_enforcement(level, paused, self.guests.len(), killed);
+        let needs_watchdog = !self.guests.is_empty();
+        self.shared.watchdog.tick(needs_watchdog);
     }
 }
 
-/// Signals `machines` as `level` requires, and returns how many were killed.
+/// Signals `guests` as `level` requires, and returns how many were killed.
 ///
 /// `paused` tracks the processes that the guard has paused. Only those are resumed.
-fn enforce_level(level: Level, machines: &[MovableMachine], paused: &mut Vec<ProcessIdentity>) -> u64 {
-    let mut killed = 0;
+fn enforce_level(level: Level, guests: &[MovableMachine], paused: &mut Vec<ProcessIdentity>) -> u64 {
     if level == Level::Run {
         for process in paused.drain(..) {
             tracing::info!(pid = process.pid, "lease renewed; resuming the guest");
@@ -80,9 +91,11 @@ fn enforce_level(level: Level, machines: &[MovableMachine], paused: &mut Vec<Pro
                 tracing::error!(pid = process.pid, %error, "cannot resume a guest");
             }
         }
-        return killed;
+        return 0;
     }
-    for machine in machines {
+
+    let mut killed = 0;
+    for machine in guests {
         let process = &machine.process;
         let outcome = match level {
             Level::Pause if !paused.contains(process) => {
@@ -95,6 +108,7 @@ fn enforce_level(level: Level, machines: &[MovableMachine], paused: &mut Vec<Pro
                 killed += 1;
                 process.kill()
             }
+            // The guest is already paused or dead.
             _ => Ok(()),
         };
         if let Err(error) = outcome {
@@ -104,10 +118,10 @@ fn enforce_level(level: Level, machines: &[MovableMachine], paused: &mut Vec<Pro
     killed
 }
 
-/// Returns the number of live movable guests. If they cannot be listed, returns 1, so that a fence is never
-/// cleared while a guest may still be running.
+/// Returns the number of live HA guests. If they cannot be listed, returns 1. The guard clears its node's
+/// fence only when the count is 0, and must not do so while a guest may still be running.
 pub(crate) fn count_live_movable_guests(agent_data_dir: &Path) -> usize {
-    movable_machines(agent_data_dir).map_or(1, |machines| machines.len())
+    movable_machines(agent_data_dir).map_or(1, |guests| guests.len())
 }
 
 #[cfg(test)]
@@ -117,6 +131,11 @@ mod tests {
     use plasmavmc_hypervisor::MachineId;
 
     use super::*;
+
+    // Process states in `/proc/PID/stat`.
+    const SLEEPING: char = 'S';
+    const STOPPED: char = 'T';
+    const ZOMBIE: char = 'Z';
 
     fn spawn_fake_guest() -> (Child, MovableMachine) {
         let child = Command::new("sleep").arg("60").spawn().unwrap();
@@ -130,7 +149,9 @@ mod tests {
 
     fn process_state(child: &Child) -> char {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap();
-        stat[stat.rfind(')').unwrap() + 2..].chars().next().unwrap()
+        // The line begins with `PID (COMMAND) STATE`.
+        let (_, after_command) = stat.rsplit_once(") ").unwrap();
+        after_command.chars().next().unwrap()
     }
 
     fn wait_for_state(child: &Child, expected: char) {
@@ -144,21 +165,27 @@ mod tests {
     #[test]
     fn a_guest_is_paused_resumed_and_killed() {
         let (mut child, machine) = spawn_fake_guest();
-        let machines = [machine];
+        let guests = [machine];
         let mut paused = vec![];
-        assert_eq!(enforce_level(Level::Run, &machines, &mut paused), 0);
-        assert_eq!(enforce_level(Level::Pause, &machines, &mut paused), 0);
-        wait_for_state(&child, 'T');
-        assert_eq!(enforce_level(Level::Pause, &machines, &mut paused), 0);
+        assert_eq!(enforce_level(Level::Run, &guests, &mut paused), 0);
+
+        // A second tick at `Pause` does not record the guest again.
+        assert_eq!(enforce_level(Level::Pause, &guests, &mut paused), 0);
+        wait_for_state(&child, STOPPED);
+        assert_eq!(enforce_level(Level::Pause, &guests, &mut paused), 0);
         assert_eq!(paused.len(), 1);
-        assert_eq!(enforce_level(Level::Run, &machines, &mut paused), 0);
+
+        // `Run` resumes the guest.
+        assert_eq!(enforce_level(Level::Run, &guests, &mut paused), 0);
         assert_eq!(paused.len(), 0);
-        wait_for_state(&child, 'S');
-        enforce_level(Level::Pause, &machines, &mut paused);
-        assert_eq!(enforce_level(Level::Kill, &machines, &mut paused), 1);
-        wait_for_state(&child, 'Z');
+        wait_for_state(&child, SLEEPING);
+
+        // A paused guest is killed, and counted once.
+        enforce_level(Level::Pause, &guests, &mut paused);
+        assert_eq!(enforce_level(Level::Kill, &guests, &mut paused), 1);
+        wait_for_state(&child, ZOMBIE);
         assert_eq!(
-            enforce_level(Level::Kill, &machines, &mut paused),
+            enforce_level(Level::Kill, &guests, &mut paused),
             0,
             "the guest is already dead"
         );
@@ -168,10 +195,11 @@ mod tests {
     #[test]
     fn a_process_that_reuses_the_pid_is_not_signalled() {
         let (mut child, mut machine) = spawn_fake_guest();
+        // With another start time, the record describes a different process that had the same pid.
         machine.process.start_ticks += 1;
         assert_eq!(enforce_level(Level::Kill, &[machine], &mut vec![]), 0);
         std::thread::sleep(Duration::from_millis(50));
-        assert_eq!(process_state(&child), 'S');
+        assert_eq!(process_state(&child), SLEEPING);
         child.kill().unwrap();
         child.wait().unwrap();
     }

@@ -1,7 +1,8 @@
-//! Acquires and renews the guard's lease, and writes the guard's record to Chainfire. The control plane
-//! *fences* a node by marking that record, and may then restart the node's highly available guests elsewhere.
+//! Acquires and renews the lease of the guard (the node's fencing agent) in Chainfire, the cluster's store.
 //!
-//! The record is permanent. The *lease key* is a copy of it that disappears when the lease expires.
+//! The guard writes two keys. Its *record* is permanent. The *lease key* is a copy of the record that
+//! disappears when the lease expires. After that, the control plane may *fence* the node by marking the
+//! record, and then restart the node's highly available (HA) guests elsewhere.
 //!
 //! When Chainfire is out of space, it still renews leases, but it grants no new ones and accepts no writes. A
 //! restarted guard therefore resumes its predecessor's lease. This is safe even before the guard has written
@@ -34,9 +35,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 enum Lease {
     /// This guard has written its record and attached the lease key to the lease with this id.
     Recorded(i64),
-    /// The lease was resumed while Chainfire was out of space, so the record could not be written. A delayed
-    /// write by the previous guard could still replace the lease, so each renewal looks it up again until a
-    /// write of this guard succeeds.
+    /// This guard has resumed its predecessor's lease, but could not write the record because Chainfire is
+    /// out of space. A delayed write by the predecessor could still attach the lease key to another lease.
+    /// The id is therefore not kept: the guard renews by repeating the acquisition, which looks the id up
+    /// each time.
     Unrecorded,
 }
 
@@ -62,6 +64,7 @@ pub(crate) struct LeaseHolder {
     shared: Arc<Shared>,
     node: String,
     agent_data_dir: PathBuf,
+    /// The record that this guard writes. It never contains a fence.
     record: GuardRecord,
     lease: Option<Lease>,
     /// The last known revision of this node's record, or 0 if there is no record.
@@ -96,43 +99,50 @@ impl LeaseHolder {
     pub(crate) async fn run(mut self) {
         loop {
             let delay = match self.lease {
-                Some(Lease::Recorded(lease)) => self.renew(lease).await,
+                Some(Lease::Recorded(lease_id)) => self.renew(lease_id).await,
                 Some(Lease::Unrecorded) | None => self.acquire().await,
             };
             tokio::time::sleep(delay).await;
         }
     }
 
-    /// Returns a client whose requests time out after `limit`, plus a share of the grace period.
+    /// Returns a client whose requests time out after `base_timeout` plus a share of the grace period.
     ///
-    /// The grace period is the extra time that a longer fence timeout allows for slow responses. One attempt
-    /// gets only a third of what remains of it, which leaves time to try the other members. A node without HA
-    /// guests has nothing to pause, so it never uses up its grace.
-    fn client_with_timeout(&self, limit: Duration) -> Client {
+    /// The grace period is the extra time for slow responses that a fence timeout above the default allows.
+    /// One attempt gets only a third of what remains of that period, which leaves time to try the other
+    /// members.
+    fn client_with_timeout(&self, base_timeout: Duration) -> Client {
         let grace_used_ms = if self.shared.has_guests() {
+            // Without a lease, no grace is left.
             self.shared.without_renewal_ms().unwrap_or(u64::MAX)
         } else {
+            // No guest would be paused, so the whole grace period is always available.
             0
         };
-        let extra = Duration::from_millis(self.shared.times.grace_ms.saturating_sub(grace_used_ms) / 3);
-        // The client turns to the next member only if an attempt ends before the deadline.
+        let grace_left_ms = self.shared.timings.grace_ms.saturating_sub(grace_used_ms);
+        let grace_share = Duration::from_millis(grace_left_ms / 3);
+        // The client turns to the next member only if an attempt ends before the overall deadline. Adding
+        // `RETRY_INTERVAL` makes sure that the deadline is the later of the two.
         self.chainfire
-            .with_deadline(limit + extra + RETRY_INTERVAL)
-            .with_attempt_timeout(RENEW_TIMEOUT + extra)
+            .with_deadline(base_timeout + grace_share + RETRY_INTERVAL)
+            .with_attempt_timeout(RENEW_TIMEOUT + grace_share)
     }
 
     /// Renews the lease once, and returns the delay until the next request.
-    async fn renew(&mut self, lease: i64) -> Duration {
+    async fn renew(&mut self, lease_id: i64) -> Duration {
         let sent_ms = now_ms();
         let client = self.client_with_timeout(RENEW_TIMEOUT);
-        match client.lease_keep_alive_once(lease).await {
+        match client.lease_keep_alive_once(lease_id).await {
             Ok(_) => {
                 self.shared.handle_input(GuardInput::Held { sent_ms });
                 let next_renewal_ms = sent_ms + DEFAULT_TIMINGS.renew_ms;
-                // Renew early if that lets the task wake together with the member list refresh, but never
-                // renew late.
-                let tick = until_tick(since_epoch(), Duration::from_millis(DEFAULT_TIMINGS.renew_ms));
-                Duration::from_millis(next_renewal_ms.saturating_sub(now_ms())).min(tick)
+                // The member list is refreshed on the wall clock's ticks of the same period. Renewing at such
+                // a tick lets both tasks wake together. A renewal may be early for that purpose, but never
+                // late.
+                let until_next_tick =
+                    until_tick(since_epoch(), Duration::from_millis(DEFAULT_TIMINGS.renew_ms));
+                let until_due = Duration::from_millis(next_renewal_ms.saturating_sub(now_ms()));
+                until_due.min(until_next_tick)
             }
             Err(Error::LeaseNotFound) => {
                 self.lose_lease();
@@ -194,11 +204,15 @@ impl LeaseHolder {
         }
     }
 
-    /// Renews the lease that is attached to this node's lease key, and returns its id if it has the
-    /// configured TTL. Otherwise the guard's current lease, if any, counts as lost.
+    /// Renews the lease that is attached to this node's lease key, and returns its id.
+    ///
+    /// Returns `None` if there is no such lease, if the key holds a fence, or if the TTL is not `ttl_s`. The
+    /// lease that this guard held so far, if any, then counts as lost.
     async fn resume(&mut self, client: &Client, ttl_s: i64) -> Result<Option<i64>, Error> {
         let lease_entry = client.get(guard::lease_key(&self.node)).await?;
-        if let Some(lease_entry) = lease_entry.filter(|lease_entry| !is_fence(&lease_entry.value)) {
+        if let Some(lease_entry) = lease_entry
+            && !is_fence(&lease_entry.value)
+        {
             match client.lease_keep_alive_once(lease_entry.lease).await {
                 Ok(renewed_ttl_s) if renewed_ttl_s == ttl_s => {
                     // The record and the lease key are written in one transaction, so they share this
@@ -219,42 +233,42 @@ impl LeaseHolder {
     /// If the record has changed, `record_revision` and `fenced` are updated from the current record.
     async fn try_acquire(&mut self) -> Result<AcquireOutcome, Error> {
         let client = self.client_with_timeout(ACQUIRE_TIMEOUT);
-        let ttl_s = i64::try_from(self.shared.times.lease_ms / 1000).unwrap_or(i64::MAX);
-        let resumed = self.resume(&client, ttl_s).await?;
-        let lease = match resumed {
-            Some(lease) => lease,
+        let ttl_s = i64::try_from(self.shared.timings.lease_ms / 1000).unwrap_or(i64::MAX);
+        let resumed_id = self.resume(&client, ttl_s).await?;
+        let lease_id = match resumed_id {
+            Some(lease_id) => lease_id,
             None => client.lease_grant(ttl_s).await?.id(),
         };
 
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
         let record_key = guard::record_key(&self.node);
-        let lease_key_name = guard::lease_key(&self.node);
+        let lease_key = guard::lease_key(&self.node);
         let txn = Txn::new()
             .when([Compare::mod_revision(&record_key).equal(self.record_revision)])
             .then([
                 Op::put(&record_key, &value),
-                Op::put_with_lease(&lease_key_name, &value, lease),
+                Op::put_with_lease(&lease_key, &value, lease_id),
             ])
             .otherwise([Op::get(&record_key)]);
         let outcome = match client.txn(txn).await {
             // Chainfire is out of space. The resumed lease is enough; see the module's header.
-            Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
+            Err(error) if resumed_id.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
                 return Ok(AcquireOutcome::Acquired(Lease::Unrecorded));
             }
             outcome => outcome?,
         };
         if outcome.succeeded {
             self.record_revision = outcome.revision;
-            return Ok(AcquireOutcome::Acquired(Lease::Recorded(lease)));
+            return Ok(AcquireOutcome::Acquired(Lease::Recorded(lease_id)));
         }
 
         // The record has changed, possibly because the node was fenced.
         let current_record = outcome.get(0);
         self.record_revision = current_record.map_or(0, |kv| kv.mod_revision);
         self.fenced = current_record.is_some_and(|kv| is_fence(&kv.value));
-        if resumed.is_none() {
+        if resumed_id.is_none() {
             // No key is attached to the new lease. If the revocation fails, the lease simply expires.
-            let _ = client.lease_revoke(lease).await;
+            let _ = client.lease_revoke(lease_id).await;
         }
         Ok(AcquireOutcome::RecordChanged)
     }

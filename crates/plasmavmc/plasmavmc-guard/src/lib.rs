@@ -13,10 +13,13 @@
 //!                                     └──> DATA/guard.json: read by the agent and by a restarted guard
 //! ```
 //!
+//! The *level* is run, pause or kill. A *round* asks each Chainfire member whether it has a leader, because
+//! guests may keep running without a lease while the whole cluster has no quorum.
+//!
 //! Entry points: [`Config`], [`run`], `GET /status` on `DATA/control.sock`.
 //!
 //! Invariants:
-//! * The guard only signals VMs whose record is marked `movable`.
+//! * The guard only signals HA guests, which are the VMs whose record is marked `movable`.
 //! * The enforcer never waits for Chainfire, and it signals the guests it knows of before it reads from disk.
 //! * Guests are not signalled when the guard exits or crashes; the next guard resumes the same countdown. If
 //!   the guard is killed while HA guests run and no other guard starts within 10 s, the watchdog resets the
@@ -87,12 +90,12 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
         };
         fs::create_dir_all(&data_dir).map_err(data_dir_error)?;
         let _lock = lock_data_dir(&data_dir)?;
-        let memory = memory::lock();
-        tracing::info!(memory, "guard of node {node}");
+        let memory_status = memory::lock();
+        tracing::info!(memory = memory_status, "guard of node {node}");
         let socket = status::bind(&data_dir).map_err(data_dir_error)?;
         let shared = Arc::new(Shared::open(
             &data_dir,
-            config::fence_times(config.guard.fence_timeout_s)?,
+            config::fence_timings(config.guard.fence_timeout_s)?,
             watchdog::Watchdog::open(&config.guard.watchdog),
         ));
 
@@ -115,7 +118,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
         spawn_until_shutdown(&tasks, "rounds", leader_polling);
         let state_writer = shared::persist_state(shared.clone(), data_dir.clone());
         spawn_until_shutdown(&tasks, "state file", state_writer);
-        let status_server = status::serve(socket, shared.clone(), node, memory, tasks.clone());
+        let status_server = status::serve(socket, shared.clone(), node, memory_status, tasks.clone());
         tasks.spawn("status", Kind::Critical, async move { Ok(status_server.await?) });
 
         tasks.stopping().await;

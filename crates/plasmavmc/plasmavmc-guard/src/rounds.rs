@@ -1,6 +1,8 @@
-//! Polls every Chainfire member for its leader when lease renewals fail. The responses tell a cluster without
-//! quorum, in which guests may keep running, from a partition of this node. One poll of all members is a
-//! *round*.
+//! Polls every Chainfire member for its leader when the renewals of this node's lease fail. One poll of all
+//! members is a *round*.
+//!
+//! The responses distinguish two cases. If the cluster has no quorum, no other node can take over this node's
+//! highly available (HA) guests, so they may keep running. If only this node is cut off, they must stop.
 //!
 //! The member list always comes from Chainfire, never from the configuration. The configuration of a
 //! cluster's first host lists only that host's own member, which has no leader when the host is partitioned.
@@ -53,6 +55,7 @@ fn members_to_poll(member_list: &[Member]) -> Members {
 
 /// Runs rounds while renewals are overdue. Never returns. No round can run until the member list is known.
 pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
+    // The client is connected to these members. It is replaced whenever the member list changes.
     let mut connected_members = Members::default();
     let mut chainfire = None;
     loop {
@@ -65,34 +68,38 @@ pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
             }
             if let Some(chainfire) = &chainfire {
                 let began_ms = now_ms();
-                let answers = chainfire.probe_leaders(ROUND_TIMEOUT).await;
+                let probe_results = chainfire.probe_leaders(ROUND_TIMEOUT).await;
                 let mut responses: Vec<MemberResponse> =
-                    answers.into_iter().map(to_member_response).collect();
+                    probe_results.into_iter().map(to_member_response).collect();
                 // Members that were not polled count as silent.
                 responses.resize(connected_members.count, MemberResponse::Nothing);
                 tracing::debug!(said = ?responses, "asked the members for their leaders");
                 shared.record_round(began_ms, &responses);
             }
         }
+
+        // Wait until a round could be due. Each renewal ends the wait early, and the next iteration computes
+        // a new delay, so the timeout never fires while the lease is healthy.
         let until_due_ms = without_renewal_ms.map_or(0, |ms| POLL_AFTER_MS.saturating_sub(ms));
-        // Each renewal ends this wait and moves the deadline, so the timeout never fires while the lease is
-        // healthy.
         let delay = MIN_ROUND_INTERVAL.max(Duration::from_millis(until_due_ms));
-        let _elapsed = tokio::time::timeout(delay, shared.renewed.notified()).await;
+        let _ = tokio::time::timeout(delay, shared.renewed.notified()).await;
     }
 }
 
 /// Returns whether a round should run now.
 ///
 /// Rounds only serve to keep HA guests running, and they add load to a cluster that is already degraded. A
-/// node without HA guests therefore stops polling, but only once the enforcer has had time to find any guest
-/// that was started under the last renewal.
+/// node without HA guests therefore stops polling.
 fn is_round_due(without_renewal_ms: Option<u64>, has_guests: bool) -> bool {
-    match without_renewal_ms {
-        Some(ms) => ms > POLL_AFTER_MS && (has_guests || ms <= DEFAULT_TIMINGS.pause_ms),
-        // The guard holds no lease.
-        None => has_guests,
-    }
+    let Some(without_renewal_ms) = without_renewal_ms else {
+        // The node holds no lease, so no further guest can start.
+        return has_guests;
+    };
+    let is_renewal_overdue = without_renewal_ms > POLL_AFTER_MS;
+    // A guest may start for a few seconds after a renewal, and `has_guests` reflects it only after the next
+    // scan for guests. By the time that guests are due to be paused, that scan has run.
+    let may_have_unseen_guest = without_renewal_ms <= DEFAULT_TIMINGS.pause_ms;
+    is_renewal_overdue && (has_guests || may_have_unseen_guest)
 }
 
 const fn to_member_response(answer: LeaderProbeResult) -> MemberResponse {
@@ -110,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_node_without_guests_stops_polling_once_none_can_start() {
-        for (without_renewal_ms, with_guests, without_guests) in [
+        for (without_renewal_ms, due_with_guests, due_without_guests) in [
             (Some(DEFAULT_TIMINGS.renew_ms), false, false), // the lease is healthy
             (Some(POLL_AFTER_MS + 1), true, true),          // the renewal is overdue
             (Some(DEFAULT_TIMINGS.start_ms + 1_000), true, true), // a guest may have just started
@@ -118,7 +125,11 @@ mod tests {
             (None, true, false),                            // there is no lease
         ] {
             let due = [true, false].map(|has_guests| is_round_due(without_renewal_ms, has_guests));
-            assert_eq!(due, [with_guests, without_guests], "{without_renewal_ms:?}");
+            assert_eq!(
+                due,
+                [due_with_guests, due_without_guests],
+                "{without_renewal_ms:?}"
+            );
         }
     }
 

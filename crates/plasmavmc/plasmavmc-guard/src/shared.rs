@@ -1,10 +1,11 @@
-//! State shared by the guard's tasks and the enforcer thread, and the task that writes it to the state file.
-//! The agent reads that file before it starts an HA guest, and a restarted guard resumes from it.
+//! State shared by the tasks of the guard (the node's fencing agent), and the task that writes it to the
+//! state file. The node agent reads that file before it starts a highly available (HA) guest, and a restarted
+//! guard resumes from it. HA guests are also called *movable*.
 //!
 //! A *proof* is evidence that HA guests may keep running: a lease renewal, or a poll of Chainfire's members
-//! (a *round*) which shows that they have no quorum. The time since the last proof (`basis_ms` in the file)
-//! sets the fencing *level*: run, pause or kill. The *enforcer* thread applies it to the HA guests, which are
-//! also called *movable*.
+//! (a *round*) which shows that they have no quorum. The file stores the time of the last proof as
+//! `basis_ms`. The time since then sets the fencing *level*: run, pause or kill. The *enforcer* thread
+//! applies the level to the HA guests.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -26,13 +27,15 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Inner {
+    /// The fencing state machine.
     guard: Guard,
     /// Guests that the guard has paused.
     paused: Vec<ProcessIdentity>,
     movable_guests: usize,
     /// The level that the enforcer applied last.
-    level: Level,
+    applied_level: Level,
     guests_killed: u64,
+    /// Why the last lease request failed. Empty after a successful one.
     lease_error: String,
     members: Members,
 }
@@ -47,7 +50,7 @@ pub(crate) struct Shared {
     /// Notified when the lease is granted or renewed.
     pub(crate) renewed: Notify,
     boot_id: String,
-    pub(crate) times: FenceTimings,
+    pub(crate) timings: FenceTimings,
     pub(crate) watchdog: Watchdog,
 }
 
@@ -71,7 +74,7 @@ pub(crate) struct FencingStatus {
 impl Shared {
     /// Resumes from the state file if a previous guard wrote it during this boot, and starts afresh
     /// otherwise.
-    pub(crate) fn open(data_dir: &Path, times: FenceTimings, watchdog: Watchdog) -> Self {
+    pub(crate) fn open(data_dir: &Path, timings: FenceTimings, watchdog: Watchdog) -> Self {
         let boot_id = host_boot_id();
         let previous = guard::read_state(data_dir).filter(|state| state.boot_id == boot_id);
         let previous = previous.unwrap_or_default();
@@ -81,11 +84,11 @@ impl Shared {
             boot_id: boot_id.clone(),
         });
         let inner = Inner {
-            guard: Guard::new(times, previous.basis_ms, previous.held_since_ms),
+            guard: Guard::new(timings, previous.basis_ms, previous.held_since_ms),
             paused: paused.collect(),
             movable_guests: 0,
             // This field is only reported in the status. The enforcer's first tick replaces it.
-            level: Level::Kill,
+            applied_level: Level::Kill,
             guests_killed: 0,
             lease_error: "Chainfire has not been queried yet".to_owned(),
             members: previous.members,
@@ -95,7 +98,7 @@ impl Shared {
             changed: Notify::new(),
             renewed: Notify::new(),
             boot_id,
-            times,
+            timings,
             watchdog,
         }
     }
@@ -148,8 +151,13 @@ impl Shared {
         self.lock().movable_guests > 0
     }
 
+    /// Returns the current fencing level.
+    pub(crate) fn level(&self) -> Level {
+        self.lock().guard.level(now_ms())
+    }
+
     /// Returns the current fencing level and the guests that the guard has paused.
-    pub(crate) fn level(&self) -> (Level, Vec<ProcessIdentity>) {
+    pub(crate) fn level_and_paused(&self) -> (Level, Vec<ProcessIdentity>) {
         let inner = self.lock();
         (inner.guard.level(now_ms()), inner.paused.clone())
     }
@@ -166,7 +174,7 @@ impl Shared {
         if inner.paused != paused {
             self.changed.notify_one();
         }
-        inner.level = level;
+        inner.applied_level = level;
         inner.paused = paused;
         inner.movable_guests = movable_guests;
         inner.guests_killed += killed;
@@ -176,15 +184,17 @@ impl Shared {
         let watchdog = self.watchdog.status();
         let inner = self.lock();
         let now = now_ms();
-        let level = match inner.level {
+        let level = match inner.applied_level {
             Level::Run => "run",
             Level::Pause => "pause",
             Level::Kill => "kill",
         };
+        // The lease is reported as held only while the last renewal is recent enough to start a guest.
         let lease_held = inner.guard.may_start_until_ms().is_some_and(|until| now < until);
-        let lease_error = match inner.lease_error.as_str() {
-            "" if !lease_held => "Chainfire is slow to confirm the renewal",
-            error => error,
+        let lease_error = if !lease_held && inner.lease_error.is_empty() {
+            "Chainfire is slow to confirm the renewal"
+        } else {
+            inner.lease_error.as_str()
         };
         FencingStatus {
             level,
@@ -199,6 +209,7 @@ impl Shared {
         }
     }
 
+    /// Returns the contents of the state file.
     fn state(&self) -> GuardState {
         let inner = self.lock();
         GuardState {
@@ -232,8 +243,11 @@ pub(crate) async fn persist_state(shared: Arc<Shared>, data_dir: PathBuf) {
         if state != last_written {
             let dir = data_dir.clone();
             let snapshot = state.clone();
-            let outcome = tokio::task::spawn_blocking(move || write_state_file(&dir, &snapshot)).await;
-            match outcome.map_err(io::Error::other).and_then(|result| result) {
+            let write = tokio::task::spawn_blocking(move || write_state_file(&dir, &snapshot));
+            let outcome = write
+                .await
+                .unwrap_or_else(|join_error| Err(io::Error::other(join_error)));
+            match outcome {
                 Ok(()) => {
                     last_written = state;
                     failing = false;
@@ -260,19 +274,21 @@ fn write_state_file(dir: &Path, state: &GuardState) -> io::Result<()> {
     let temp_path = dir.join(format!("{}.part", guard::STATE_FILE));
     let path = dir.join(guard::STATE_FILE);
     let bytes = serde_json::to_vec(state).map_err(io::Error::other)?;
-    match std::fs::write(&temp_path, &bytes).and_then(|()| durable::rename_volatile(&temp_path, &path)) {
+    let replaced =
+        std::fs::write(&temp_path, &bytes).and_then(|()| durable::rename_volatile(&temp_path, &path));
+    match replaced {
         // Fall back to an in-place write: a restarted guard that read an outdated file would kill the HA
-        // guests at once.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-            ) =>
-        {
-            overwrite(&path, bytes).or(Err(error))
-        }
+        // guests at once. If that write fails too, report the original error.
+        Err(error) if is_disk_full(&error) => overwrite(&path, bytes).map_err(|_| error),
         outcome => outcome,
     }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Overwrites a JSON file with a single write into its existing block. Shorter JSON is padded with spaces.

@@ -1,4 +1,6 @@
-//! The host's watchdog device, which resets the machine when the guard hangs or dies while HA guests run.
+//! The host's watchdog device. The guard (the node's fencing agent) must stop the highly available (HA)
+//! guests before they restart on another node. If the guard hangs or dies, the watchdog stops them by
+//! resetting the machine.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,8 +8,9 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The watchdog timeout. For every fence timeout, guests are paused at least 12 s before they restart
-/// elsewhere, so the reset happens first.
+/// The watchdog timeout. With any configured fence timeout, at least 12 s pass between the moment at which
+/// the guard must pause its guests and their restart elsewhere. The reset therefore comes before that
+/// restart.
 const TIMEOUT_S: i32 = 10;
 
 /// The watchdog device. It is armed only while there are guests to fence.
@@ -35,12 +38,14 @@ fn set_timeout(device: &File, mut seconds: i32) -> io::Result<i32> {
 /// timeout.
 fn arm(path: &Path) -> io::Result<File> {
     let device = File::options().write(true).open(path)?;
-    let timeout = set_timeout(&device, TIMEOUT_S);
-    if timeout.as_ref().is_ok_and(|seconds| *seconds <= TIMEOUT_S) {
-        return Ok(device);
-    }
-    // `ENOTTY` means that the file is not a watchdog, so nothing must be written to it.
-    if timeout.err().and_then(|error| error.raw_os_error()) != Some(nix::libc::ENOTTY) {
+    let is_watchdog = match set_timeout(&device, TIMEOUT_S) {
+        Ok(seconds) if seconds <= TIMEOUT_S => return Ok(device),
+        Ok(_too_long) => true,
+        // `ENOTTY` means that the file does not support the ioctl.
+        Err(error) => error.raw_os_error() != Some(nix::libc::ENOTTY),
+    };
+    // Disarming writes to the file, which must not happen to any other kind of file.
+    if is_watchdog {
         disarm(device);
     }
     Err(io::Error::other(format!("it has no timeout of {TIMEOUT_S} s")))
@@ -56,20 +61,24 @@ fn disarm(mut device: File) {
 /// Checks that the device is usable by arming and disarming it. This also stops a timer that a killed guard
 /// left running.
 fn probe(path: &Path) -> io::Result<()> {
-    let name = path
-        .canonicalize()?
+    let device_path = path.canonicalize()?;
+    let file_name = device_path
         .file_name()
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
     // `/dev/watchdog` is another name for the first device.
-    let name = if name == "watchdog" { "watchdog0" } else { &name };
-    if fs::read_to_string(format!("/sys/class/watchdog/{name}/nowayout"))
-        .is_ok_and(|value| value.trim() == "1")
-    {
+    let sysfs_name = if file_name == "watchdog" {
+        "watchdog0"
+    } else {
+        &file_name
+    };
+    let nowayout = fs::read_to_string(format!("/sys/class/watchdog/{sysfs_name}/nowayout"));
+    if nowayout.is_ok_and(|value| value.trim() == "1") {
         return Err(io::Error::other("it could never be disarmed (nowayout)"));
     }
-    arm(path).map(disarm)
+    disarm(arm(path)?);
+    Ok(())
 }
 
 fn disabled_state(path: &Path, error: &io::Error) -> State {
@@ -112,10 +121,11 @@ impl Watchdog {
                 State::Armed(path, device)
             }
             State::Armed(path, device) => {
+                // The watchdog is no longer needed.
                 disarm(device);
                 State::Idle(path)
             }
-            unchanged => unchanged,
+            unchanged @ (State::Idle(_) | State::Disabled(_)) => unchanged,
         };
     }
 
@@ -157,6 +167,8 @@ mod tests {
 
     #[test]
     fn only_a_hung_guard_with_guests_resets_the_machine() {
+        // The test runs itself again inside a VM, which may safely be reset, and then reads that VM's
+        // console.
         if test_env::is_in_guest() {
             return run_watchdog_scenario();
         }
@@ -176,6 +188,8 @@ mod tests {
         let device = Path::new("/dev/watchdog");
         let past_timeout = Duration::from_secs(12);
         let watchdog = Watchdog::open(device);
+
+        // Neither an armed watchdog that is fed nor an idle one resets the machine.
         for (needed, status) in [(true, "armed"), (false, "idle")] {
             for _ in 0..12 {
                 watchdog.tick(needed);
@@ -183,15 +197,20 @@ mod tests {
             }
             assert_eq!(watchdog.status(), status);
         }
+
         // After an orderly stop, a late tick must not arm the device again.
         watchdog.tick(true);
         watchdog.close();
         watchdog.tick(true);
         sleep(past_timeout);
-        // Simulate a guard that is killed while armed, followed by one that finds no guests.
+
+        // Simulate a killed guard: the device is armed and then dropped without being disarmed. The next
+        // guard's probe must stop the timer.
         Watchdog::open(device).tick(true);
         let watchdog = Watchdog::open(device);
         sleep(past_timeout);
+
+        // Arm the device and stop feeding it.
         watchdog.tick(true);
         println!("the guard hangs");
         sleep(past_timeout);

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::images::ImageLimits;
 
+/// The lowest value that `max_user_data_bytes` accepts.
+const MIN_USER_DATA_LIMIT: usize = 32 << 10;
+
 /// The top level of the configuration file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -103,8 +106,9 @@ pub struct PlasmaConfig {
 }
 
 fn user_data_limit<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
-    match Option::deserialize(deserializer)? {
-        Some(bytes) if !(32 << 10..=plasmavmc_core::MAX_USER_DATA_LIMIT).contains(&bytes) => {
+    let valid_range = MIN_USER_DATA_LIMIT..=plasmavmc_core::MAX_USER_DATA_LIMIT;
+    match Option::<usize>::deserialize(deserializer)? {
+        Some(bytes) if !valid_range.contains(&bytes) => {
             Err(serde::de::Error::custom("use 32768 to 262144 bytes"))
         }
         limit => Ok(limit),
@@ -176,7 +180,8 @@ impl PlasmaConfig {
 
     /// Returns a new trash item id for a deletion, or `None` if the data must be destroyed instead.
     pub fn trash_item(&self, purge: bool) -> Option<uuid::Uuid> {
-        (!purge && self.trash_retention_s > 0).then(uuid::Uuid::now_v7)
+        let uses_trash = !purge && self.trash_retention_s > 0;
+        uses_trash.then(uuid::Uuid::now_v7)
     }
 
     pub fn limits(&self) -> Limits {

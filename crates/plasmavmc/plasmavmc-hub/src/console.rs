@@ -1,4 +1,5 @@
-//! Console proxying between a user's WebSocket and a gRPC stream that the agent opens.
+//! Console proxying between a user's WebSocket and a gRPC stream that a node's agent opens. The *hub* is the
+//! server's end of the connections to the agents.
 //!
 //! ```text
 //! client ──GET console──> hub ──OpenConsole(id)──> agent
@@ -27,12 +28,15 @@ use crate::{Hub, PendingEntryGuard, RESPONSE_TIMEOUT, lock};
 pub(super) const CONSOLE_QUEUE_CAPACITY: usize = 32;
 /// How long to wait when sending the close frame to a client that is not reading.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same wait for a client whose access has been revoked.
 const REVOKED_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A close frame can carry at most 123 bytes of reason (RFC 6455, section 5.5).
+const MAX_CLOSE_REASON_BYTES: usize = 120;
 
 /// A console request that is waiting for the agent to open its stream.
 pub(super) struct PendingConsole {
     node: Name,
-    peer: oneshot::Sender<ConsolePeer>,
+    peer_sender: oneshot::Sender<ConsolePeer>,
 }
 
 /// The agent's end of a console.
@@ -52,30 +56,32 @@ impl Hub {
         if self.agent_connection(node).is_ok() {
             return Ok(None);
         }
-        Ok(self
-            .inner
-            .store
-            .hub_of(node)
-            .await?
-            .filter(|address| Some(*address) != self.inner.endpoints.address))
+        let hub_address = self.inner.store.hub_of(node).await?;
+        if hub_address == self.inner.endpoints.address {
+            // The agent is not connected here any more, and no other server has recorded its session.
+            return Ok(None);
+        }
+        Ok(hub_address)
     }
 
     /// Asks a VM's agent to open its serial console, or the given `tunnel` instead.
     pub async fn open_console(&self, vm: &VmRecord, tunnel: Option<Tunnel>) -> Result<ConsolePeer, ApiError> {
         let node = &vm.placement.node;
         let id = uuid::Uuid::now_v7().to_string();
-        let (peer, attached) = oneshot::channel();
+        let (peer_sender, peer_receiver) = oneshot::channel();
         lock(&self.inner.consoles).insert(
             id.clone(),
             PendingConsole {
                 node: node.clone(),
-                peer,
+                peer_sender,
             },
         );
+        // Removes the pending entry again, also if this call fails or is cancelled.
         let _guard = PendingEntryGuard {
             table: &self.inner.consoles,
             id: id.clone(),
         };
+
         let open = OpenConsole {
             console_id: id,
             vm_id: vm.id.to_string(),
@@ -83,6 +89,7 @@ impl Hub {
         };
         self.send_to_agent(node, hub_message::Kind::OpenConsole(open))
             .await?;
+
         let timeout_error = || {
             ApiError::new(
                 ErrorKind::DeadlineExceeded,
@@ -93,8 +100,9 @@ impl Hub {
             )
             .hint("try again; `hearth vm show` tells whether it is running")
         };
-        let peer = tokio::time::timeout(RESPONSE_TIMEOUT, attached).await;
-        let peer = peer.map_err(|_| timeout_error())?.map_err(|_| timeout_error())?;
+        let Ok(Ok(peer)) = tokio::time::timeout(RESPONSE_TIMEOUT, peer_receiver).await else {
+            return Err(timeout_error());
+        };
         match peer.open_error {
             None => Ok(peer),
             Some(reason) => {
@@ -137,12 +145,15 @@ pub(super) async fn attach(
     let peer = ConsolePeer {
         id: chunk.console_id,
         initial_data: chunk.data.into(),
-        open_error: Some(chunk.error).filter(|error| !error.is_empty()),
+        open_error: if chunk.error.is_empty() {
+            None
+        } else {
+            Some(chunk.error)
+        },
         from_agent,
         to_agent: to_agent.clone(),
     };
-    if let Err(peer) = pending.peer.send(peer) {
-        drop(peer);
+    if pending.peer_sender.send(peer).is_err() {
         reject(Status::cancelled("the console client disconnected"));
     }
 }
@@ -183,6 +194,7 @@ pub async fn proxy_console(
         ..
     } = peer;
     let (mut to_client, mut from_client) = socket.split();
+
     let forward_input = async {
         while let Some(Ok(message)) = from_client.next().await {
             let data = match message {
@@ -222,40 +234,39 @@ pub async fn proxy_console(
             }
         }
     };
-    let end = tokio::select! {
-        end = forward_input => end,
-        end = forward_output => end,
+
+    let close_reason = tokio::select! {
+        close_reason = forward_input => close_reason,
+        close_reason = forward_output => close_reason,
         cause = revoked => CloseReason::Revoked(cause),
         () = tasks.stopping() => CloseReason::Failed("the server is shutting down; reconnect".to_owned()),
     };
     metrics.consoles_open.dec();
+
     // Release the agent's end first, because the close frame may have to wait for a slow client.
     drop((from_agent, to_agent));
-    let close_timeout = if matches!(end, CloseReason::Revoked(_)) {
+    let close_timeout = if matches!(close_reason, CloseReason::Revoked(_)) {
         REVOKED_CLOSE_TIMEOUT
     } else {
         CLOSE_TIMEOUT
     };
-    let (code, reason) = match end {
+    let (code, error_message) = match close_reason {
         CloseReason::Normal => (close_code::NORMAL, None),
         CloseReason::Failed(cause) => (close_code::ERROR, Some(cause)),
         CloseReason::Revoked(cause) => (close_code::POLICY, Some(cause)),
     };
-    let close = to_client.send(Message::Close(Some(CloseFrame {
+    let frame = CloseFrame {
         code,
-        reason: truncate_close_reason(reason.clone().unwrap_or_default()).into(),
-    })));
+        reason: truncate_close_reason(error_message.clone().unwrap_or_default()).into(),
+    };
+    let close = to_client.send(Message::Close(Some(frame)));
     // Ignore the result, because the client may already have disconnected.
     let _ = tokio::time::timeout(close_timeout, close).await;
-    reason
+    error_message
 }
 
-/// Truncates a close reason, because a close frame can carry at most 123 bytes of it (RFC 6455, section 5.5).
 fn truncate_close_reason(mut text: String) -> String {
-    let mut end = text.len().min(120);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = text.floor_char_boundary(MAX_CLOSE_REASON_BYTES);
     text.truncate(end);
     text
 }

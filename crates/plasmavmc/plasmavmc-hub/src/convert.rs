@@ -2,7 +2,10 @@
 //! VM, as it is sent to a node.
 //!
 //! A VM's *epoch* rises whenever it gets another node, and its *generation* whenever its desired state
-//! changes. In the protocol, 0 or an empty string means "not set", and `trouble` is an error message.
+//! changes.
+//!
+//! In the protocol, 0 or an empty string means "not set". Some of its names differ from those of the records:
+//! `trouble` is an error message, `passage` is the progress of a migration, and `stood_ms` is its downtime.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +30,7 @@ use crate::ports;
 /// Maximum number of NUMA cells stored per node.
 const MAX_CELLS: usize = 64;
 /// Maximum number of features, hypervisors or pools stored per node.
-const MAX_FEATURES: usize = 64;
+const MAX_LIST_ENTRIES: usize = 64;
 /// Maximum number of cached images stored per node.
 const MAX_IMAGES: usize = 256;
 
@@ -45,6 +48,7 @@ pub enum InvalidReport {
     State(i32),
 }
 
+/// Converts a node's status report. Entries of a list that this server cannot parse are dropped.
 pub(crate) fn node_record(
     status: &NodeStatus,
     agent_version: &str,
@@ -65,7 +69,7 @@ pub(crate) fn node_record(
         labels: Labels::try_from(labels)?,
         agent_version: agent_version.to_owned(),
         boot_id: boot_id.to_owned(),
-        features: features.iter().take(MAX_FEATURES).cloned().collect(),
+        features: features.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
         // Administrators set these three fields. `Store::register_node` keeps their stored values.
         schedulable: true,
         draining: false,
@@ -74,7 +78,7 @@ pub(crate) fn node_record(
         hypervisors: status
             .hypervisors
             .iter()
-            .take(MAX_FEATURES)
+            .take(MAX_LIST_ENTRIES)
             .filter_map(|name| name.parse().ok())
             .collect(),
         cells: status
@@ -89,7 +93,7 @@ pub(crate) fn node_record(
         network: status.network.as_ref().map(crate::host_network::node_network),
         host: status.host.as_ref().map(crate::platform::host_record),
         images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
-        pools: status.pools.clone().into_iter().take(MAX_FEATURES).collect(),
+        pools: status.pools.clone().into_iter().take(MAX_LIST_ENTRIES).collect(),
         storage_classes: status
             .storage_classes
             .iter()
@@ -144,21 +148,23 @@ pub(crate) fn observed_record(
 
 /// Builds the assignment for a VM that is placed on `node` or is migrating to it.
 pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
-    let migration = vm.migration.as_ref();
-    let incoming = migration.filter(|migration| migration.to == *node);
-    let outgoing = migration.filter(|migration| migration.to != *node);
-    let power = match (vm.desired, vm.forced) {
-        (Desired::Running, _) => agent::Power::On,
-        (Desired::Stopped, false) => agent::Power::Off,
-        (Desired::Stopped, true) | (Desired::Deleted, _) => agent::Power::OffForced,
+    let incoming = vm.migration.as_ref().filter(|migration| migration.to == *node);
+    let outgoing = vm.migration.as_ref().filter(|migration| migration.to != *node);
+    // The target of a migration already works in the epoch that the VM will have afterwards.
+    let epoch = incoming.map_or(vm.placement.epoch, |migration| migration.state.epoch);
+    let power = match vm.desired {
+        Desired::Running => agent::Power::On,
+        Desired::Stopped if vm.forced => agent::Power::OffForced,
+        Desired::Stopped => agent::Power::Off,
+        Desired::Deleted => agent::Power::OffForced,
     };
     Assignment {
         vm_id: vm.id.to_string(),
-        epoch: incoming.map_or(vm.placement.epoch, |migration| migration.state.epoch),
+        epoch,
         generation: vm.generation,
         power: power.into(),
         delete: vm.desired == Desired::Deleted,
-        spec: Some(spec(vm, node, config)),
+        spec: Some(vm_spec(vm, node, config)),
         graceful_stop_timeout_s: vm.stop_timeout_s,
         paused: vm.paused && vm.desired == Desired::Running,
         resets: vm.resets,
@@ -189,17 +195,13 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         disks: Some(agent::DiskPlan {
             files: vm.disks.files.iter().flatten().cloned().collect(),
             restore: vm.disks.restore.as_deref().map(trash_source),
-            trash_item: vm
-                .disks
-                .trash_item
-                .map(|item| item.to_string())
-                .unwrap_or_default(),
+            trash_item: to_string_or_empty(vm.disks.trash_item),
             ..crate::storage::disk_plan(vm)
         }),
     }
 }
 
-/// Builds the assignment that makes a node delete its stale incarnation of a VM that it no longer owns.
+/// Builds the assignment that makes a node delete its leftover copy of a VM that it no longer owns.
 pub(crate) fn removal_assignment(vm: VmId, epoch: u64, evicted: &EvictedRecord) -> Assignment {
     Assignment {
         vm_id: vm.to_string(),
@@ -207,10 +209,7 @@ pub(crate) fn removal_assignment(vm: VmId, epoch: u64, evicted: &EvictedRecord) 
         power: agent::Power::OffForced.into(),
         delete: true,
         disks: Some(agent::DiskPlan {
-            trash_item: evicted
-                .trash_item
-                .map(|item| item.to_string())
-                .unwrap_or_default(),
+            trash_item: to_string_or_empty(evicted.trash_item),
             migrated: evicted.migrated,
             ..Default::default()
         }),
@@ -274,34 +273,37 @@ pub(crate) fn split_assignments(assignments: Vec<Assignment>, max_bytes: usize) 
 }
 
 /// Splits a firewall update so that no part is much larger than `max_bytes`. Every part except the last has
-/// `more` set.
+/// `more` set, and the last part may have no groups.
 pub(crate) fn split_firewall_update(update: agent::Firewall, max_bytes: usize) -> Vec<agent::Firewall> {
     /// Upper bounds on the encoded sizes, including ids.
     const BYTES_PER_GROUP: usize = 128;
     const BYTES_PER_MEMBER: usize = 41;
     const BYTES_PER_RULE: usize = 160;
-    let mut parts = vec![agent::Firewall {
+
+    // The first part carries all fields other than the groups.
+    let mut part = agent::Firewall {
         groups: Vec::new(),
         ..update
-    }];
-    let mut bytes = 0;
+    };
+    let mut part_bytes = 0;
+    let mut parts = Vec::new();
     for group in update.groups {
-        bytes += BYTES_PER_GROUP
-            + group.members.len() * BYTES_PER_MEMBER
-            + (group.ingress.len() + group.egress.len()) * BYTES_PER_RULE;
-        if let Some(last) = parts.last_mut() {
-            last.groups.push(group);
-            last.more = bytes > max_bytes;
-            if last.more {
-                parts.push(agent::Firewall::default());
-                bytes = 0;
-            }
+        let rule_count = group.ingress.len() + group.egress.len();
+        part_bytes += BYTES_PER_GROUP + group.members.len() * BYTES_PER_MEMBER + rule_count * BYTES_PER_RULE;
+        part.groups.push(group);
+
+        let is_full = part_bytes > max_bytes;
+        part.more = is_full;
+        if is_full {
+            parts.push(std::mem::take(&mut part));
+            part_bytes = 0;
         }
     }
+    parts.push(part);
     parts
 }
 
-fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
+fn vm_spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
     let restart = match vm.restart {
         RestartPolicy::OnFailure => agent::Restart::OnFailure,
         RestartPolicy::Always => agent::Restart::Always,
@@ -316,12 +318,15 @@ fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         image: vm.image.as_ref().map(image_ref),
         disk_bytes: vm.resources.disk_bytes,
         nic: Some(ports::nic(vm, &vm.primary_port(), config)),
-        secondary_nics: (vm.nics.secondary.iter())
+        secondary_nics: vm
+            .nics
+            .secondary
+            .iter()
             .map(|port| ports::nic(vm, port, config))
             .collect(),
         ssh_keys: vm.ssh_keys.clone(),
         user_data: vm.user_data.clone(),
-        boot_volume: vm.boot_volume().map(volume_of_vm),
+        boot_volume: vm.boot_volume().map(volume_message),
         movable: vm.ha,
         pinned_machine_type: vm.pinned_machine_type.clone(),
         restart: restart.into(),
@@ -342,9 +347,13 @@ fn spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
             .volumes
             .iter()
             .filter(|volume| !volume.detaching && !volume.boot)
-            .map(volume_of_vm)
+            .map(volume_message)
             .collect(),
     }
+}
+
+fn to_string_or_empty(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
 }
 
 fn image_ref(image: &ImageReference) -> ImageRef {
@@ -363,7 +372,8 @@ fn trash_source(source: &plasmavmc_core::TrashSource) -> agent::TrashSource {
     }
 }
 
-fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
+fn volume_message(volume: &VmVolume) -> agent::Volume {
+    let source = volume.source.as_ref();
     agent::Volume {
         volume_id: volume.id.to_string(),
         epoch: volume.epoch,
@@ -371,37 +381,27 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
         class: volume.class.as_str().to_owned(),
         exists: volume.exists,
         pool: volume.pool.clone().unwrap_or_default(),
-        source_pool: volume
-            .source
-            .as_ref()
-            .and_then(|source| source.pool.clone())
-            .unwrap_or_default(),
+        source_pool: source.and_then(|source| source.pool.clone()).unwrap_or_default(),
         restore: volume.restore.as_deref().map(trash_source),
         trash_item: String::new(),
         size_bytes: volume.size_bytes,
         image: volume.image.as_ref().map(image_ref),
-        source_id: volume
-            .source
-            .as_ref()
-            .map(|source| source.id.to_string())
-            .unwrap_or_default(),
-        source_class: volume
-            .source
-            .as_ref()
-            .map(|source| source.class.as_str().to_owned())
-            .unwrap_or_default(),
+        source_id: to_string_or_empty(source.map(|source| &source.id)),
+        source_class: to_string_or_empty(source.map(|source| source.class.as_str())),
     }
 }
 
 /// Builds the task for the node that manages a volume.
 pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
-    // These two describe an attachment to a VM, and are not sent.
+    // The volume is converted through the record of an attached volume. That record needs two values which
+    // describe the attachment, but `volume_message` ignores both.
     let since_generation = 0;
     let detaching = false;
+    let as_attached = record.to_vm_volume(since_generation, detaching);
     agent::VolumeTask {
         volume: Some(agent::Volume {
             trash_item: record.volume.trash_item.clone().unwrap_or_default(),
-            ..volume_of_vm(&record.to_vm_volume(since_generation, detaching))
+            ..volume_message(&as_attached)
         }),
         generation: record.volume.generation,
         delete: record.volume.deleting,
@@ -423,21 +423,23 @@ pub(crate) fn reconciler_report(result: &agent::VolumeWorkResult) -> ReconcilerR
     }
 }
 
-/// Extracts the volume states from a VM report. A truncated list is marked as not `is_complete`.
+/// Extracts the volume states from a VM report. The result is complete only if the agent says that it has
+/// listed every open volume, and the list is not truncated here.
 pub(crate) fn reported_volumes(observed: &agent::Observed) -> ReportedVolumes {
     let listed = observed
         .volumes
         .iter()
         .take(MAX_REPORTED_VOLUMES)
         .filter_map(|volume| {
-            let listed = ReportedAttachment {
+            let attachment = ReportedAttachment {
                 epoch: volume.epoch,
                 plugged: volume.plugged,
                 detach_refused: volume.kept,
                 size_bytes: volume.size_bytes,
                 error: Some(volume.trouble.clone()).filter(|error| !error.is_empty()),
             };
-            Some((volume.volume_id.parse().ok()?, listed))
+            let volume_id = volume.volume_id.parse().ok()?;
+            Some((volume_id, attachment))
         });
     ReportedVolumes {
         is_complete: observed.volumes_known && observed.volumes.len() <= MAX_REPORTED_VOLUMES,

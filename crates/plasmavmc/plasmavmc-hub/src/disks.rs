@@ -1,4 +1,5 @@
-//! The gRPC service through which agents report their trash and announce shutdowns.
+//! The gRPC service through which agents report their trash (deleted disks that are kept for a while) and
+//! announce shutdowns. An *incarnation* identifies one run of the agent process.
 
 use hearth_service::error::ApiError;
 use plasmavmc_client::agent::node_disks_server::NodeDisks;

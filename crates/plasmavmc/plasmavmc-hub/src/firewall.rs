@@ -1,6 +1,9 @@
 //! Cache of security group rules and member addresses, kept current by a Chainfire watch. Each agent session
 //! uses it to send its node the groups that the node's VMs need.
 //!
+//! A group's members come from *claims*. A claim is the record that reserves an address for a VM, and it
+//! lists the VM's security groups.
+//!
 //! The cache lags by the watch latency. During that time, rules that refer to a group do not yet match a
 //! newly created member.
 
@@ -21,8 +24,8 @@ use plasmavmc_store::records::{ClaimRecord, SecurityGroupRecord, VmRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::{Notify, watch};
 
-/// Announcing a new cache version wakes all sessions, so announcements are rate-limited: the pause after each
-/// is this long per session, up to `MAX_PAUSE`.
+/// Announcing a new cache version wakes all sessions, so the announcer pauses after each announcement. The
+/// pause is this duration times the number of sessions, but at most `MAX_PAUSE`.
 const PAUSE_PER_SESSION: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
@@ -44,7 +47,7 @@ pub struct FirewallCache {
     routed: Network,
     routed6: Option<Subnet6>,
     /// The loopback addresses of guests on nodes with user-mode networking.
-    user: Network,
+    user_mode: Network,
 }
 
 #[derive(Debug, Default)]
@@ -114,21 +117,23 @@ impl Inner {
         entry
     }
 
+    /// Applies a new or changed record: a security group, or a claim, whose key ends with its IPv4 address.
     fn put(&mut self, kv: &KeyValue) {
         if let Some(group) = group_id_from_key(&kv.key) {
             // Fail closed: a group whose record cannot be decoded allows nothing.
             let rules = decode_or_log::<SecurityGroupRecord>(kv).map(|record| record.rules);
             self.touch_group(&group).rules = Some(rules.unwrap_or_default());
         } else if let Some(address) = keys::parse_last_segment::<Ipv4Addr>(&kv.key) {
-            let claim = decode_or_log::<ClaimRecord>(kv);
-            let membership = claim.map(|claim| Membership {
-                addresses: [IpAddr::V4(address)]
-                    .into_iter()
-                    .chain(claim.ipv6.map(IpAddr::V6))
-                    .collect(),
-                groups: group_ids(claim.project_id, &claim.security_groups),
-            });
-            self.set_membership(&kv.key, membership.unwrap_or_default());
+            let mut membership = Membership::default();
+            // An unreadable claim is a member of no group.
+            if let Some(claim) = decode_or_log::<ClaimRecord>(kv) {
+                membership.addresses.push(IpAddr::V4(address));
+                if let Some(ipv6) = claim.ipv6 {
+                    membership.addresses.push(IpAddr::V6(ipv6));
+                }
+                membership.groups = group_ids(claim.project_id, &claim.security_groups);
+            }
+            self.set_membership(&kv.key, membership);
         }
     }
 
@@ -141,7 +146,7 @@ impl Inner {
         }
     }
 
-    /// Replaces the membership of a claim.
+    /// Replaces the membership of the claim with this key. An empty membership removes the claim.
     fn set_membership(&mut self, key: &[u8], after: Membership) {
         let before = self.claims.remove(key).unwrap_or_default();
         if before != after {
@@ -206,14 +211,14 @@ impl Inner {
 }
 
 impl FirewallCache {
-    pub fn new(routed: Network, routed6: Option<Subnet6>, user: Network) -> Self {
+    pub fn new(routed: Network, routed6: Option<Subnet6>, user_mode: Network) -> Self {
         Self {
             inner: Arc::default(),
             changes: watch::Sender::new(0),
             pending_changes: Arc::default(),
             routed,
             routed6,
-            user,
+            user_mode,
         }
     }
 
@@ -257,25 +262,25 @@ impl FirewallCache {
         if required == *sent {
             return None;
         }
-        let changed = required
-            .iter()
-            .filter(|(group, version)| sent.get(*group) != Some(version));
-        let groups = changed
-            .map(|(group, _)| self.group_message(&inner, group))
-            .collect();
+        let mut groups = Vec::new();
+        for (group, version) in &required {
+            if sent.get(group) != Some(version) {
+                groups.push(self.group_message(&inner, group));
+            }
+        }
         let removed_groups = sent
             .keys()
             .filter(|group| !required.contains_key(*group))
             .cloned()
             .collect();
         *sent = required;
+
+        let mut shared_ranges = vec![self.routed.to_string()];
+        shared_ranges.extend(self.routed6.map(String::from));
         Some(agent::Firewall {
             groups,
             removed_groups,
-            shared_ranges: [self.routed.to_string()]
-                .into_iter()
-                .chain(self.routed6.map(String::from))
-                .collect(),
+            shared_ranges,
             ..agent::Firewall::default()
         })
     }
@@ -288,23 +293,25 @@ impl FirewallCache {
             rules.map(|rule| self.rule_message(group, rule)).collect()
         };
         let members = inner.groups.get(group).map(|entry| &entry.members);
+        // Members with user-mode addresses are omitted, because they are reachable only from their own node.
+        let is_user_mode =
+            |address: &IpAddr| matches!(address, IpAddr::V4(ipv4) if self.user_mode.contains(*ipv4));
         agent::SecurityGroup {
             id: group.clone(),
             ingress: rules_for(Direction::Ingress),
             egress: rules_for(Direction::Egress),
-            // Omit user-mode network addresses, which are reachable only from their own node.
             members: members
                 .into_iter()
                 .flatten()
-                .filter(|address| !matches!(address, IpAddr::V4(address) if self.user.contains(*address)))
+                .filter(|address| !is_user_mode(address))
                 .map(IpAddr::to_string)
                 .collect(),
         }
     }
 
     fn rule_message(&self, group: &GroupId, rule: &SecurityRule) -> agent::FirewallRule {
-        // Older agents know three protocols by name. They skip rules with numbers or IPv6 peers, which then
-        // allow nothing.
+        // ICMP, TCP and UDP are sent by name, because older agents know only these names. Such agents skip a
+        // rule with a protocol number or an IPv6 peer, so that the rule allows nothing.
         let protocol = match rule.traffic {
             Traffic::Icmp => "icmp".to_owned(),
             Traffic::Tcp(..) => "tcp".to_owned(),
@@ -326,6 +333,7 @@ impl FirewallCache {
             last_port: last_port.into(),
             network: match &rule.peer {
                 Peer::Anyone | Peer::Group(_) => String::new(),
+                // Together with the `outside` flag, this means every address that is not in the range.
                 Peer::Outside => self.routed.to_string(),
                 Peer::Network(..) | Peer::Network6(..) => rule.peer.to_string(),
             },
@@ -361,10 +369,9 @@ impl Cache for FirewallCache {
                 version,
                 ..Inner::default()
             };
-            listings
-                .iter()
-                .flat_map(|listing| &listing.kvs)
-                .for_each(|kv| inner.put(kv));
+            for kv in listings.iter().flat_map(|listing| &listing.kvs) {
+                inner.put(kv);
+            }
             version
         };
         self.changes.send_replace(version);

@@ -1,4 +1,5 @@
-//! Calls that a node's agent serves from live state: guest agent commands and metrics.
+//! Calls that a node's agent serves from live state: commands for a VM's guest agent (`qemu-guest-agent`),
+//! and metrics. The *hub* is a server's end of the connections to the node agents.
 //!
 //! ```text
 //! server ──Forward──> the server that the node is connected to ──GuestCall (session)──> agent
@@ -36,8 +37,12 @@ const MAX_REPLY_BYTES: usize = 2 * MAX_OUTPUT_BYTES + (1 << 20);
 const HOP_MARGIN: Duration = Duration::from_secs(2);
 const INFO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A pending call: the node that must reply, and the channel for its reply.
-pub(super) type PendingCall = (Name, oneshot::Sender<GuestReply>);
+/// A call that is waiting for its reply.
+pub(super) struct PendingCall {
+    /// The node that the call was sent to. No other node may reply.
+    node: Name,
+    reply_sender: oneshot::Sender<GuestReply>,
+}
 
 pub(super) fn service(hub: &Hub) -> GuestCallsServer<Service> {
     GuestCallsServer::new(Service { hub: hub.clone() }).max_decoding_message_size(MAX_REPLY_BYTES)
@@ -54,47 +59,54 @@ pub struct NodeCalls {
 impl Hub {
     /// Returns a handle for calls to a node's agent. Fails if the node is down.
     pub async fn node_calls(&self, node: &Name) -> Result<NodeCalls, ApiError> {
-        let live_node = self
-            .inner
-            .store
-            .node(node)
-            .await?
-            .filter(|live_node| live_node.alive);
-        if live_node.is_none() {
+        let snapshot = self.inner.store.node(node).await?;
+        let is_alive = snapshot.is_some_and(|snapshot| snapshot.alive);
+        if !is_alive {
             return Err(unreachable_error(node, "it is down"));
         }
+        let relay = match self.remote_hub_address(node).await? {
+            Some(server) => Some(self.relay_channel(server)?),
+            None => None,
+        };
+        Ok(NodeCalls {
+            hub: self.clone(),
+            node: node.clone(),
+            relay,
+        })
+    }
+
+    fn relay_channel(&self, server: SocketAddr) -> Result<Channel, ApiError> {
         let options = ChannelOptions {
             expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let dial = |server: SocketAddr| {
-            channel(
-                &server.to_string(),
-                Some(&self.inner.endpoints.identity),
-                &options,
-            )
-        };
-        let relay = self.remote_hub_address(node).await?.map(dial).transpose();
-        Ok(NodeCalls {
-            hub: self.clone(),
-            node: node.clone(),
-            relay: relay.map_err(|error| ApiError::internal("connecting to another server", error))?,
-        })
+        channel(
+            &server.to_string(),
+            Some(&self.inner.endpoints.identity),
+            &options,
+        )
+        .map_err(|error| ApiError::internal("connecting to another server", error))
     }
 
     /// Queries the state of a running VM's guest.
     pub async fn guest_info(&self, vm: &VmRecord) -> Result<GuestInfo, ApiError> {
-        let node = self.node_calls(&vm.placement.node).await?;
-        let reply = node.call(Some(vm), Call::Info(GuestInfoRequest {}), INFO_TIMEOUT);
-        Ok(guest_info(reply.await?.info.unwrap_or_default()))
+        let calls = self.node_calls(&vm.placement.node).await?;
+        let reply = calls
+            .call(Some(vm), Call::Info(GuestInfoRequest {}), INFO_TIMEOUT)
+            .await?;
+        Ok(guest_info_from_report(reply.info.unwrap_or_default()))
     }
 
     /// Sends a call to an agent that is connected to this server, and waits for the reply.
     async fn call_connected(&self, node: &Name, mut call: GuestCall) -> Result<GuestReply, ApiError> {
         call.call_id = uuid::Uuid::now_v7().to_string();
-        let (reply_sender, reply) = oneshot::channel();
-        lock(&self.inner.guest_calls).insert(call.call_id.clone(), (node.clone(), reply_sender));
-        let _guard = PendingEntryGuard {
+        let (reply_sender, reply_receiver) = oneshot::channel();
+        let pending = PendingCall {
+            node: node.clone(),
+            reply_sender,
+        };
+        lock(&self.inner.guest_calls).insert(call.call_id.clone(), pending);
+        let _remove_on_drop = PendingEntryGuard {
             table: &self.inner.guest_calls,
             id: call.call_id.clone(),
         };
@@ -103,9 +115,10 @@ impl Hub {
         self.send_to_agent(node, hub_message::Kind::GuestCall(call))
             .await?;
         tokio::select! {
-            reply = timeout(call_timeout + HOP_MARGIN, reply) => {
-                reply.ok().and_then(Result::ok).ok_or_else(|| unreachable_error(node, "it did not respond in time"))
-            }
+            reply = timeout(call_timeout + HOP_MARGIN, reply_receiver) => match reply {
+                Ok(Ok(reply)) => Ok(reply),
+                Ok(Err(_)) | Err(_) => Err(unreachable_error(node, "it did not respond in time")),
+            },
             () = session.to_agent.closed() => Err(unreachable_error(node, "its connection was closed")),
             () = self.inner.tasks.stopping() => Err(unreachable_error(node, "this server is shutting down")),
         }
@@ -121,6 +134,7 @@ impl NodeCalls {
         call_timeout: Duration,
     ) -> Result<GuestReply, ApiError> {
         let call = GuestCall {
+            // The server that the agent is connected to assigns the id.
             call_id: String::new(),
             vm_id: vm.map(|vm| vm.id.to_string()).unwrap_or_default(),
             timeout_ms: u32::try_from(call_timeout.as_millis()).unwrap_or(u32::MAX),
@@ -128,29 +142,33 @@ impl NodeCalls {
         };
         let mut reply = match &self.relay {
             None => self.hub.call_connected(&self.node, call).await?,
-            Some(relay) => {
-                let mut relay =
-                    GuestCallsClient::new(relay.clone()).max_decoding_message_size(MAX_REPLY_BYTES);
-                let forwarded = relay.forward(ForwardedGuestCall {
-                    node: self.node.to_string(),
-                    call: Some(call),
-                });
-                let reply = timeout(call_timeout + 2 * HOP_MARGIN, forwarded).await;
-                let reply =
-                    reply.map_err(|_| unreachable_error(&self.node, "its server did not respond in time"))?;
-                let relay_error = |status: Status| {
-                    ApiError::new(ErrorKind::Unavailable, status.message()).hint("try again")
-                };
-                reply.map_err(relay_error)?.into_inner()
-            }
+            Some(relay) => self.call_through_relay(relay, call, call_timeout).await?,
         };
         match reply.failure.take() {
-            Some(failure) => Err(api_error(
-                vm.map_or(&self.node, |vm| &vm.name),
-                vm.is_some(),
-                &failure,
-            )),
+            Some(failure) => Err(api_error(&self.node, vm, &failure)),
             None => Ok(reply),
+        }
+    }
+
+    /// Sends a call to the server that the node is connected to, and waits for the reply.
+    async fn call_through_relay(
+        &self,
+        relay: &Channel,
+        call: GuestCall,
+        call_timeout: Duration,
+    ) -> Result<GuestReply, ApiError> {
+        let mut client = GuestCallsClient::new(relay.clone()).max_decoding_message_size(MAX_REPLY_BYTES);
+        let forwarded = client.forward(ForwardedGuestCall {
+            node: self.node.to_string(),
+            call: Some(call),
+        });
+        match timeout(call_timeout + 2 * HOP_MARGIN, forwarded).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(ApiError::new(ErrorKind::Unavailable, status.message()).hint("try again")),
+            Err(_) => Err(unreachable_error(
+                &self.node,
+                "its server did not respond in time",
+            )),
         }
     }
 }
@@ -161,14 +179,12 @@ impl GuestCalls for Service {
         let node = authenticate_node(&self.hub, &request)?;
         let reply = request.into_inner();
         let mut calls = lock(&self.hub.inner.guest_calls);
-        // Only the node that the call was sent to may reply to it.
-        if calls
+        let is_from_expected_node = calls
             .get(&reply.call_id)
-            .is_some_and(|(expected_node, _)| *expected_node == node)
-            && let Some((_, reply_sender)) = calls.remove(&reply.call_id)
-        {
+            .is_some_and(|pending| pending.node == node);
+        if is_from_expected_node && let Some(pending) = calls.remove(&reply.call_id) {
             // The caller may have timed out or been cancelled.
-            let _ = reply_sender.send(reply);
+            let _ = pending.reply_sender.send(reply);
         }
         Ok(Response::new(GuestReplyAck {}))
     }
@@ -195,8 +211,12 @@ fn unreachable_error(node: &Name, reason: &str) -> ApiError {
     .hint("check `hearth node list` and try again")
 }
 
-fn api_error(name: &Name, is_vm: bool, failure: &GuestFailure) -> ApiError {
-    let subject = if is_vm { "VM" } else { "node" };
+/// Converts the failure of a call about `vm`, or about `node` itself if `vm` is `None`.
+fn api_error(node: &Name, vm: Option<&VmRecord>, failure: &GuestFailure) -> ApiError {
+    let (subject, name) = match vm {
+        Some(vm) => ("VM", &vm.name),
+        None => ("node", node),
+    };
     let error = |kind| ApiError::new(kind, format!("{subject} `{name}`: {}", failure.message));
     match failure.kind() {
         guest_failure::Kind::Rejected => error(ErrorKind::FailedPrecondition),
@@ -213,7 +233,7 @@ fn api_error(name: &Name, is_vm: bool, failure: &GuestFailure) -> ApiError {
     }
 }
 
-fn guest_info(report: GuestReport) -> GuestInfo {
+fn guest_info_from_report(report: GuestReport) -> GuestInfo {
     let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     let mut info = GuestInfo::default();
     info.agent = match report.agent() {

@@ -13,16 +13,11 @@ use crate::service::{Service, authenticate_node};
 impl NodeHoldings for Service {
     async fn report(&self, request: Request<Holdings>) -> Result<Response<HoldingsReply>, Status> {
         let node = authenticate_node(&self.hub, &request)?;
-        match self
-            .hub
-            .inner
-            .store
-            .reconcile_holdings(&node, request.get_ref())
-            .await
-        {
+        let store = &self.hub.inner.store;
+        match store.reconcile_holdings(&node, request.get_ref()).await {
             Ok(reply) => Ok(Response::new(reply)),
-            // Report a corrupt record as an internal error. Retrying would not help, and one corrupt record
-            // must not prevent every node from connecting.
+            // An agent opens its session despite an internal error, but not after most other errors. A
+            // corrupt record is therefore reported as internal, so that it cannot lock out every node.
             Err(error @ StoreError::Damaged { .. }) => Err(Status::internal(error.to_string())),
             Err(error) => Err(ApiError::from(error).into()),
         }

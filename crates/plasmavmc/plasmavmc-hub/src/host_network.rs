@@ -1,7 +1,7 @@
 //! Converts and stores the host network status that agents report, including DHCP leases on bridged networks.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{BridgedLease, HostNetworkStatus};
@@ -25,21 +25,27 @@ fn truncate_non_empty(text: &str) -> Option<String> {
 }
 
 pub(super) fn node_network(status: &HostNetworkStatus) -> NodeNetwork {
-    let address = status.address.split_once('/');
     let bridges = status.bridges.iter().take(MAX_NETWORKS).map(|bridge| NodeBridge {
         name: truncate_non_empty(&bridge.name).unwrap_or_default(),
         generation: bridge.generation,
         error: truncate_non_empty(&bridge.error),
     });
     NodeNetwork {
-        address: address.and_then(|(address, prefix)| Some((address.parse().ok()?, prefix.parse().ok()?))),
+        address: parse_cidr(&status.address),
         public_key: truncate_non_empty(&status.public_key),
         wireguard_missing: truncate_non_empty(&status.wireguard_missing),
         encrypted: status.encrypted,
         overlay_error: truncate_non_empty(&status.overlay_error),
         bridges: bridges.collect(),
+        // `differences` lists the deviations from the desired state that the agent cannot repair.
         has_drifted: !status.differences.is_empty(),
     }
+}
+
+/// Parses `ADDRESS/PREFIX_LENGTH`.
+fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+    let (address, prefix_length) = text.split_once('/')?;
+    Some((address.parse().ok()?, prefix_length.parse().ok()?))
 }
 
 fn parse_lease(lease: &BridgedLease) -> Option<Lease> {
@@ -61,8 +67,15 @@ impl StoredLeases {
     ) -> Result<(), StoreError> {
         let reported: BTreeSet<Lease> = status.leases.iter().filter_map(parse_lease).collect();
         self.0.retain(|lease| reported.contains(lease));
-        for lease @ (number, mac, address) in reported {
-            if !self.0.contains(&lease) && store.record_dhcp_lease(node, number, mac, address).await? {
+        for lease in reported {
+            if self.0.contains(&lease) {
+                continue;
+            }
+            let (network_number, mac, address) = lease;
+            let is_stored = store
+                .record_dhcp_lease(node, network_number, mac, address)
+                .await?;
+            if is_stored {
                 self.0.insert(lease);
             }
         }

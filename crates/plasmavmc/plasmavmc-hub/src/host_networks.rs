@@ -26,6 +26,7 @@ pub type CurrentHostNetworks = Option<Arc<HostNetworks>>;
 #[derive(Clone, Debug)]
 pub struct HostNetworkCache {
     current: watch::Sender<CurrentHostNetworks>,
+    /// The subnet of the routed network that all projects share.
     shared_subnet: Network,
 }
 
@@ -33,9 +34,11 @@ pub struct HostNetworkCache {
 struct State {
     bridges: BTreeMap<Name, BridgeRecord>,
     overlay: OverlayRecord,
-    /// The nodes in routed network mode, with the network status that each has reported.
+    /// The nodes in routed network mode, with the network status that each has reported. Older agents report
+    /// none.
     nodes: BTreeMap<Name, Option<NodeNetwork>>,
-    /// The claimed MAC addresses and their projects, by network number.
+    /// For each network number: the MAC addresses that NICs have reserved (*claimed*), each with its project.
+    /// The project is `None` if the claim is unreadable.
     macs: BTreeMap<u16, BTreeMap<String, Option<ProjectId>>>,
 }
 
@@ -74,7 +77,7 @@ impl State {
         let Some(kv) = kv else {
             return macs.remove(&mac).is_some();
         };
-        // An unreadable claim has no project, so its MAC address is listed but never trusted.
+        // The MAC address of an unreadable claim is still listed, but never as trusted.
         let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
         let previous = macs.insert(mac, project);
         previous != Some(project)
@@ -82,8 +85,8 @@ impl State {
 
     /// Like [`Self::apply`], for a node's record.
     fn apply_node(&mut self, name: Name, kv: Option<&KeyValue>) -> bool {
-        // Drop a node whose record cannot be decoded from the peers instead of failing, so that other nodes
-        // still get updates.
+        // A node whose record cannot be decoded is dropped from the overlay. Returning an error instead would
+        // stop the updates for all other nodes.
         let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
         match node.map(|node| node.value).filter(NodeRecord::is_routed) {
             Some(node) => {
@@ -94,18 +97,26 @@ impl State {
         }
     }
 
-    fn bridge(&self, name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
+    fn bridge_message(&self, name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
         let settings = &bridge.settings;
-        let macs = self.macs.get(&bridge.number).into_iter().flatten();
-        let trusted = macs
-            .clone()
-            .filter(|(_, project)| project.is_some_and(|id| settings.trusted_projects.contains(&id)));
+        let grants = &settings.grants;
+        let mut macs = Vec::new();
+        // The NICs of trusted projects may be unfiltered, or carry VLAN trunks.
+        let mut trusted_macs = Vec::new();
+        for (mac, project) in self.macs.get(&bridge.number).into_iter().flatten() {
+            macs.push(mac.clone());
+            if project.is_some_and(|id| settings.trusted_projects.contains(&id)) {
+                trusted_macs.push(mac.clone());
+            }
+        }
         BridgedNetwork {
             name: name.to_string(),
             number: bridge.number.into(),
             interface: settings.interface.to_string(),
             uplink: settings.uplink,
-            node_interfaces: (settings.node_interfaces.iter())
+            node_interfaces: settings
+                .node_interfaces
+                .iter()
                 .map(|(node, interface)| (node.to_string(), interface.to_string()))
                 .collect(),
             // In the protocol, 0 means no VLAN.
@@ -117,32 +128,17 @@ impl State {
                     .unwrap_or_default(),
                 dns_servers: addresses.dns_servers.iter().map(ToString::to_string).collect(),
             }),
-            macs: macs.map(|(mac, _)| mac.clone()).collect(),
-            trusted_macs: trusted.map(|(mac, _)| mac.clone()).collect(),
-            static_ranges: settings
-                .grants
-                .static_ranges
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            ipv6_prefixes: settings
-                .grants
-                .ipv6_prefixes
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            trunk_vlans: settings
-                .grants
-                .trunk_vlans
-                .iter()
-                .copied()
-                .map(u32::from)
-                .collect(),
+            macs,
+            trusted_macs,
+            static_ranges: grants.static_ranges.iter().map(ToString::to_string).collect(),
+            ipv6_prefixes: grants.ipv6_prefixes.iter().map(ToString::to_string).collect(),
+            trunk_vlans: grants.trunk_vlans.iter().copied().map(u32::from).collect(),
             generation: bridge.generation,
         }
     }
 
-    fn overlay(&self) -> Overlay {
+    fn overlay_message(&self) -> Overlay {
+        // A node becomes a peer once it has reported its address.
         let peers = self.nodes.iter().filter_map(|(name, network)| {
             let network = network.as_ref()?;
             let (address, _prefix_length) = network.address?;
@@ -152,11 +148,13 @@ impl State {
                 public_key: network.public_key.clone().unwrap_or_default(),
             })
         });
+        // An agent that reports no network status predates unicast tunnels, and needs multicast.
+        let has_older_agent = self.nodes.values().any(Option::is_none);
         Overlay {
             peers: peers.collect(),
-            // An agent that reports no network status is an older one, which needs multicast.
-            multicast: !self.overlay.encrypted && self.nodes.values().any(Option::is_none),
+            multicast: !self.overlay.encrypted && has_older_agent,
             encrypted: self.overlay.encrypted,
+            // Whether the shared network is tunneled too.
             tunnel_shared: self
                 .overlay
                 .tunnels_shared(self.nodes.values().map(Option::as_ref)),
@@ -186,10 +184,13 @@ impl HostNetworkCache {
 
     /// Rebuilds the message, and wakes the sessions only if it has changed.
     fn publish(&self, state: &State) {
-        let bridges = state.bridges.iter();
+        let bridges = state
+            .bridges
+            .iter()
+            .map(|(name, bridge)| state.bridge_message(name, bridge));
         let message = Some(Arc::new(HostNetworks {
-            bridges: bridges.map(|(name, bridge)| state.bridge(name, bridge)).collect(),
-            overlay: Some(state.overlay()),
+            bridges: bridges.collect(),
+            overlay: Some(state.overlay_message()),
             shared_subnet: self.shared_subnet.to_string(),
         }));
         self.current.send_if_modified(|current| {

@@ -14,19 +14,24 @@ impl Hub {
     /// for the VMs of other nodes.
     pub(super) async fn vm_token(&self, node: &Name, request: VmTokenRequest) -> Result<String, ApiError> {
         let not_found = || ApiError::new(ErrorKind::NotFound, format!("node {node} has no such VM"));
-        let project = request
-            .project
-            .parse()
-            .ok()
-            .and_then(|name| self.inner.authorizer.project(&name));
-        let (project, id) = project.zip(request.vm_id.parse().ok()).ok_or_else(not_found)?;
-        let vm = self
+        let project_name: Name = request.project.parse().map_err(|_| not_found())?;
+        let project = self
+            .inner
+            .authorizer
+            .project(&project_name)
+            .ok_or_else(not_found)?;
+        let vm_id = request.vm_id.parse().map_err(|_| not_found())?;
+        let view = self
             .inner
             .store
-            .vm(project.id, id)
+            .vm(project.id, vm_id)
             .await?
-            .map(|view| view.record.value);
-        let vm = vm.filter(|vm| vm.placement.node == *node).ok_or_else(not_found)?;
+            .ok_or_else(not_found)?;
+        let vm = view.record.value;
+        if vm.placement.node != *node {
+            return Err(not_found());
+        }
+
         let token_request = NewVmToken {
             vm: vm.id.to_string(),
             name: vm.name.to_string(),
@@ -43,10 +48,7 @@ impl Hub {
         let aegis =
             AegisClient::with_identity(&self.inner.endpoints.aegis_url, &self.inner.endpoints.identity)
                 .map_err(aegis_error)?;
-        Ok(aegis
-            .create_vm_token(&token_request)
-            .await
-            .map_err(aegis_error)?
-            .token)
+        let response = aegis.create_vm_token(&token_request).await.map_err(aegis_error)?;
+        Ok(response.token)
     }
 }

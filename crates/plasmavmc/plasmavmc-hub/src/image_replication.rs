@@ -70,23 +70,25 @@ impl ImageReplicator {
         Ok(servers)
     }
 
+    /// Starts a download from `server`. Returns `None` if the server is unreachable or lacks the image.
     async fn fetch(&self, server: SocketAddr, request: &FetchImageRequest) -> Option<Streaming<ImageChunk>> {
         let options = ChannelOptions {
             expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
         let channel = channel(&server.to_string(), Some(&self.identity), &options).ok()?;
-        match timeout(
-            FETCH_RESPONSE_TIMEOUT,
-            AgentHubClient::new(channel).fetch_image(request.clone()),
-        )
-        .await
-        {
-            Ok(Ok(response)) => return Some(response.into_inner()),
-            Ok(Err(status)) => tracing::debug!(%server, %status, "the server has no copy of the image"),
-            Err(_) => tracing::debug!(%server, "the image request timed out"),
+        let mut client = AgentHubClient::new(channel);
+        match timeout(FETCH_RESPONSE_TIMEOUT, client.fetch_image(request.clone())).await {
+            Ok(Ok(response)) => Some(response.into_inner()),
+            Ok(Err(status)) => {
+                tracing::debug!(%server, %status, "the server has no copy of the image");
+                None
+            }
+            Err(_) => {
+                tracing::debug!(%server, "the image request timed out");
+                None
+            }
         }
-        None
     }
 
     pub fn background_tasks(&self, tasks: &Tasks) -> [BackgroundTask; 2] {
@@ -99,7 +101,7 @@ impl ImageReplicator {
             BackgroundTask::new(
                 "image replication",
                 (self.clone(), BTreeSet::new()),
-                |(replicator, known)| Box::pin(replicator.reconcile(known)),
+                |(replicator, previous_hashes)| Box::pin(replicator.reconcile(previous_hashes)),
             )
             .on_keys(&[keys::ALL_IMAGES])
             .max_backoff(MAX_BACKOFF),
@@ -117,16 +119,19 @@ impl ImageReplicator {
 
     /// Deletes the files of deleted images and copies missing files from other servers.
     ///
-    /// `known` holds the hashes that had a record in the previous pass, and only those files can be deleted.
-    /// A server that starts against a mistakenly empty Chainfire therefore loses no images.
-    async fn reconcile(&self, known: &mut BTreeSet<String>) -> PassResult {
+    /// `previous_hashes` holds the hashes that had a record in the previous pass, and only those files can be
+    /// deleted. A server that starts against a mistakenly empty Chainfire therefore loses no images.
+    async fn reconcile(&self, previous_hashes: &mut BTreeSet<String>) -> PassResult {
         let images = self.store.images().await?;
-        let desired: BTreeSet<String> = images.iter().map(|image| image.value.sha256.clone()).collect();
-        for sha256 in known.difference(&desired) {
+        let current_hashes: BTreeSet<String> =
+            images.iter().map(|image| image.value.sha256.clone()).collect();
+        for sha256 in previous_hashes.difference(&current_hashes) {
             let _guard = self.files.change_lock.lock().await;
             delete_unreferenced_image_file(&self.files, &self.store, sha256).await?;
         }
-        *known = desired;
+        *previous_hashes = current_hashes;
+
+        // A failed copy does not stop the others. The pass then reports the last failure.
         let mut result = Ok(Next::Idle);
         for image in images.iter().map(|image| &image.value) {
             if self.files.path(&image.sha256).exists() {
@@ -155,7 +160,10 @@ impl ImageReplicator {
             };
             let bytes = chunks.map_ok(|chunk| chunk.data.into());
             match self.files.receive(bytes, &image.sha256).await {
-                Ok(received) => return Ok(self.files.commit(received).await.map_err(ImageError::from)?),
+                Ok(received) => {
+                    self.files.commit(received).await.map_err(ImageError::from)?;
+                    return Ok(());
+                }
                 // A local disk error would recur with any other source.
                 Err(error @ ImageError::Disk(_)) => return Err(error.into()),
                 Err(error) => {
@@ -177,12 +185,8 @@ pub async fn delete_unreferenced_image_file(
     store: &Store,
     sha256: &str,
 ) -> Result<(), ApiError> {
-    if store
-        .images()
-        .await?
-        .iter()
-        .any(|image| image.value.sha256 == sha256)
-    {
+    let images = store.images().await?;
+    if images.iter().any(|image| image.value.sha256 == sha256) {
         return Ok(());
     }
     files

@@ -76,6 +76,7 @@ pub struct InspectedImage {
     pub warnings: Vec<String>,
     pub kind: Kind,
     pub requirements: Requirements,
+    /// The further disks of an appliance, which is an upload with several disks.
     pub data_disks: Vec<InspectedDisk>,
 }
 
@@ -87,7 +88,7 @@ pub struct InspectedDisk {
     pub size_bytes: u64,
 }
 
-/// A synced file in the directory of an [`StagedUpload`].
+/// A synced file in the directory of a [`StagedUpload`].
 #[derive(Debug)]
 pub struct DiskFile {
     path: PathBuf,
@@ -129,6 +130,7 @@ pub struct ImageFiles {
     /// Held while an image file and its record are added or removed together, so that a deletion cannot
     /// remove a file that an import is about to reference.
     pub change_lock: Arc<Mutex<()>>,
+    /// Limits the number of concurrent conversions to [`MAX_CONVERSIONS`].
     conversions: Arc<Semaphore>,
 }
 
@@ -138,6 +140,7 @@ pub struct ImageFiles {
 pub struct StagedUpload {
     directory: PathBuf,
     path: PathBuf,
+    /// The hash and the size are empty and 0 until the file has been written.
     pub sha256: String,
     pub size_bytes: u64,
 }
@@ -196,20 +199,19 @@ impl ImageFiles {
     pub fn begin_upload(&self) -> std::io::Result<(StagedUpload, std::fs::File)> {
         let directory = self.dir.join("incoming").join(uuid::Uuid::now_v7().to_string());
         std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
-        let incoming = StagedUpload {
+        let upload = StagedUpload {
             path: directory.join("upload"),
             directory,
             sha256: String::new(),
             size_bytes: 0,
         };
-        let mut options = std::fs::OpenOptions::new();
-        let file = options
+        let file = std::fs::OpenOptions::new()
             .read(true)
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(&incoming.path)?;
-        Ok((incoming, file))
+            .open(&upload.path)?;
+        Ok((upload, file))
     }
 
     /// Writes an upload to disk and verifies its hash. It becomes an image file only after [`Self::commit`].
@@ -218,14 +220,14 @@ impl ImageFiles {
         body: impl Stream<Item = Result<Bytes, E>>,
         expected_sha256: &str,
     ) -> Result<StagedUpload, ImageError> {
-        let incoming = self.receive_unverified(body).await?;
-        if incoming.sha256 != expected_sha256 {
+        let upload = self.receive_unverified(body).await?;
+        if upload.sha256 != expected_sha256 {
             return Err(ImageError::Checksum {
                 expected: expected_sha256.to_owned(),
-                actual: incoming.sha256.clone(),
+                actual: upload.sha256.clone(),
             });
         }
-        Ok(incoming)
+        Ok(upload)
     }
 
     /// Like [`Self::receive`], for an upload whose SHA-256 is not known in advance.
@@ -233,50 +235,52 @@ impl ImageFiles {
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<StagedUpload, ImageError> {
-        let (mut incoming, file) = self.begin_upload()?;
+        let (mut upload, file) = self.begin_upload()?;
         let mut file = File::from_std(file);
         let mut hash = Sha256::new();
-        let mut bytes = 0_u64;
+        let mut received_bytes = 0_u64;
         let mut body = std::pin::pin!(body);
-        while let Some(chunk) = next_chunk(&mut body, bytes).await? {
+        while let Some(chunk) = next_chunk(&mut body, received_bytes).await? {
             let chunk = chunk.map_err(|error| ImageError::Interrupted {
-                bytes,
+                bytes: received_bytes,
                 reason: error.to_string(),
             })?;
-            bytes += chunk.len() as u64;
-            self.check_size(bytes)?;
+            received_bytes += chunk.len() as u64;
+            self.check_size(received_bytes)?;
             hash.update(&chunk);
             file.write_all(&chunk).await?;
         }
-        incoming.sha256 = hex::encode(hash.finalize());
+        upload.sha256 = hex::encode(hash.finalize());
         file.flush().await?;
-        incoming.size_bytes = bytes;
-        Ok(incoming)
+        upload.size_bytes = received_bytes;
+        Ok(upload)
     }
 
     /// Validates an upload, and unpacks and converts it if it is not plain qcow2 or raw.
     pub async fn inspect(
         &self,
         upload: StagedUpload,
-        declared: Option<ImageFormat>,
+        declared_format: Option<ImageFormat>,
     ) -> Result<InspectedImage, ImageError> {
-        let slot = self.conversions.clone().acquire_owned().await;
-        let cancel = CancelOnDrop(Arc::default());
-        let cancelled = cancel.0.clone();
+        let permit = self.conversions.clone().acquire_owned().await;
+        let cancel_guard = CancelOnDrop(Arc::default());
+        let cancelled = cancel_guard.0.clone();
         let limits = self.limits;
-        let work = tokio::task::spawn_blocking(move || {
-            let _slot = slot;
-            prepare(upload, declared, limits, &cancelled)
+        let conversion = tokio::task::spawn_blocking(move || {
+            // The thread holds the permit, because it may outlive a cancelled request.
+            let _permit = permit;
+            prepare(upload, declared_format, limits, &cancelled)
         });
-        match work.await.map_err(std::io::Error::other)? {
-            Err(ImportError::Io(error)) => Err(error.into()),
-            outcome => Ok(outcome?),
+        match conversion.await.map_err(std::io::Error::other)? {
+            Ok(inspected) => Ok(inspected),
+            Err(ImportError::Io(error)) => Err(ImageError::Disk(error)),
+            Err(error) => Err(ImageError::Content(error)),
         }
     }
 
     /// Durably stores a received upload as an image file.
-    pub async fn commit(&self, incoming: StagedUpload) -> std::io::Result<()> {
-        self.rename_into_place(&incoming.path, &incoming.sha256).await
+    pub async fn commit(&self, upload: StagedUpload) -> std::io::Result<()> {
+        self.rename_into_place(&upload.path, &upload.sha256).await
     }
 
     async fn rename_into_place(&self, file: &Path, sha256: &str) -> std::io::Result<()> {
@@ -287,7 +291,7 @@ impl ImageFiles {
 
     /// Durably stores an inspected upload together with its data disks.
     pub async fn commit_with_data_disks(&self, inspected: InspectedImage) -> std::io::Result<()> {
-        for file in inspected.data_disks.iter().flat_map(|disk| &disk.file) {
+        for file in inspected.data_disks.iter().filter_map(|disk| disk.file.as_ref()) {
             self.rename_into_place(&file.path, &file.sha256).await?;
         }
         self.commit(inspected.file).await
@@ -316,23 +320,35 @@ impl ImageFiles {
             result => result?,
         };
         file.seek(std::io::SeekFrom::Start(offset)).await?;
-        Ok(Some(futures::stream::try_unfold(file, |mut file| async move {
-            let mut chunk = bytes::BytesMut::with_capacity(FETCH_CHUNK_BYTES);
-            while chunk.len() < FETCH_CHUNK_BYTES && file.read_buf(&mut chunk).await? > 0 {}
-            Ok((!chunk.is_empty()).then(|| (chunk.freeze(), file)))
-        })))
+        Ok(Some(futures::stream::try_unfold(file, read_chunk)))
     }
+}
+
+/// Reads one chunk, and returns it together with the file for the next call. Returns `None` at the end of the
+/// file.
+async fn read_chunk(mut file: File) -> std::io::Result<Option<(Bytes, File)>> {
+    let mut chunk = bytes::BytesMut::with_capacity(FETCH_CHUNK_BYTES);
+    while chunk.len() < FETCH_CHUNK_BYTES {
+        let read_bytes = file.read_buf(&mut chunk).await?;
+        if read_bytes == 0 {
+            break;
+        }
+    }
+    if chunk.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some((chunk.freeze(), file)))
 }
 
 /// The blocking part of [`ImageFiles::inspect`].
 fn prepare(
-    mut file: StagedUpload,
-    declared: Option<ImageFormat>,
+    mut upload: StagedUpload,
+    declared_format: Option<ImageFormat>,
     limits: ImageLimits,
     cancelled: &AtomicBool,
 ) -> Result<InspectedImage, ImportError> {
     let options = Options {
-        declared: declared.map(|format| match format {
+        declared: declared_format.map(|format| match format {
             ImageFormat::Qcow2 => StoredFormat::Qcow2,
             ImageFormat::Raw => StoredFormat::Raw,
         }),
@@ -341,15 +357,16 @@ fn prepare(
             max_disk_bytes: limits.max_virtual_bytes,
             timeout: CONVERSION_TIMEOUT,
         },
-        work_dir: &file.directory,
+        work_dir: &upload.directory,
         cancelled,
     };
-    let prepared = plasmavmc_image::prepare(&file.path, &options)?;
-    if prepared.path != file.path {
+    let prepared = plasmavmc_image::prepare(&upload.path, &options)?;
+    if prepared.path != upload.path {
+        // The upload was unpacked or converted, so the resulting file takes its place.
         let converted = DiskFile::from_prepared(&prepared)?;
-        file.path = converted.path;
-        file.sha256 = converted.sha256;
-        file.size_bytes = converted.size_bytes;
+        upload.path = converted.path;
+        upload.sha256 = converted.sha256;
+        upload.size_bytes = converted.size_bytes;
     }
     let mut data_disks = Vec::new();
     for disk in &prepared.data_disks {
@@ -360,9 +377,9 @@ fn prepare(
         data_disks.push(InspectedDisk { file, size_bytes });
     }
     // Do the slow sync here, so that it does not happen in `commit` while the change lock is held.
-    durable::sync_path(&file.path)?;
+    durable::sync_path(&upload.path)?;
     Ok(InspectedImage {
-        file,
+        file: upload,
         format: image_format(prepared.format),
         virtual_size_bytes: prepared.virtual_size_bytes,
         layers: prepared.layers,
@@ -376,10 +393,10 @@ fn prepare(
 /// Returns the next chunk of an upload, or an error after [`UPLOAD_IDLE_TIMEOUT`] without data.
 async fn next_chunk<T>(
     body: &mut (impl Stream<Item = T> + Unpin),
-    bytes: u64,
+    received_bytes: u64,
 ) -> Result<Option<T>, ImageError> {
     let idle_error = |_| ImageError::Interrupted {
-        bytes,
+        bytes: received_bytes,
         reason: format!("no data received for {} seconds", UPLOAD_IDLE_TIMEOUT.as_secs()),
     };
     tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next())

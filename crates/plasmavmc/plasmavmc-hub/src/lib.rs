@@ -85,14 +85,17 @@ struct Inner {
     authorizer: Authorizer,
     images: ImageReplicator,
     config: PlasmaConfig,
-    server: String,
+    /// This server's name, which agents receive in the `Welcome` message.
+    server_name: String,
     endpoints: Endpoints,
     metrics: Metrics,
     firewall: FirewallCache,
     host_networks: HostNetworkCache,
+    /// The external addresses: floating IPs and load balancers.
     edge: EdgeCache,
     tasks: Tasks,
     sessions: Mutex<HashMap<Name, AgentConnection>>,
+    // The requests that are waiting for an agent's response, by request id.
     consoles: Mutex<HashMap<String, console::PendingConsole>>,
     transfers: Mutex<HashMap<String, transfer_streams::PendingTransfer>>,
     guest_calls: Mutex<HashMap<String, guest::PendingCall>>,
@@ -108,7 +111,7 @@ pub struct Endpoints {
 /// The handle of an agent's current session on this server.
 #[derive(Clone)]
 struct AgentConnection {
-    session: u64,
+    session_id: u64,
     to_agent: AgentSender,
     /// Cancelled when a newer session of the same node arrives.
     replaced: CancellationToken,
@@ -141,7 +144,7 @@ impl Hub {
         authorizer: Authorizer,
         images: ImageReplicator,
         config: PlasmaConfig,
-        server: String,
+        server_name: String,
         endpoints: Endpoints,
         tasks: Tasks,
     ) -> Self {
@@ -152,7 +155,7 @@ impl Hub {
             host_networks: HostNetworkCache::new(config.routed_network),
             firewall: FirewallCache::new(config.routed_network, config.routed_network6, config.user_network),
             config,
-            server,
+            server_name,
             endpoints,
             edge: EdgeCache::new(),
             metrics: Metrics::default(),

@@ -72,6 +72,14 @@ fn parse_node_key(key: &[u8]) -> Option<(Name, NodeKeyKind)> {
 }
 
 impl CachedNode {
+    fn revision(&self, kind: &NodeKeyKind) -> i64 {
+        match kind {
+            NodeKeyKind::Info => self.info_revision,
+            NodeKeyKind::Alloc => self.alloc_revision,
+            NodeKeyKind::Session => self.session_revision,
+        }
+    }
+
     fn revision_mut(&mut self, kind: &NodeKeyKind) -> &mut i64 {
         match kind {
             NodeKeyKind::Info => &mut self.info_revision,
@@ -89,7 +97,7 @@ impl CachedNode {
             name: name.clone(),
             alive: self.alive,
             info: self.info.clone()?,
-            // A node without claims has no `alloc` key, which revision 0 stands for.
+            // A node without claims has no `alloc` key. Chainfire gives a missing key the revision 0.
             alloc: self.alloc.clone().unwrap_or(Stored {
                 value: empty_alloc_record(),
                 revision: 0,
@@ -113,7 +121,7 @@ impl Inner {
             return;
         };
         let entry = self.entries.entry(name.clone()).or_default();
-        if *entry.revision_mut(&kind) >= kv.mod_revision {
+        if entry.revision(&kind) >= kv.mod_revision {
             return;
         }
         *entry.revision_mut(&kind) = kv.mod_revision;
@@ -136,7 +144,7 @@ impl Inner {
         let Some(entry) = self.entries.get_mut(&name) else {
             return;
         };
-        if *entry.revision_mut(&kind) >= revision {
+        if entry.revision(&kind) >= revision {
             return;
         }
         match kind {
@@ -151,10 +159,14 @@ impl Inner {
         self.update_cluster(&name);
     }
 
+    fn snapshot_of(&self, name: &Name) -> Option<NodeSnapshot> {
+        self.entries.get(name)?.snapshot(name)
+    }
+
     /// Notifies subscribers, and updates the scheduler's view of a node from the node's cache entry.
     fn update_cluster(&mut self, name: &Name) {
         self.changed.send_replace(());
-        match self.entries.get(name).and_then(|entry| entry.snapshot(name)) {
+        match self.snapshot_of(name) {
             Some(node) => self.cluster.upsert(node.view()),
             None => {
                 self.cluster.remove(name.as_str());
@@ -163,16 +175,13 @@ impl Inner {
     }
 
     /// Returns the keys whose revision in Chainfire is newer than the cached one.
-    fn outdated_keys(&mut self, current_revisions: &BTreeMap<Vec<u8>, i64>) -> Vec<Vec<u8>> {
+    fn outdated_keys(&self, current_revisions: &BTreeMap<Vec<u8>, i64>) -> Vec<Vec<u8>> {
         let mut outdated = Vec::new();
         for (key, mod_revision) in current_revisions {
             let Some((name, kind)) = parse_node_key(key) else {
                 continue;
             };
-            let cached_revision = self
-                .entries
-                .get_mut(&name)
-                .map_or(0, |entry| *entry.revision_mut(&kind));
+            let cached_revision = self.entries.get(&name).map_or(0, |entry| entry.revision(&kind));
             if cached_revision < *mod_revision {
                 outdated.push(key.clone());
             }
@@ -180,7 +189,8 @@ impl Inner {
         outdated
     }
 
-    /// Marks every cached key as absent that `current_revisions`, read at `revision`, does not list.
+    /// Marks the cached keys that are missing from `current_revisions` as absent. That list was read at
+    /// `revision`.
     fn mark_unlisted_absent(&mut self, current_revisions: &BTreeMap<Vec<u8>, i64>, revision: i64) {
         let cached_nodes: Vec<Name> = self.entries.keys().cloned().collect();
         for key in cached_nodes.iter().flat_map(keys_of_node) {
@@ -193,7 +203,7 @@ impl Inner {
     /// Pairs a decision with the snapshot of the node that it chose.
     fn with_chosen_node(&self, decision: Decision) -> Result<(Decision, NodeSnapshot), PlacementError> {
         let name = decision.node.parse::<Name>().ok();
-        match name.and_then(|name| self.entries.get(&name)?.snapshot(&name)) {
+        match name.and_then(|name| self.snapshot_of(&name)) {
             Some(node) => Ok((decision, node)),
             // Unreachable, because `cluster` is built from `entries`. Report that no node fits instead of
             // panicking.
@@ -210,7 +220,7 @@ pub struct PlacementBatch<'a> {
 }
 
 impl PlacementBatch<'_> {
-    /// Chooses a node for a VM and claims its resources there.
+    /// Chooses a node for a VM and claims its resources there. Returns `None` if no node fits.
     pub fn claim(&mut self, vm: VmId, resources: Resources, placement: &Placement) -> Option<Name> {
         let decision = self
             .inner
@@ -220,13 +230,11 @@ impl PlacementBatch<'_> {
         let name: Name = decision.node.parse().ok()?;
         let mut node = match self.nodes.get(&name) {
             Some(node) => node.clone(),
-            None => self.inner.entries.get(&name)?.snapshot(&name)?,
+            None => self.inner.snapshot_of(&name)?,
         };
-        node.alloc
-            .value
-            .alloc
-            .claim(vm, resources, decision.limits)
-            .ok()?;
+        let claims = &mut node.alloc.value.alloc;
+        claims.claim(vm, resources, decision.limits).ok()?;
+        // The next placement of the batch must see this claim.
         self.inner.cluster.upsert(node.view());
         self.nodes.insert(name.clone(), node);
         Some(name)
@@ -263,7 +271,9 @@ impl NodeCache {
     /// Applies the key values that a transaction returned.
     pub fn observe(&self, kvs: &[KeyValue]) {
         let mut inner = self.lock();
-        kvs.iter().for_each(|kv| inner.put(kv));
+        for kv in kvs {
+            inner.put(kv);
+        }
     }
 
     /// Records that a key was absent at `revision`.
@@ -311,37 +321,45 @@ impl NodeCache {
         inner.with_chosen_node(decision)
     }
 
-    /// Plans the placement of several VMs. Returns the chosen nodes with their new claims and the revisions
-    /// that those claims replace. The tentative claims are not kept in the cache.
+    /// Plans the placement of several VMs, which `place` adds to a batch.
+    ///
+    /// Returns a snapshot of each chosen node. Its `alloc` includes the new claims, but still has the
+    /// revision of the stored record. The tentative claims are not kept in the cache.
     pub fn plan(&self, place: impl FnOnce(&mut PlacementBatch<'_>)) -> BTreeMap<Name, NodeSnapshot> {
         let mut inner = self.lock();
-        let mut plan = PlacementBatch {
+        let mut batch = PlacementBatch {
             inner: &mut inner,
             nodes: BTreeMap::new(),
         };
-        place(&mut plan);
-        let nodes = plan.nodes;
+        place(&mut batch);
+        let nodes = batch.nodes;
         // Undo the tentative claims by rebuilding each chosen node from its cache entry.
-        nodes.keys().for_each(|name| inner.update_cluster(name));
+        for name in nodes.keys() {
+            inner.update_cluster(name);
+        }
         nodes
     }
 
-    /// Returns the nodes whose agent has `feature`, and whether each is being drained.
+    /// Returns the nodes whose agent has `feature`. A node's value is `true` if the node is being drained.
     pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
         let inner = self.lock();
-        let nodes = inner.entries.iter();
-        let nodes = nodes.filter_map(|(name, entry)| Some((name, &entry.info.as_ref()?.value)));
-        nodes
-            .filter(|(_, info)| info.features.contains(feature))
-            .map(|(name, info)| (name.clone(), info.draining))
-            .collect()
+        let mut is_draining_by_node = BTreeMap::new();
+        for (name, entry) in &inner.entries {
+            if let Some(info) = &entry.info
+                && info.value.features.contains(feature)
+            {
+                is_draining_by_node.insert(name.clone(), info.value.draining);
+            }
+        }
+        is_draining_by_node
     }
 
     /// Returns the nodes that are being drained.
     pub fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();
-        let nodes = inner.entries.iter();
-        nodes
+        inner
+            .entries
+            .iter()
             .filter(|(_, entry)| entry.info.as_ref().is_some_and(|info| info.value.draining))
             .filter_map(|(name, entry)| entry.snapshot(name))
             .collect()
@@ -369,18 +387,16 @@ impl NodeCache {
     /// Returns the scheduler's verdict on every node. To explain an existing VM, pass its node and id as
     /// `excluded_claim`, so that its own claim is not counted.
     pub fn explain(&self, placement: &Placement, excluded_claim: Option<(&Name, VmId)>) -> Vec<NodeVerdict> {
-        let (mut cluster, node_without_claim) = {
-            let inner = self.lock();
-            let node_without_claim = excluded_claim.and_then(|(name, vm)| {
-                let mut node = inner.entries.get(name)?.snapshot(name)?;
-                node.alloc.value.alloc.release(vm);
-                Some(node.view())
-            });
-            (inner.cluster.clone(), node_without_claim)
-        };
-        if let Some(node) = node_without_claim {
-            cluster.upsert(node);
+        let inner = self.lock();
+        let mut cluster = inner.cluster.clone();
+        if let Some((name, vm)) = excluded_claim
+            && let Some(mut node) = inner.snapshot_of(name)
+        {
+            let claims = &mut node.alloc.value.alloc;
+            claims.release(vm);
+            cluster.upsert(node.view());
         }
+        drop(inner);
         cluster.explain(placement)
     }
 }
@@ -394,14 +410,16 @@ impl Cache for NodeCache {
         let mut inner = self.lock();
         let cached_keys: Vec<String> = inner.entries.keys().flat_map(keys_of_node).collect();
         for (prefix, listing) in self.prefixes().iter().zip(listings) {
-            listing.kvs.iter().for_each(|kv| inner.put(kv));
+            for kv in &listing.kvs {
+                inner.put(kv);
+            }
             // A cached key that the sorted listing lacks was deleted while no watch ran.
             for key in cached_keys.iter().filter(|key| key.starts_with(prefix)) {
-                if listing
+                let is_listed = listing
                     .kvs
                     .binary_search_by(|kv| kv.key[..].cmp(key.as_bytes()))
-                    .is_err()
-                {
+                    .is_ok();
+                if !is_listed {
                     inner.mark_absent(key.as_bytes(), listing.revision);
                 }
             }

@@ -6,6 +6,7 @@ use plasmavmc_core::platform::{GuestPlatform, Host};
 
 /// Maximum number of entries stored per list. QEMU 10 has about 200 CPU models and 400 flags.
 const MAX_LIST_ENTRIES: usize = 1024;
+const MAX_DESCRIPTION_CHARS: usize = 100;
 
 pub(super) fn host_record(info: &HostInfo) -> Host {
     let features = info.features.iter().take(MAX_LIST_ENTRIES);
@@ -17,7 +18,7 @@ pub(super) fn host_record(info: &HostInfo) -> Host {
         .map(|device| HostDevice {
             address: device.address,
             id: device.id,
-            description: format!("{:.100}", device.description),
+            description: device.description.chars().take(MAX_DESCRIPTION_CHARS).collect(),
             driver: device.driver,
             iommu_group: device.iommu_group,
             controller: device.controller,
@@ -36,6 +37,7 @@ pub(super) fn host_record(info: &HostInfo) -> Host {
         cpu_vendor: info.cpu_vendor.clone(),
         cpu_flags: info.cpu_flags.iter().take(MAX_LIST_ENTRIES).cloned().collect(),
         address_bits: info.address_bits,
+        // Each feature has the reason why new guests do not get it, or `None` if they do.
         features: features
             .map(|feature| (feature.name.clone(), feature.missing.clone()))
             .collect(),

@@ -9,12 +9,16 @@ use crate::firewall::group_ids;
 
 /// Builds the agent's description of one port.
 ///
+/// A port belongs to a project's private network, to a bridged network (a LAN), or else to the network that
+/// all projects share.
+///
 /// On routed networks the gateway is also the resolver (the agent relays queries to FlashDNS). In QEMU's
 /// user-mode network the hypervisor assigns the guest's addresses, so the gateway and resolvers stay empty.
 pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
     let is_routed = vm.placement.network_mode == NetworkMode::Routed;
-    let private_network = port.network.as_ref();
-    let subnet = match private_network {
+    // This is `None` for the shared network.
+    let named_network = port.network.as_ref();
+    let subnet = match named_network {
         Some(network) => network.subnet,
         None if is_routed => config.routed_network,
         None => config.user_network,
@@ -25,7 +29,7 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         range: allowed.range.to_string(),
         mac: allowed.mac.map(String::from).unwrap_or_default(),
     });
-    let ranges = private_network
+    let secondary_ranges = named_network
         .iter()
         .flat_map(|network| &network.options.secondary_ranges);
     Nic {
@@ -40,7 +44,7 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         gateway: if is_routed { gateway } else { String::new() },
         search_domain: format!("{}.{}", vm.project, config.domain),
         network: port.network_number().unwrap_or(0).into(),
-        bridged_network: match private_network {
+        bridged_network: match named_network {
             Some(network) if port.bridge().is_some() => network.name.to_string(),
             _ => String::new(),
         },
@@ -61,17 +65,18 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
             .collect(),
         unfiltered: options.bridged.unfiltered,
         // The primary NIC's security groups are sent in the VM's spec instead.
-        security_groups: match port.index {
-            0 => Vec::new(),
-            _ => group_ids(vm.project_id, &port.security_groups),
+        security_groups: if port.index == 0 {
+            Vec::new()
+        } else {
+            group_ids(vm.project_id, &port.security_groups)
         },
         allowed_addresses: allowed.collect(),
         mtu: options.mtu.unwrap_or(0).into(),
-        network_mtu: private_network
+        network_mtu: named_network
             .and_then(|network| network.options.mtu)
             .unwrap_or(0)
             .into(),
-        secondary_ranges: ranges.map(ToString::to_string).collect(),
+        secondary_ranges: secondary_ranges.map(ToString::to_string).collect(),
         ingress_bits_per_second: options.ingress_bits_per_second.unwrap_or(0),
         egress_bits_per_second: options.egress_bits_per_second.unwrap_or(0),
         ipv6_address: options

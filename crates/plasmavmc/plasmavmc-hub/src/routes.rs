@@ -9,7 +9,8 @@ use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
 use crate::service::Service;
 use crate::{Hub, MAX_MESSAGE_BYTES, guest};
 
-/// Maximum size of a node's holdings report; large enough for a thousand orphans with their user data.
+/// Maximum size of a node's *holdings* report, which lists the VMs and volumes on the node. It is large
+/// enough for a thousand VMs that the control plane has no record of, with their user data.
 const MAX_HOLDINGS_BYTES: usize = 64 << 20;
 /// Maximum size of a relayed DNS query: a full TCP message and its PROXY header.
 const MAX_DNS_BYTES: usize = 65 << 10;

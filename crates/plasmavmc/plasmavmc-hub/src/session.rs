@@ -1,4 +1,5 @@
-//! The hub's side of one agent session.
+//! The hub's side of one agent session. The *hub* is the control-plane endpoint that the nodes' agents
+//! connect to.
 //!
 //! ```text
 //! agent                               hub
@@ -11,15 +12,18 @@
 //!   <──────────────────────── Delta(>R)  later changes, from a Chainfire watch
 //! ```
 //!
-//! An *assignment* is the desired state of one VM on the agent's node. *Volume work* is the node's list of
-//! tasks on detached volumes, and the *storage plan* is its list of storage tasks.
-//!
 //! Any error ends the stream. The agent then reconnects, and both sides resend their full state.
 //!
-//! The *hub* is the control-plane endpoint for agents. A VM's *epoch* rises whenever it gets another node,
-//! and the VM is then *evicted* from the old one. An *incarnation* is one run of the agent process.
+//! Terms:
+//! * An *assignment* is the desired state of one VM on the agent's node.
+//! * *Volume work* is the node's list of tasks on detached volumes.
+//! * The *storage plan* is its list of tasks that move volumes, keep replicas or discard old copies.
+//! * The *edge plan* is its list of external addresses: floating IPs and load balancers.
+//! * A VM's *epoch* rises whenever it gets another node. The VM is then *evicted* from the old node.
+//! * An *incarnation* is one run of the agent process.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -64,6 +68,11 @@ const MAX_STORAGE_TASKS: usize = 4096;
 /// Converts a Chainfire revision to the protocol's unsigned form.
 fn wire_revision(revision: i64) -> u64 {
     u64::try_from(revision).unwrap_or(0)
+}
+
+fn set_session_gauge(hub: &Hub, session_count: usize) {
+    let value = i64::try_from(session_count).unwrap_or(i64::MAX);
+    hub.inner.metrics.agent_sessions.set(value);
 }
 
 /// Why a session ended.
@@ -127,9 +136,9 @@ struct Session {
     sent_groups: GroupVersions,
     host_networks: watch::Receiver<CurrentHostNetworks>,
     /// The guests' DHCP leases that this session has stored.
-    leases: StoredLeases,
-    /// The plan of external addresses that was sent last.
-    edge_plan: Option<agent::EdgePlan>,
+    stored_leases: StoredLeases,
+    /// The edge plan that was sent last.
+    sent_edge_plan: Option<agent::EdgePlan>,
 }
 
 /// Runs a session until it ends, then unregisters it and sends the reason to the agent.
@@ -138,25 +147,14 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
     let session_id = NEXT_SESSION_ID.fetch_add(1, Ordering::Relaxed);
     let replaced = CancellationToken::new();
     let end_reason = tokio::select! {
-        end_reason = handshake_and_serve(&hub, &node, &mut inbound, &to_agent, session_id, &replaced) => end_reason,
+        result = handshake_and_serve(&hub, &node, &mut inbound, &to_agent, session_id, &replaced) => {
+            let Err(end_reason) = result;
+            end_reason
+        }
         () = replaced.cancelled() => SessionEnd::Replaced,
         () = hub.inner.tasks.stopping() => SessionEnd::ShuttingDown,
     };
-    {
-        let mut sessions = lock(&hub.inner.sessions);
-
-        // A newer session of this node may have replaced the entry, and must stay registered.
-        if sessions
-            .get(&node)
-            .is_some_and(|current| current.session == session_id)
-        {
-            sessions.remove(&node);
-        }
-        hub.inner
-            .metrics
-            .agent_sessions
-            .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
-    }
+    unregister_session(&hub, &node, session_id);
     match &end_reason {
         SessionEnd::Closed | SessionEnd::ShuttingDown => {
             tracing::info!(%node, why = %end_reason, "agent session ended")
@@ -169,6 +167,19 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
     let _ = to_agent.try_send(Err(end_reason.status()));
 }
 
+fn unregister_session(hub: &Hub, node: &Name, session_id: u64) {
+    let mut sessions = lock(&hub.inner.sessions);
+    // A newer session of this node may have replaced the entry, and must stay registered.
+    let is_current = sessions
+        .get(node)
+        .is_some_and(|current| current.session_id == session_id);
+    if is_current {
+        sessions.remove(node);
+    }
+    set_session_gauge(hub, sessions.len());
+}
+
+/// Runs until the session ends, and returns the reason as an error.
 async fn handshake_and_serve(
     hub: &Hub,
     node: &Name,
@@ -176,45 +187,35 @@ async fn handshake_and_serve(
     to_agent: &AgentSender,
     session_id: u64,
     replaced: &CancellationToken,
-) -> SessionEnd {
-    let handshake = async {
-        let hello = receive_hello(inbound, node).await?;
-        let mut session = Session {
-            hub: hub.clone(),
-            node: node.clone(),
-            to_agent: to_agent.clone(),
-            incarnation: hello.incarnation.clone(),
-            hello,
-            revision: 0,
-            volume_work_revision: 0,
-            groups_by_vm: BTreeMap::new(),
-            sent_groups: GroupVersions::new(),
-            host_networks: hub.inner.host_networks.subscribe(),
-            leases: StoredLeases::default(),
-            edge_plan: None,
-        };
-        session.initialize(session_id, replaced).await?;
-        Ok(session)
+) -> Result<Infallible, SessionEnd> {
+    let hello = receive_hello(inbound, node).await?;
+    let mut session = Session {
+        hub: hub.clone(),
+        node: node.clone(),
+        to_agent: to_agent.clone(),
+        incarnation: hello.incarnation.clone(),
+        hello,
+        revision: 0,
+        volume_work_revision: 0,
+        groups_by_vm: BTreeMap::new(),
+        sent_groups: GroupVersions::new(),
+        host_networks: hub.inner.host_networks.subscribe(),
+        stored_leases: StoredLeases::default(),
+        sent_edge_plan: None,
     };
-    match handshake.await {
-        Ok(session) => match session.serve(inbound).await {
-            Ok(never) => match never {},
-            Err(end_reason) => end_reason,
-        },
-        Err(end_reason) => end_reason,
-    }
+    session.initialize(session_id, replaced).await?;
+    session.serve(inbound).await
 }
 
 /// Waits for the agent's `Hello` and checks that it matches the certificate and that the agent is compatible.
 async fn receive_hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hello, SessionEnd> {
-    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
+    let received = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
         .await
         .map_err(|_| SessionEnd::Refused("no hello within 10 seconds".to_owned()))?;
-    let Some(agent_message::Kind::Hello(hello)) = first
+    let first_message = received
         .map_err(SessionEnd::StreamFailed)?
-        .ok_or(SessionEnd::Closed)?
-        .kind
-    else {
+        .ok_or(SessionEnd::Closed)?;
+    let Some(agent_message::Kind::Hello(hello)) = first_message.kind else {
         return Err(SessionEnd::Refused("the first message is not a hello".to_owned()));
     };
     if hello.node != node.as_str() {
@@ -240,9 +241,6 @@ async fn receive_hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Re
     Ok(hello)
 }
 
-/// An uninhabited type: `serve` only ever returns an error.
-enum Never {}
-
 impl Session {
     fn store(&self) -> &Store {
         &self.hub.inner.store
@@ -250,10 +248,11 @@ impl Session {
 
     /// Refuses an agent that lacks a protection that this cluster requires.
     async fn check_capabilities(&self, status: &agent::NodeStatus) -> Result<(), SessionEnd> {
-        // A restore drill runs beside the original cluster, whose network and shared storage it must not use.
-        if self.hub.identity().is_drill()
-            && (status.network_mode != "user" || status.storage_classes.iter().any(|class| class != "local"))
-        {
+        // A restore drill is a trial restore that runs beside the original cluster. It must not use that
+        // cluster's network or shared storage.
+        let is_isolated =
+            status.network_mode == "user" && status.storage_classes.iter().all(|class| class == "local");
+        if self.hub.identity().is_drill() && !is_isolated {
             return Err(SessionEnd::Refused(
                 "this cluster is a restore drill, and this agent cannot isolate its guests; upgrade it"
                     .to_owned(),
@@ -278,14 +277,15 @@ impl Session {
         let status = self.hello.status.clone().unwrap_or_default();
         self.check_capabilities(&status).await?;
 
-        // The agent has reported what the node stores before opening this session.
+        // After a restore, the cluster waits for each node to report the VMs and volumes that it has. An
+        // agent sends that report before it opens a session, so the wait for this node is over.
         self.store().mark_node_reported(&self.node).await?;
-        self.register(&status).await?;
+        self.register_node(&status).await?;
         self.become_current_session(session_id, replaced);
         tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
         let welcome = Welcome {
             protocol: PROTOCOL_VERSION,
-            server: self.hub.inner.server.clone(),
+            server: self.hub.inner.server_name.clone(),
         };
         self.send_message(hub_message::Kind::Welcome(welcome)).await?;
         self.send_host_networks().await?;
@@ -296,18 +296,14 @@ impl Session {
     /// Routes the hub's messages for this node to this session, and ends the node's previous session.
     fn become_current_session(&self, session_id: u64, replaced: &CancellationToken) {
         let connected = AgentConnection {
-            session: session_id,
+            session_id,
             to_agent: self.to_agent.clone(),
             replaced: replaced.clone(),
         };
         let previous = {
             let mut sessions = lock(&self.hub.inner.sessions);
             let previous = sessions.insert(self.node.clone(), connected);
-            self.hub
-                .inner
-                .metrics
-                .agent_sessions
-                .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
+            set_session_gauge(&self.hub, sessions.len());
             previous
         };
         if let Some(previous) = previous {
@@ -329,25 +325,18 @@ impl Session {
         // Send a removal for every evicted VM, even if the node has already deleted it: the report of that
         // deletion may never have reached a server.
         let evicted = self.store().all_evicted(&self.node).await?;
-        all_assignments.extend(
-            evicted
-                .iter()
-                .map(|(vm, eviction)| convert::removal_assignment(*vm, eviction.epoch, eviction)),
-        );
+        for (vm, eviction) in &evicted {
+            all_assignments.push(convert::removal_assignment(*vm, eviction.epoch, eviction));
+        }
+
         if self.supports_security_groups() {
-            // Wait for the firewall cache to load. Groups from an empty cache would block the VMs' traffic.
-            let is_loaded = self
-                .hub
-                .inner
-                .firewall
-                .subscribe()
-                .wait_for(|version| *version > 0)
-                .await
-                .is_ok();
-            assert!(is_loaded, "the firewall cache lives as long as the hub");
+            // Groups from an empty cache would block the VMs' traffic.
+            self.wait_for_firewall_cache().await;
         }
         self.track_groups(&all_assignments, &[]);
         self.send_groups(SyncMode::Full).await?;
+
+        // The first part replaces the agent's list, and the other parts add to it.
         let mut parts = convert::split_assignments(all_assignments, MAX_SYNC_BYTES).into_iter();
         let sync = FullSync {
             revision: wire_revision(self.revision),
@@ -358,6 +347,13 @@ impl Session {
             self.send_delta(upserts, Vec::new()).await?;
         }
         Ok(())
+    }
+
+    async fn wait_for_firewall_cache(&self) {
+        // The cache's version is 0 until it has been loaded.
+        let mut versions = self.hub.inner.firewall.subscribe();
+        let is_loaded = versions.wait_for(|version| *version > 0).await.is_ok();
+        assert!(is_loaded, "the firewall cache lives as long as the hub");
     }
 
     async fn send_all_volume_work(&mut self) -> Result<(), SessionEnd> {
@@ -377,8 +373,11 @@ impl Session {
     /// Waits until the bridged networks and the overlay are loaded, then sends them if the agent supports
     /// host networks.
     async fn send_host_networks(&mut self) -> Result<(), SessionEnd> {
-        let current =
-            (self.host_networks.wait_for(Option::is_some).await.ok()).and_then(|current| current.clone());
+        let current = match self.host_networks.wait_for(Option::is_some).await {
+            Ok(current) => current.clone(),
+            Err(_closed) => None,
+        };
+        // Only an agent that reports a network status supports host networks.
         let is_supported = self
             .hello
             .status
@@ -435,12 +434,12 @@ impl Session {
             .inner
             .firewall
             .update_for_node(&groups_in_use, &mut self.sent_groups);
-        let full = mode == SyncMode::Full;
-        if update.is_none() && !full {
+        let is_full_sync = mode == SyncMode::Full;
+        if update.is_none() && !is_full_sync {
             return Ok(());
         }
         let update = agent::Firewall {
-            full,
+            full: is_full_sync,
             ..update.unwrap_or_default()
         };
         for part in convert::split_firewall_update(update, MAX_SYNC_BYTES) {
@@ -449,16 +448,18 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the node's plan of external addresses if it has changed.
+    /// Sends the node's edge plan if it has changed.
     async fn send_edge_plan(&mut self) -> Result<(), SessionEnd> {
         let is_supported = self.hello.features.iter().any(|feature| feature == edge::FEATURE);
-        match self.hub.inner.edge.plan(&self.node) {
-            Some(plan) if is_supported && self.edge_plan.as_ref() != Some(&plan) => {
-                self.edge_plan = Some(plan.clone());
-                self.send_message(hub_message::Kind::EdgePlan(plan)).await
-            }
-            _ => Ok(()),
+        let Some(plan) = self.hub.inner.edge.plan(&self.node) else {
+            // The cache has not been loaded yet.
+            return Ok(());
+        };
+        if !is_supported || self.sent_edge_plan.as_ref() == Some(&plan) {
+            return Ok(());
         }
+        self.sent_edge_plan = Some(plan.clone());
+        self.send_message(hub_message::Kind::EdgePlan(plan)).await
     }
 
     /// Sends tasks on detached volumes.
@@ -480,6 +481,7 @@ impl Session {
     async fn handle_volume_work_events(&self, events: &[WatchEvent]) -> Result<(), SessionEnd> {
         let mut work: Vec<VolumeRecord> = Vec::new();
         let mut removed = Vec::new();
+        // If a batch has several events for one volume, each discards the task that the earlier ones queued.
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
@@ -496,6 +498,7 @@ impl Session {
                 }
             }
         }
+        // A fail point lets tests stop the server at this step. Otherwise it does nothing.
         self.store().fail_points().reach("volume.telling").await;
         self.send_volume_work(&work, removed, SyncMode::Incremental).await
     }
@@ -537,28 +540,22 @@ impl Session {
 
     /// Handles the agent's messages and forwards changes to it until an error ends the session. The watches
     /// start just after the revisions of the initial sync, so no change is missed.
-    async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, SessionEnd> {
-        let prefix = keys::assigned_to(&self.node);
-        let mut assignments = self.store().client().watch(prefix, self.revision + 1);
-        let work_prefix = keys::volume_work_of(&self.node);
-        let mut volume_work = self
-            .store()
-            .client()
-            .watch(work_prefix, self.volume_work_revision + 1);
-        let mut trash_signal = self
-            .store()
-            .client()
-            .watch(keys::TRASH_SYNC_SIGNAL, self.revision + 1);
-        let mut storage_tasks = self
-            .store()
-            .client()
-            .watch(tasks_of(self.node.as_str()), self.revision + 1);
-        let mut firewall = self.hub.inner.firewall.subscribe();
+    async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Infallible, SessionEnd> {
+        let chainfire = self.store().client();
+        let mut assignments = chainfire.watch(keys::assigned_to(&self.node), self.revision + 1);
+        let mut volume_work =
+            chainfire.watch(keys::volume_work_of(&self.node), self.volume_work_revision + 1);
+        // This key is written to make all nodes sync their trash, which holds deleted disks for a while.
+        let mut trash_signal = chainfire.watch(keys::TRASH_SYNC_SIGNAL, self.revision + 1);
+        let mut storage_tasks = chainfire.watch(tasks_of(self.node.as_str()), self.revision + 1);
 
         // Pick up firewall changes made between the initial sync and this subscription.
+        let mut firewall = self.hub.inner.firewall.subscribe();
         firewall.mark_changed();
+        // The initial sync includes no edge plan, so the loop sends the first.
         let mut edge = self.hub.inner.edge.subscribe();
         edge.mark_changed();
+
         loop {
             tokio::select! {
                 message = inbound.message() => {
@@ -602,9 +599,10 @@ impl Session {
         send(&self.to_agent, kind).await.map_err(SessionEnd::Unreachable)
     }
 
-    async fn register(&self, status: &agent::NodeStatus) -> Result<(), SessionEnd> {
+    async fn register_node(&self, status: &agent::NodeStatus) -> Result<(), SessionEnd> {
         let hello = &self.hello;
         let record = convert::node_record(status, &hello.agent_version, &hello.boot_id, &hello.features)?;
+        // If an earlier run of the agent announced a shutdown, that shutdown is over.
         self.store()
             .clear_shutdown_mark(&self.node, &self.incarnation, now_ms())
             .await?;
@@ -632,10 +630,10 @@ impl Session {
                 Ok(self.store().set_edge_status(&self.node, record.as_ref()).await?)
             }
             Some(agent_message::Kind::Status(status)) => {
-                self.register(&status).await?;
+                self.register_node(&status).await?;
                 let network = status.network.unwrap_or_default();
                 Ok(self
-                    .leases
+                    .stored_leases
                     .record(&self.hub.inner.store, &self.node, &network)
                     .await?)
             }
@@ -644,8 +642,10 @@ impl Session {
                 Ok(())
             }
             Some(agent_message::Kind::Hello(_)) => Err(SessionEnd::Refused("duplicate hello".to_owned())),
-            // This server sends no actions, so it ignores their results. `None` is a message kind that only a
-            // newer agent knows; such an agent also reports everything essential in the older kinds.
+            // This server never asks an agent for an action, so it ignores action results.
+            //
+            // `None` is a kind of message that only a newer agent knows. Ignoring it is safe, because such an
+            // agent still reports everything essential in the kinds above.
             Some(agent_message::Kind::ActionResult(_)) | None => Ok(()),
         }
     }
@@ -661,35 +661,33 @@ impl Session {
         if let Some(migration) = &observation.passage {
             let report = convert::migration_report(migration);
             let store = self.store();
-            let is_involved = store
+            let is_party_to_migration = store
                 .apply_migration_report(&self.node, vm, &report, now_ms())
                 .await?;
             if migration.arriving {
                 // The report comes from the migration's target. The VM still runs on the source, so its
                 // observed state is not updated.
-                return if is_involved {
-                    Ok(())
-                } else {
-                    self.handle_unassigned_vm(vm, observation).await
-                };
+                if !is_party_to_migration {
+                    self.handle_unassigned_vm(vm, observation).await?;
+                }
+                return Ok(());
             }
         }
 
-        // Store the snapshot report first, so that a client that sees a rollback or clone finish also finds
-        // the VM free for its next request.
+        // Store the snapshot report before the observed state. A client sees from the observed state that a
+        // rollback or clone has finished, and the VM must by then be free for the client's next request.
         if let Some(report) = &observation.snapshots {
             let store = self.store();
             store
                 .apply_snapshot_report(&self.node, vm, observation.epoch, report, now_ms())
                 .await?;
         }
+
         let record = convert::observed_record(observation, &self.incarnation)?;
+        let volumes = convert::reported_volumes(observation);
+        let outcome = self.store().observe(&self.node, vm, &record, &volumes).await?;
         let metrics = &self.hub.inner.metrics;
-        match self
-            .store()
-            .observe(&self.node, vm, &record, &convert::reported_volumes(observation))
-            .await?
-        {
+        match outcome {
             ObservationOutcome::Accepted => {
                 metrics.observations_accepted.inc();
             }
@@ -709,27 +707,23 @@ impl Session {
 
     /// Handles a report about a VM that is not assigned to this node.
     ///
-    /// If the VM was evicted from the node, the agent is told to delete its leftovers. The epoch check keeps
-    /// that removal from hitting a newer instance. Any other VM is only unassigned, and its data is left for
-    /// an operator.
+    /// If the VM was evicted from the node, the agent is told to delete its leftovers. Any other VM is only
+    /// unassigned, and its data is left for an operator.
     async fn handle_unassigned_vm(&self, vm: VmId, observation: &agent::Observed) -> Result<(), SessionEnd> {
         let store = self.store();
-        let evicted = store.evicted(&self.node, vm).await?;
-        let is_gone = observation.state() == agent::VmState::Gone;
-        match evicted {
-            Some(evicted) if !is_gone && observation.epoch <= evicted.epoch => {
+        if let Some(evicted) = store.evicted(&self.node, vm).await? {
+            let is_gone = observation.state() == agent::VmState::Gone;
+            // A higher epoch belongs to a newer instance of the VM, which must not be removed.
+            let is_evicted_instance = observation.epoch <= evicted.epoch;
+            if !is_gone && is_evicted_instance {
                 tracing::warn!(%vm, node = %self.node, epoch = observation.epoch, "the VM runs on another node; removing its leftovers");
                 let removal = convert::removal_assignment(vm, observation.epoch, &evicted);
-                self.send_delta(vec![removal], Vec::new()).await
+                return self.send_delta(vec![removal], Vec::new()).await;
             }
-            evicted => {
-                // The evicted instance is gone, or a newer one has replaced it.
-                if evicted.is_some() {
-                    store.delete_eviction_record(&self.node, vm).await?;
-                }
-                self.send_delta(Vec::new(), vec![vm.to_string()]).await
-            }
+            // The evicted instance is gone, or a newer one has replaced it.
+            store.delete_eviction_record(&self.node, vm).await?;
         }
+        self.send_delta(Vec::new(), vec![vm.to_string()]).await
     }
 
     async fn handle_assignment_events(
@@ -742,25 +736,25 @@ impl Session {
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
-                    if let Some(vm) = self.load_assignment(kv).await? {
+                    if let Some(assignment) = self.load_assignment(kv).await? {
                         // A batch may hold several versions of one assignment. The record that was just read
                         // is the newest.
-                        upserts.retain(|queued| queued.vm_id != vm.vm_id);
-                        upserts.push(vm);
+                        upserts.retain(|queued| queued.vm_id != assignment.vm_id);
+                        upserts.push(assignment);
                     }
                 }
                 WatchEvent::Delete { key, .. } => {
                     if let Some(id) = keys::parse_last_segment::<VmId>(key) {
-                        let vm = id.to_string();
-                        upserts.retain(|queued| queued.vm_id != vm);
-                        // A VM that moved to another node is removed from this one immediately, because its
-                        // disks are now on the other node.
+                        let vm_id = id.to_string();
+                        upserts.retain(|queued| queued.vm_id != vm_id);
+                        // If the VM was evicted, its disks are now on another node, so this node is told to
+                        // delete its leftovers. Otherwise the VM is only unassigned.
                         let evicted = self.store().evicted(&self.node, id).await?;
                         match evicted {
                             Some(evicted) => {
                                 upserts.push(convert::removal_assignment(id, evicted.epoch, &evicted))
                             }
-                            None => removed.push(vm),
+                            None => removed.push(vm_id),
                         }
                     }
                 }
@@ -780,6 +774,8 @@ impl Session {
         Ok(())
     }
 
+    /// Builds the assignment for a key that assigns a VM to this node. Returns `None` if the key is
+    /// malformed, or if the VM is no longer on this node or migrating to it.
     async fn load_assignment(&self, kv: &KeyValue) -> Result<Option<agent::Assignment>, SessionEnd> {
         let assign: AssignRecord = decode(kv)?.value;
         let Some(vm) = keys::parse_last_segment::<VmId>(&kv.key) else {

@@ -1,4 +1,5 @@
-//! Converts storage tasks, disk moves and replication settings to the agent protocol.
+//! Converts storage tasks, disk moves and replication settings to the agent protocol. A *replica* is a copy
+//! of a VM's disks on another node. *Promoting* a replica puts it in the place of those disks.
 
 use plasmavmc_client::agent::{self, storage_task::Kind};
 use plasmavmc_store::records::{VmRecord, VolumeCopy};
@@ -16,11 +17,8 @@ pub(crate) fn volume_copy(copy: &VolumeCopy) -> agent::VolumeCopy {
 
 pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
     let kind = match record.task {
-        Task::Discard {
-            copy: old,
-            trash_item,
-        } => Kind::Discard(agent::DiscardCopy {
-            copy: Some(volume_copy(&old)),
+        Task::Discard { copy, trash_item } => Kind::Discard(agent::DiscardCopy {
+            copy: Some(volume_copy(&copy)),
             trash_item: trash_item.map(|item| item.to_string()).unwrap_or_default(),
         }),
         Task::Move {
@@ -48,9 +46,10 @@ pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
 
 pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
     let disks = &vm.disks;
-    // Disks that are still waiting for their data must not overwrite a replica. A VM that is on hold but
-    // still running has not been overwritten yet, so its disks hold valid data.
+    // A VM is on hold while a job, such as a restore, replaces its disks. Half-written disks must not
+    // overwrite the replica. As long as the VM still runs, the job has not touched them.
     let has_data = vm.hold.is_none() || vm.desired == plasmavmc_core::Desired::Running;
+    // The address is empty until the replica's node has reported it.
     let replication = disks
         .replication
         .as_ref()

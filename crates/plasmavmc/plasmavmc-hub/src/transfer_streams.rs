@@ -36,7 +36,7 @@ pub struct TransferPipe {
 /// A transfer that is waiting for the node's agent to attach.
 pub(super) struct PendingTransfer {
     node: Name,
-    pipe: oneshot::Sender<TransferPipe>,
+    pipe_sender: oneshot::Sender<TransferPipe>,
 }
 
 fn unreachable_error(node: &Name, reason: &str) -> ApiError {
@@ -53,30 +53,28 @@ impl Hub {
         }
     }
 
+    /// Asks an agent that is connected to this server to attach to a new transfer, and waits until it has.
     async fn open_direct(&self, node: &Name) -> Result<TransferPipe, ApiError> {
         let id = uuid::Uuid::now_v7().to_string();
-        let (pipe, attached) = oneshot::channel();
-        let node_name = node.clone();
-        lock(&self.inner.transfers).insert(
-            id.clone(),
-            PendingTransfer {
-                node: node_name,
-                pipe,
-            },
-        );
+        let (pipe_sender, pipe_receiver) = oneshot::channel();
+        let pending = PendingTransfer {
+            node: node.clone(),
+            pipe_sender,
+        };
+        lock(&self.inner.transfers).insert(id.clone(), pending);
         let _remove_on_drop = PendingEntryGuard {
             table: &self.inner.transfers,
             id: id.clone(),
         };
         self.send_to_agent(node, hub_message::Kind::OpenTransfer(id))
             .await?;
-        let attached = timeout(RESPONSE_TIMEOUT, attached)
-            .await
-            .ok()
-            .and_then(Result::ok);
-        attached.ok_or_else(|| unreachable_error(node, "it did not respond in time"))
+        match timeout(RESPONSE_TIMEOUT, pipe_receiver).await {
+            Ok(Ok(pipe)) => Ok(pipe),
+            Ok(Err(_)) | Err(_) => Err(unreachable_error(node, "it did not respond in time")),
+        }
     }
 
+    /// Opens a transfer through `server`, which the node's agent is connected to.
     async fn open_relay(&self, node: &Name, server: SocketAddr) -> Result<TransferPipe, ApiError> {
         let options = ChannelOptions {
             expected_identity: Some("service/plasmavmc"),
@@ -90,9 +88,10 @@ impl Hub {
         .map_err(|error| unreachable_error(node, &error.to_string()))?;
         let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let (to_agent, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
-        let kind = Some(Frame::Relay(node.to_string()));
 
-        // Cannot fail: the queue is empty and its receiver is still held here.
+        // The first frame names the node. Queueing it cannot fail: the queue is empty and its receiver is
+        // still held here.
+        let kind = Some(Frame::Relay(node.to_string()));
         let _ = to_agent.try_send(TransferFrame { kind });
         let response = timeout(RESPONSE_TIMEOUT, client.relay(ReceiverStream::new(queue))).await;
         let response = response.map_err(|_| unreachable_error(node, "its server did not respond in time"))?;
@@ -120,10 +119,18 @@ async fn forward(mut from: Streaming<TransferFrame>, to: mpsc::Sender<TransferFr
 
 /// Forwards frames in both directions until the agent closes its stream, which it does once the requester has
 /// closed its own.
-async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: mpsc::Sender<TransferFrame>) {
+async fn relay(
+    hub: &Hub,
+    node: &Name,
+    from_requester: Streaming<TransferFrame>,
+    to_requester: mpsc::Sender<TransferFrame>,
+) {
     match hub.open_direct(node).await {
         Ok(pipe) => {
-            tokio::join!(forward(inbound, pipe.to_agent), forward(pipe.from_agent, out));
+            tokio::join!(
+                forward(from_requester, pipe.to_agent),
+                forward(pipe.from_agent, to_requester)
+            );
         }
         Err(error) => {
             let kind = Some(Frame::Failed(TransferFailure {
@@ -132,7 +139,7 @@ async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: m
             }));
 
             // The requester may have gone away.
-            let _ = out.send(TransferFrame { kind }).await;
+            let _ = to_requester.send(TransferFrame { kind }).await;
         }
     }
 }
@@ -141,8 +148,11 @@ fn response_channel() -> (
     mpsc::Sender<TransferFrame>,
     Response<ResponseStream<TransferFrame>>,
 ) {
-    let (out, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
-    (out, Response::new(Box::pin(ReceiverStream::new(queue).map(Ok))))
+    let (sender, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
+    (
+        sender,
+        Response::new(Box::pin(ReceiverStream::new(queue).map(Ok))),
+    )
 }
 
 #[tonic::async_trait]
@@ -169,7 +179,7 @@ impl DiskTransfer for Service {
         let pending = transfers.remove(&id).ok_or_else(not_found)?;
         let (to_agent, response) = response_channel();
         let pipe = TransferPipe { to_agent, from_agent };
-        pending.pipe.send(pipe).map_err(|_| not_found())?;
+        pending.pipe_sender.send(pipe).map_err(|_| not_found())?;
         Ok(response)
     }
 
@@ -184,20 +194,20 @@ impl DiskTransfer for Service {
                 "only a PlasmaVMC server may relay a transfer",
             ));
         }
-        let mut inbound = request.into_inner();
-        let node = match first_frame(&mut inbound).await? {
+        let mut from_requester = request.into_inner();
+        let node = match first_frame(&mut from_requester).await? {
             Some(Frame::Relay(node)) => node.parse::<Name>().ok(),
             _ => None,
         };
         let node = node.ok_or_else(|| Status::invalid_argument("the first frame must name the node"))?;
-        let (out, response) = response_channel();
+        let (to_requester, response) = response_channel();
         let hub = self.hub.clone();
         self.hub
             .inner
             .tasks
             .spawn("transfer relay", Kind::Background, async move {
                 tokio::select! {
-                    () = relay(&hub, &node, inbound, out) => {}
+                    () = relay(&hub, &node, from_requester, to_requester) => {}
                     () = hub.inner.tasks.stopping() => {}
                 }
                 Ok(())

@@ -1,4 +1,6 @@
-//! An incomplete or unknown report must not count as proof that data is gone or free.
+//! Tests of the conversions that protect data. An incomplete or unknown report from an agent must not count
+//! as proof that data is gone or free, and an instruction to an agent must not destroy data that is still
+//! needed.
 
 use plasmavmc_client::agent;
 use plasmavmc_core::{Desired, Phase, ReconcilerOutcome};
@@ -99,47 +101,47 @@ fn disks_waiting_for_data_are_not_replicated() {
     struct Case {
         is_held: bool,
         desired: Desired,
-        address: &'static str,
+        replica_address: &'static str,
         is_replicated: bool,
     }
     let cases = [
         Case {
             is_held: false,
             desired: Desired::Stopped,
-            address: "node02:1",
+            replica_address: "node02:1",
             is_replicated: true,
         },
         // The VM still runs, so the job has not touched its disks.
         Case {
             is_held: true,
             desired: Desired::Running,
-            address: "node02:1",
+            replica_address: "node02:1",
             is_replicated: true,
         },
         // The job may be overwriting the disks.
         Case {
             is_held: true,
             desired: Desired::Stopped,
-            address: "node02:1",
+            replica_address: "node02:1",
             is_replicated: false,
         },
         // The replica's node has not reported its address yet.
         Case {
             is_held: false,
             desired: Desired::Running,
-            address: "",
+            replica_address: "",
             is_replicated: false,
         },
     ];
     for Case {
         is_held,
         desired,
-        address,
+        replica_address,
         is_replicated,
     } in cases
     {
         let mut replication = Replication::new("node02".parse().unwrap(), 60);
-        replication.address = address.to_owned();
+        replication.address = replica_address.to_owned();
         let mut vm = vm();
         vm.disks.replication = Some(replication.into());
         vm.desired = desired;
@@ -155,6 +157,7 @@ fn disks_waiting_for_data_are_not_replicated() {
 #[test]
 fn removal_carries_the_migrated_flag_and_trash_item() {
     let vm = vm();
+    // `migrated` tells the node that the disks are on another node after a migration.
     for (migrated, trash_item) in [(true, None), (false, Some(Uuid::from_u128(4)))] {
         let evicted = EvictedRecord {
             version: 1,

@@ -1,5 +1,5 @@
-//! Keeps the state of external addresses (floating IPs and load balancers) up to date from a Chainfire watch.
-//! Every server runs its own cache.
+//! Keeps the state of the *edge* up to date from a Chainfire watch. The edge consists of the external
+//! addresses: floating IPs and load balancers. Every server runs its own cache.
 //!
 //! A *plan* lists the external addresses that one node must serve.
 
@@ -39,48 +39,39 @@ fn parse_vm_key(key: &str) -> Option<(ProjectId, VmId)> {
     Some((project.parse().ok()?, vm.parse().ok()?))
 }
 
+/// Parses the part of `key` that follows `prefix`. Returns `None` for a key with another prefix.
+fn parse_after<T: std::str::FromStr>(key: &str, prefix: &str) -> Option<T> {
+    key.strip_prefix(prefix)?.parse().ok()
+}
+
 impl EdgeState {
-    /// Applies the new value of a key, or its deletion. Returns whether a plan may have changed.
+    /// Applies the new value of a key, or its deletion if `kv` is `None`. An unreadable record counts as
+    /// deleted. Returns whether a plan may have changed.
     fn apply(&mut self, key: &[u8], kv: Option<&KeyValue>) -> bool {
-        let text = String::from_utf8_lossy(key);
-        if let Some((project, id)) = parse_vm_key(&text) {
-            let summary = kv
-                .and_then(decode_or_log::<VmRecord>)
-                .and_then(|vm| VmSummary::from_record(&vm.value));
-            let vms = self.vms.entry(project).or_default();
-            let before = match summary.clone() {
-                Some(summary) => vms.insert(id, summary),
-                None => vms.remove(&id),
-            };
-            if vms.is_empty() {
-                self.vms.remove(&project);
-            }
+        let key = String::from_utf8_lossy(key);
+        if let Some((project, id)) = parse_vm_key(&key) {
+            let has_changed = self.apply_vm(project, id, kv);
             // A VM affects a plan only if its project has a record of external addresses.
-            return before != summary && self.projects.contains_key(&project);
+            return has_changed && self.projects.contains_key(&project);
         }
-        if text == POOLS {
+
+        if key == POOLS {
             self.pools = kv
                 .and_then(decode_or_log::<PoolsRecord>)
                 .map(|pools| pools.value)
                 .unwrap_or_default();
-        } else if let Some(project) = text.strip_prefix(PROJECTS).and_then(|id| id.parse().ok()) {
-            // Here and for statuses, an unreadable record counts as deleted.
+        } else if let Some(project) = parse_after::<ProjectId>(&key, PROJECTS) {
             self.projects.remove(&project);
             if let Some(record) = kv.and_then(decode_or_log) {
                 self.projects.insert(project, record);
             }
-        } else if let Some(node) = text
-            .strip_prefix(STATUSES)
-            .and_then(|name| name.parse::<Name>().ok())
-        {
+        } else if let Some(node) = parse_after::<Name>(&key, STATUSES) {
             self.statuses.remove(&node);
             if let Some(status) = kv.and_then(decode_or_log) {
                 self.statuses.insert(node, status.value);
             }
-        } else if let Some(node) = text
-            .strip_prefix(keys::SESSIONS)
-            .and_then(|name| name.parse::<Name>().ok())
-        {
+        } else if let Some(node) = parse_after::<Name>(&key, keys::SESSIONS) {
+            // A node is live for as long as its session key exists.
             if kv.is_some() {
                 self.live_nodes.insert(node);
             } else {
@@ -88,6 +79,22 @@ impl EdgeState {
             }
         }
         true
+    }
+
+    /// Updates or removes the summary of a VM, and returns whether it has changed.
+    fn apply_vm(&mut self, project: ProjectId, id: VmId, kv: Option<&KeyValue>) -> bool {
+        let after = kv
+            .and_then(decode_or_log::<VmRecord>)
+            .and_then(|vm| VmSummary::from_record(&vm.value));
+        let vms = self.vms.entry(project).or_default();
+        let before = match after.clone() {
+            Some(summary) => vms.insert(id, summary),
+            None => vms.remove(&id),
+        };
+        if vms.is_empty() {
+            self.vms.remove(&project);
+        }
+        before != after
     }
 }
 

@@ -1,7 +1,9 @@
 //! Assigns a node to each load balancer and relay ports to each of its backends. Runs only on the elected
 //! leader.
 //!
-//! A *relay* is a port on a backend's node that passes the load balancer's traffic to one port of the VM.
+//! A *relay* is a port on a backend's node that passes the load balancer's traffic to one *service* (a
+//! protocol and port) of the VM. The `Edge` types hold the external addresses: floating IPs and load
+//! balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,7 +28,7 @@ const MAX_BACKENDS: usize = 100;
 /// failed write.
 const PLACEMENT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The live nodes that can run load balancers, and whether each is being drained.
+/// The live nodes that can run load balancers. A node's value is `true` if the node is being drained.
 pub(super) type Candidates = BTreeMap<Name, bool>;
 
 pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) -> BackgroundTask {
@@ -34,7 +36,9 @@ pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) ->
     BackgroundTask::new(
         "load balancer placement",
         state,
-        |(store, cache, nodes, leader)| Box::pin(place_load_balancers(store, cache, nodes, leader)),
+        |(store, cache, nodes, still_leader)| {
+            Box::pin(place_load_balancers(store, cache, nodes, still_leader))
+        },
     )
     .on_signal(cache.subscribe())
     .every(PLACEMENT_INTERVAL)
@@ -44,24 +48,25 @@ async fn place_load_balancers(
     store: &Store,
     cache: &EdgeCache,
     nodes: &NodeCache,
-    leader: &Compare,
+    still_leader: &Compare,
 ) -> PassResult {
     let capable_nodes = nodes.with_feature(FEATURE);
     let mut writes = Vec::new();
     {
         let state = cache.lock();
-        let candidates = capable_nodes
+        let candidates: Candidates = capable_nodes
             .into_iter()
-            .filter(|(node, _)| state.live_nodes.contains(node));
-        for (project, after) in state.placement_changes(&candidates.collect()) {
+            .filter(|(node, _)| state.live_nodes.contains(node))
+            .collect();
+        for (project, after) in state.placement_changes(&candidates) {
             if let Some(before) = state.projects.get(&project) {
                 writes.push(project_write(project, before, &after)?);
             }
         }
     }
     for mut write in writes {
-        // The leader guard makes the write fail if this server has lost the election.
-        write.guards.push(leader.clone());
+        // This condition makes the write fail if this server has lost the election.
+        write.guards.push(still_leader.clone());
 
         // If the record has changed in the meantime, the write does not apply. The cache then delivers the
         // new record and triggers another pass.
@@ -77,6 +82,7 @@ struct PlacementPass<'a> {
     load: BTreeMap<Name, usize>,
     /// The ports of all stored relays. A port that this pass frees is not reused in the same pass.
     stored_ports: BTreeSet<u16>,
+    /// The ports that this pass has given to relays, both kept and new.
     assigned_ports: BTreeSet<u16>,
 }
 
@@ -89,6 +95,8 @@ impl EdgeState {
             stored_ports: BTreeSet::new(),
             assigned_ports: BTreeSet::new(),
         };
+
+        // Record the ports and nodes that are in use.
         for balancer in self
             .projects
             .values()
@@ -100,17 +108,18 @@ impl EdgeState {
                 *pass.load.entry(node.clone()).or_default() += 1;
             }
         }
+
+        // Place each load balancer anew, and collect the records that differ from the stored ones.
         let mut changed = Vec::new();
-        for (project, record) in self
-            .projects
-            .iter()
-            .filter(|(_, record)| !record.value.load_balancers.is_empty())
-        {
+        for (project, record) in &self.projects {
+            if record.value.load_balancers.is_empty() {
+                continue;
+            }
             let mut after = record.value.clone();
             for balancer in after.load_balancers.values_mut() {
-                balancer.node = pass.choose_node(balancer.node.as_ref(), |node| {
-                    self.lacks_link_for(node, balancer.allocation.address)
-                });
+                let address = balancer.allocation.address;
+                let lacks_link = |node: &Name| self.lacks_link_for(node, address);
+                balancer.node = pass.choose_node(balancer.node.as_ref(), lacks_link);
                 balancer.relays = self.desired_relays(*project, balancer, &mut pass);
             }
             if after != record.value {
@@ -121,7 +130,7 @@ impl EdgeState {
     }
 
     /// Returns one relay for each backend and service. An existing relay keeps its port if the port is still
-    /// usable.
+    /// usable. A relay for which no port is left is omitted.
     fn desired_relays(
         &self,
         project: ProjectId,
@@ -145,12 +154,18 @@ impl EdgeState {
         let mut relays = Vec::new();
         for (&vm, _) in backends.take(MAX_BACKENDS) {
             for &service in &services {
-                let mut existing = balancer.relays.iter();
-                let existing = existing.find(|relay| relay.vm == vm && relay.service == service);
-                let is_free = |port: &u16| !pass.assigned_ports.contains(port) && !is_listener(*port);
-                let mut unused = RELAY_PORTS.filter(|port| !pass.stored_ports.contains(port));
-                let existing_port = existing.map(|relay| relay.port).filter(is_free);
-                if let Some(port) = existing_port.or_else(|| unused.find(is_free)) {
+                let is_usable = |port: &u16| !pass.assigned_ports.contains(port) && !is_listener(*port);
+                let existing = balancer
+                    .relays
+                    .iter()
+                    .find(|relay| relay.vm == vm && relay.service == service);
+                let port = match existing {
+                    Some(relay) if is_usable(&relay.port) => Some(relay.port),
+                    _ => RELAY_PORTS
+                        .filter(|port| !pass.stored_ports.contains(port))
+                        .find(is_usable),
+                };
+                if let Some(port) = port {
                     pass.assigned_ports.insert(port);
                     relays.push(Relay { vm, service, port });
                 }
@@ -161,18 +176,23 @@ impl EdgeState {
 }
 
 impl PlacementPass<'_> {
-    /// Chooses the node for a load balancer. In order of priority, it prefers a node that has a working link,
-    /// is not being drained, is the current node, and has the lowest load.
+    /// Chooses the node for a load balancer. In order of priority, it prefers a node that has a working
+    /// network link for the load balancer's address, is not being drained, is the current node, and has the
+    /// lowest load.
     ///
     /// The current node ranks above load because a move resets the load balancer's connections.
     fn choose_node(&mut self, current: Option<&Name>, lacks_link: impl Fn(&Name) -> bool) -> Option<Name> {
-        let load = |node: &Name| self.load.get(node).copied().unwrap_or(0);
-        let candidates = self.candidates.iter();
-        // `false` sorts before `true`, so each part of the key names a drawback.
-        let best = candidates
-            .min_by_key(|&(node, draining)| (lacks_link(node), *draining, Some(node) != current, load(node)));
-        // Without any candidate, the load balancer stays where it is.
-        let node = best.map(|(node, _)| node).or(current)?.clone();
+        // The key lists a node's drawbacks, the most serious first. `false` sorts before `true`.
+        let best = self.candidates.iter().min_by_key(|&(node, &is_draining)| {
+            let needs_move = Some(node) != current;
+            let load = self.load.get(node).copied().unwrap_or(0);
+            (lacks_link(node), is_draining, needs_move, load)
+        });
+        let Some((node, _)) = best else {
+            // Without any candidate, the load balancer stays where it is.
+            return current.cloned();
+        };
+        let node = node.clone();
         if Some(&node) != current {
             *self.load.entry(node.clone()).or_default() += 1;
         }

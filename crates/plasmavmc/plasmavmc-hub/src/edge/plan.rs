@@ -1,7 +1,9 @@
-//! Computes each node's plan of external addresses, and converts the status that its agent reports.
+//! Computes each node's *plan*, the list of external (*edge*) addresses that it serves, and converts the
+//! status that its agent reports. An external address is a floating IP or the address of a load balancer.
 //!
-//! One node *announces* an address on the LAN and receives its traffic. A *relay* is a port on a backend's
-//! node that passes a load balancer's traffic to one port of the VM.
+//! One node *announces* an address on the LAN and receives its traffic. If the target VM runs elsewhere, the
+//! traffic goes on to that VM's node, the *peer*. A *relay* is a port on a backend's node that passes a load
+//! balancer's traffic to one port of the VM.
 
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_client::agent::{
@@ -43,31 +45,29 @@ impl EdgeState {
     pub(super) fn plan(&self, node: &Name) -> EdgePlan {
         let mut plan = EdgePlan::default();
         for (project, record) in &self.projects {
-            let with_name = |name: &Name, address| EdgeAddress {
+            let with_name = |name: &Name, entry| EdgeAddress {
                 name: format!("{}/{name}", record.value.project),
-                ..address
+                ..entry
             };
-            // Projects share a node's own address, so `node_address` below collects its forwards.
-            for (name, ip) in record
-                .value
-                .floating_ips
-                .iter()
-                .filter(|(_, ip)| !ip.allocation.is_node_address)
-            {
-                let address = self
-                    .attached_address(node, *project, ip)
-                    .or_else(|| self.forwarded_address(node, *project, ip));
-                if let Some(address) = address {
-                    plan.addresses.push(with_name(name, address));
+            for (name, ip) in &record.value.floating_ips {
+                // A node's own address can be shared by several projects. It gets one entry for all, below.
+                if ip.allocation.is_node_address {
+                    continue;
+                }
+                let entry = self
+                    .attached_ip_entry(node, *project, ip)
+                    .or_else(|| self.forwarding_ip_entry(node, *project, ip));
+                if let Some(entry) = entry {
+                    plan.addresses.push(with_name(name, entry));
                 }
             }
             for (name, balancer) in &record.value.load_balancers {
                 if balancer.node.as_ref() == Some(node) {
-                    plan.addresses
-                        .push(with_name(name, self.balancer_address(node, *project, balancer)));
+                    let entry = self.balancer_entry(node, *project, balancer);
+                    plan.addresses.push(with_name(name, entry));
                 } else {
                     // Another node serves this address now, but it may move here.
-                    plan.standby.push(self.base_address(&balancer.allocation));
+                    plan.standby.push(self.base_entry(&balancer.allocation));
                 }
                 plan.relays.extend(self.relays(node, *project, balancer));
             }
@@ -76,26 +76,29 @@ impl EdgeState {
             .pools
             .pools
             .iter()
-            .filter_map(|(name, pool)| self.node_address(node, name, pool))
+            .filter_map(|(pool_name, pool)| self.node_address_entry(node, pool_name, pool))
             .collect();
         plan
     }
 
-    /// Returns the port forwards on a pool that shares a node's own address. The node that owns the address
-    /// gets the forwards of all projects; every other node gets only the forwards to its own VMs.
-    fn node_address(&self, node: &Name, name: &Name, pool: &Pool) -> Option<EdgeAddress> {
-        let is_owner = pool.node.as_ref()? == node;
+    /// Returns the entry for a pool that consists of one node's own address, on which projects forward ports.
+    ///
+    /// The node that owns the address gets the forwards of all projects. Every other node gets only the
+    /// forwards to its own VMs. Returns `None` for any other kind of pool, or if `node` gets no forwards.
+    fn node_address_entry(&self, node: &Name, pool_name: &Name, pool: &Pool) -> Option<EdgeAddress> {
+        let owner = pool.node.as_ref()?;
+        let is_owner = owner == node;
         let mut entry = EdgeAddress {
             announce_forwards: is_owner,
             ..EdgeAddress::default()
         };
         for (project, record) in &self.projects {
-            for ip in record
-                .value
-                .floating_ips
-                .values()
-                .filter(|ip| ip.allocation.pool == *name && pool.contains(ip.allocation.address))
-            {
+            for ip in record.value.floating_ips.values() {
+                let is_in_pool = ip.allocation.pool == *pool_name && pool.contains(ip.allocation.address);
+                if !is_in_pool {
+                    continue;
+                }
+                // The pool has only one address, so each of its floating IPs sets the same value.
                 entry.address = ip.allocation.address.to_string();
                 for forward in ip.forwards.iter().filter(|forward| pool.allows_forward(forward)) {
                     if let Some(vm) = self.target_vm(*project, forward.target)
@@ -124,8 +127,10 @@ impl EdgeState {
         }
     }
 
-    /// Returns the address at which `node` reaches `other`: empty if they are the same node, and `None` until
-    /// `other` has reported its status.
+    /// Returns the address at which `node` reaches `other`, or `None` until `other` has reported its status.
+    ///
+    /// In the agent protocol, an empty address means "this machine". It is returned if both are the same
+    /// node, or if `other` has reported no address of its own.
     fn peer_address(&self, node: &Name, other: &Name) -> Option<String> {
         if node == other {
             return Some(String::new());
@@ -135,7 +140,7 @@ impl EdgeState {
     }
 
     /// Returns an entry with only the address and its interface, for the caller to complete.
-    fn base_address(&self, allocation: &Allocation) -> EdgeAddress {
+    fn base_entry(&self, allocation: &Allocation) -> EdgeAddress {
         let pool = self.pools.pools.get(&allocation.pool);
         EdgeAddress {
             address: allocation.address.to_string(),
@@ -145,46 +150,54 @@ impl EdgeState {
     }
 
     /// Returns the entry for a floating IP that is attached to a NIC, if `node` hosts that NIC's VM.
-    fn attached_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
+    fn attached_ip_entry(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let target = ip.attached?;
-        self.target_vm(project, target)?
-            .is_on_or_migrating_to(node)
-            .then(|| EdgeAddress {
-                attached: Some(edge_nic(target)),
-                ..self.base_address(&ip.allocation)
-            })
+        let vm = self.target_vm(project, target)?;
+        if !vm.is_on_or_migrating_to(node) {
+            return None;
+        }
+        Some(EdgeAddress {
+            attached: Some(edge_nic(target)),
+            ..self.base_entry(&ip.allocation)
+        })
     }
 
     /// Returns the entry for a floating IP with port forwards. Every node that hosts a target gets all
     /// forwards. Among the live nodes with a running target, the first by name announces the address; nodes
     /// with a working link are preferred.
-    fn forwarded_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
-        let forwards: Vec<_> = ip
-            .forwards
+    fn forwarding_ip_entry(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
+        let mut forwards_with_vm = Vec::new();
+        for forward in &ip.forwards {
+            if let Some(vm) = self.target_vm(project, forward.target) {
+                forwards_with_vm.push((forward, vm));
+            }
+        }
+        if !forwards_with_vm
             .iter()
-            .filter_map(|forward| Some((forward, self.target_vm(project, forward.target)?)))
-            .collect();
-        if !forwards.iter().any(|(_, vm)| vm.is_on_or_migrating_to(node)) {
+            .any(|(_, vm)| vm.is_on_or_migrating_to(node))
+        {
             return None;
         }
-        let serving = forwards
+
+        let serving_nodes = forwards_with_vm
             .iter()
-            .filter(|(_, vm)| vm.running && self.live_nodes.contains(&vm.node));
-        let announcer = serving
-            .map(|(_, vm)| &vm.node)
-            .min_by_key(|node| (self.lacks_link_for(node, ip.allocation.address), *node));
-        let forwards = forwards
+            .filter(|(_, vm)| vm.running && self.live_nodes.contains(&vm.node))
+            .map(|(_, vm)| &vm.node);
+        // `false` sorts before `true`, so nodes with a link come first.
+        let announcer = serving_nodes
+            .min_by_key(|candidate| (self.lacks_link_for(candidate, ip.allocation.address), *candidate));
+        let forwards = forwards_with_vm
             .iter()
             .map(|(forward, vm)| self.edge_forward(node, forward, vm));
         Some(EdgeAddress {
             forwards: forwards.collect(),
             announce_forwards: announcer == Some(node),
-            ..self.base_address(&ip.allocation)
+            ..self.base_entry(&ip.allocation)
         })
     }
 
     /// Returns the entry for a load balancer that runs on `node`.
-    fn balancer_address(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> EdgeAddress {
+    fn balancer_entry(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> EdgeAddress {
         let settings = &balancer.settings;
         let mut vms: Vec<VmId> = balancer.relays.iter().map(|relay| relay.vm).collect();
         // Placement stores the relays of one VM next to each other.
@@ -203,7 +216,7 @@ impl EdgeState {
                 check: edge_check(&settings.check),
                 allowed_sources: settings.allowed_sources.clone(),
             }),
-            ..self.base_address(&balancer.allocation)
+            ..self.base_entry(&balancer.allocation)
         }
     }
 
@@ -224,26 +237,29 @@ impl EdgeState {
                 .find(|relay| relay.vm == vm && relay.service == service)
                 .map(|relay| u32::from(relay.port))
         };
+        let backend_node = &self.vm(project, vm)?.node;
+        let peer = self.peer_address(node, backend_node)?;
+        let check_relay_port = match settings.check_service() {
+            Some(service) => relay_port(service)?,
+            // Health checks are off.
+            None => NO_RELAY_PORT,
+        };
         Some(EdgeBackend {
             vm_id: vm.to_string(),
-            peer: self.peer_address(node, &self.vm(project, vm)?.node)?,
+            peer,
             // A new listener has no port until placement has allocated one. The other listeners keep using
             // the backend in the meantime.
             relay_ports: settings
                 .listener_services()
                 .map(|service| relay_port(service).unwrap_or(NO_RELAY_PORT))
                 .collect(),
-            check_relay_port: match settings.check_service() {
-                Some(service) => relay_port(service)?,
-                // Health checks are off.
-                None => NO_RELAY_PORT,
-            },
+            check_relay_port,
         })
     }
 
     /// Returns the relays that `node` must open for the backends that it hosts.
     fn relays(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> Vec<EdgeRelay> {
-        let peer = balancer
+        let balancer_peer = balancer
             .node
             .as_ref()
             .and_then(|owner| self.peer_address(node, owner));
@@ -257,7 +273,7 @@ impl EdgeState {
                 let (protocol, target_port) = relay.service;
                 EdgeRelay {
                     balancer: balancer.allocation.address.to_string(),
-                    peer: peer.clone().unwrap_or_default(),
+                    peer: balancer_peer.clone().unwrap_or_default(),
                     udp: protocol == TransportProtocol::Udp,
                     port: relay.port.into(),
                     vm_id: relay.vm.to_string(),
@@ -271,19 +287,10 @@ impl EdgeState {
 /// Converts an agent's status report to its stored record. Returns `None` if the node serves no external
 /// addresses.
 pub fn status_record(status: &EdgeStatus) -> Option<StatusRecord> {
-    let address = |status: &EdgeAddressStatus| {
-        let backends = status.backends.iter().filter_map(|backend| {
-            let unhealthy_reason = (!backend.healthy).then(|| backend.reason.clone());
-            Some((backend.vm_id.parse().ok()?, unhealthy_reason))
-        });
-        let record = AddressStatus {
-            announced: status.announced,
-            problem: Some(status.problem.clone()).filter(|problem| !problem.is_empty()),
-            backends: backends.collect(),
-        };
-        Some((status.address.parse().ok()?, record))
-    };
-    status.active.then(|| StatusRecord {
+    if !status.active {
+        return None;
+    }
+    Some(StatusRecord {
         version: VERSION,
         unreachable: status
             .unreachable
@@ -291,6 +298,22 @@ pub fn status_record(status: &EdgeStatus) -> Option<StatusRecord> {
             .filter_map(|address| address.parse().ok())
             .collect(),
         node_address: status.node_address.parse().ok(),
-        addresses: status.addresses.iter().filter_map(address).collect(),
+        addresses: status.addresses.iter().filter_map(address_status).collect(),
     })
+}
+
+/// Converts the status of one address. Returns `None` if the address cannot be parsed.
+fn address_status(status: &EdgeAddressStatus) -> Option<(std::net::IpAddr, AddressStatus)> {
+    let address = status.address.parse().ok()?;
+    let backends = status.backends.iter().filter_map(|backend| {
+        let vm_id = backend.vm_id.parse().ok()?;
+        let unhealthy_reason = (!backend.healthy).then(|| backend.reason.clone());
+        Some((vm_id, unhealthy_reason))
+    });
+    let record = AddressStatus {
+        announced: status.announced,
+        problem: Some(status.problem.clone()).filter(|problem| !problem.is_empty()),
+        backends: backends.collect(),
+    };
+    Some((address, record))
 }

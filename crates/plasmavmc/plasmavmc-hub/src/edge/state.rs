@@ -1,4 +1,5 @@
-//! The cached state from which the server computes which node serves each floating IP and load balancer.
+//! The cached state from which the server computes which node serves each external (*edge*) address: a
+//! floating IP or the address of a load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +23,7 @@ pub struct VmSummary {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoutedNic {
+    /// Distinguishes this NIC from an earlier or later one at the same index.
     pub serial: u64,
     pub has_ipv6: bool,
 }
@@ -29,6 +31,9 @@ pub struct RoutedNic {
 impl VmSummary {
     /// Returns `None` for a VM that is being deleted.
     pub fn from_record(vm: &VmRecord) -> Option<Self> {
+        if vm.desired == Desired::Deleted {
+            return None;
+        }
         let is_routed =
             |port: &Port| vm.placement.network_mode == NetworkMode::Routed && port.bridge().is_none();
         let nic = |port: Port| {
@@ -38,7 +43,7 @@ impl VmSummary {
             };
             (port.index, nic)
         };
-        (vm.desired != Desired::Deleted).then(|| Self {
+        Some(Self {
             name: vm.name.clone(),
             labels: vm.labels.clone(),
             node: vm.placement.node.clone(),
@@ -48,8 +53,7 @@ impl VmSummary {
         })
     }
 
-    /// Whether the VM still has the NIC that `target` names. The serial tells a NIC from a later one at the
-    /// same index.
+    /// Whether the VM still has the NIC that `target` names.
     pub fn has_nic(&self, target: Target) -> bool {
         self.nics
             .get(&target.nic)
@@ -84,6 +88,7 @@ impl EdgeState {
             .is_some_and(|status| status.unreachable.contains(&address))
     }
 
+    /// Returns the VM of `target`, or `None` if the VM or its NIC no longer exists.
     pub(super) fn target_vm(&self, project: ProjectId, target: Target) -> Option<&VmSummary> {
         self.vm(project, target.vm).filter(|vm| vm.has_nic(target))
     }

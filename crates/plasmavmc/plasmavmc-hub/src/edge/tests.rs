@@ -1,7 +1,7 @@
 //! Tests of edge plans and load balancer placement on small in-memory states.
 //!
-//! A node's *plan* lists the external addresses that it serves. A *relay* is a port on a backend's node that
-//! passes a load balancer's traffic to the VM.
+//! A node's *plan* lists the external (*edge*) addresses that it serves. One node *announces* an address on
+//! the LAN. A *relay* is a port on a backend's node that passes a load balancer's traffic to the VM.
 
 use std::collections::BTreeMap;
 
@@ -61,8 +61,9 @@ fn allocation() -> Allocation {
     }
 }
 
-/// Builds a state with nodes a, b and c, of which a and b each run one VM.
-fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
+/// Builds a state with the live nodes a, b and c, at 10.0.0.1 to 10.0.0.3. Nodes a and b each run one VM with
+/// [`web_labels`]. `edit` adds the project's external addresses.
+fn three_nodes(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
     let mut state = EdgeState::default();
     for (number, node) in [(1_u8, "a"), (2, "b"), (3, "c")] {
         state.live_nodes.insert(name(node));
@@ -106,7 +107,9 @@ fn with_floating_ip(attached: Option<Target>, forwards: Vec<Forward>) -> EdgeSta
         attached,
         forwards,
     };
-    state(|record| drop(record.floating_ips.insert(name("ip"), ip)))
+    three_nodes(|record| {
+        record.floating_ips.insert(name("ip"), ip);
+    })
 }
 
 fn vm_mut(state: &mut EdgeState, number: u128) -> &mut VmSummary {
@@ -116,6 +119,12 @@ fn vm_mut(state: &mut EdgeState, number: u128) -> &mut VmSummary {
         .unwrap()
         .get_mut(&target(number).vm)
         .unwrap()
+}
+
+/// Makes `node` report that it has no working link for the address of [`allocation`].
+fn lose_link(state: &mut EdgeState, node: &str) {
+    let status = state.statuses.get_mut(&name(node)).unwrap();
+    status.unreachable.insert(allocation().address);
 }
 
 /// Returns how many addresses the plans of nodes a, b and c have.
@@ -147,8 +156,10 @@ fn one_live_node_announces_port_forwards() {
         .iter()
         .map(|forward| forward.peer.as_str())
         .collect();
-    // A forward to a VM on the same node has no peer.
+    // The peer is the address of the target VM's node. It is empty for a VM on the same node.
     assert_eq!(peers, ["", "10.0.0.2"]);
+
+    // Node b takes over when node a fails.
     state.live_nodes.remove(&name("a"));
     assert_eq!(announcers(&state), [false, true]);
 }
@@ -169,9 +180,11 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         node: None,
         relays: Vec::new(),
     };
-    let mut state = state(|record| drop(record.load_balancers.insert(name("lb"), balancer)));
+    let mut state = three_nodes(|record| {
+        record.load_balancers.insert(name("lb"), balancer);
+    });
 
-    // Runs a placement on `(node, is_draining)` candidates, and returns the chosen node and the relay ports.
+    // Runs a placement on `(node, is_draining)` candidates, and returns `NODE [RELAY PORTS]`.
     let place = |state: &mut EdgeState, nodes: &[(&str, bool)]| {
         let candidates: Candidates = nodes
             .iter()
@@ -188,11 +201,14 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         let ports: Vec<u16> = balancer.relays.iter().map(|relay| relay.port).collect();
         format!("{} {ports:?}", balancer.node.as_ref().unwrap())
     };
+
+    // The first placement chooses node a and a port for each VM. The relay on node b expects traffic from a.
     assert_eq!(
         place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]),
         "a [61001, 61002]"
     );
     assert_eq!(state.plan(&name("b")).relays[0].peer, "10.0.0.1");
+
     // The load balancer moves when node a fails, and does not move back when it returns.
     assert_eq!(place(&mut state, &[("b", ACTIVE)]), "b [61001, 61002]");
     assert_eq!(
@@ -203,23 +219,18 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
     // A stopped backend loses its relay, and a draining node loses the load balancer.
     vm_mut(&mut state, VM_ON_A).running = false;
     assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", DRAINING)]), "a [61002]");
+    // Without candidates, the load balancer stays.
     assert_eq!(place(&mut state, &[]), "a [61002]");
 
-    // The load balancer leaves a node without a link, even for a node that is being drained, and stays where
-    // it is if no node has a link.
+    // Other nodes list the address as standby, because the load balancer may move to them.
     assert_eq!(state.plan(&name("c")).standby[0].address, "192.0.2.7");
-    for (node, state_of_b) in [("a", DRAINING), ("b", ACTIVE)] {
-        state
-            .statuses
-            .get_mut(&name(node))
-            .unwrap()
-            .unreachable
-            .insert(allocation().address);
-        assert_eq!(
-            place(&mut state, &[("a", ACTIVE), ("b", state_of_b)]),
-            "b [61002]"
-        );
-    }
+
+    // The load balancer leaves a node without a link for its address, even for a node that is being drained.
+    lose_link(&mut state, "a");
+    assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", DRAINING)]), "b [61002]");
+    // It stays where it is if no node has a link.
+    lose_link(&mut state, "b");
+    assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]), "b [61002]");
 }
 
 #[test]
@@ -240,6 +251,8 @@ fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
         ..Default::default()
     };
     state.pools.pools.insert(name("public"), pool);
+
+    // For each node: whether it announces the address, and how many forwards it gets.
     let entries = ["a", "b", "c"].map(|node| {
         state
             .plan(&name(node))
@@ -249,5 +262,6 @@ fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
     });
     // Node a hosts the target of port 80, node b only that of port 81, and node c announces.
     assert_eq!(entries, [Some((false, 1)), None, Some((true, 1))]);
+    // A node's own address is not listed among the ordinary addresses.
     assert_eq!(address_counts(&state), [0, 0, 0]);
 }

@@ -34,6 +34,7 @@ fn web_group() -> KeyValue {
     key_value(group_key("web"), record.to_string())
 }
 
+/// The record that reserves `address` for a VM in `group`, and so makes the address a member of that group.
 fn address_claim(address: &str, project: &str, group: &str) -> KeyValue {
     let record = json!({"version": 1, "project_id": project, "vm": VM, "security_groups": [group]});
     key_value(format!("{}{address}", keys::ADDRESSES), record.to_string())
@@ -47,6 +48,7 @@ fn loaded_cache(kvs: Vec<KeyValue>) -> FirewallCache {
     cache
 }
 
+/// Returns a group of the shop project as it is sent to agents.
 fn agent_group(cache: &FirewallCache, name: &str) -> agent::SecurityGroup {
     cache.group_message(&cache.lock(), &format!("{SHOP_PROJECT}/{name}"))
 }
@@ -60,6 +62,7 @@ fn allows_anything(cache: &FirewallCache, name: &str) -> bool {
 fn an_unreadable_or_missing_group_allows_nothing() {
     let cache = loaded_cache(vec![web_group()]);
     assert!(!allows_anything(&cache, "missing"));
+    // The default group has no record here, so it begins with its built-in rules.
     for name in ["web", DEFAULT_GROUP] {
         assert!(allows_anything(&cache, name), "{name}");
         cache
@@ -79,6 +82,8 @@ fn a_deleted_group_allows_nothing_although_it_has_members() {
 #[test]
 fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
     let member = address_claim("10.77.0.2", SHOP_PROJECT, "db");
+    // The two other claims do not count: the first is in another project, and the second has a user-mode
+    // address.
     let mut cache = loaded_cache(vec![
         web_group(),
         member.clone(),
@@ -91,6 +96,7 @@ fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
     );
     assert_eq!(agent_group(&cache, "db").members, ["10.77.0.2"]);
 
+    // The member leaves `db` when its claim changes group or project, or becomes unreadable.
     for replacement in [
         address_claim("10.77.0.2", SHOP_PROJECT, "web"),
         address_claim("10.77.0.2", OTHER_PROJECT, "db"),
@@ -101,6 +107,8 @@ fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
         cache.lock().put(&member);
         assert_eq!(agent_group(&cache, "db").members, ["10.77.0.2"]);
     }
+
+    // The member also leaves when its claim is deleted.
     cache.lock().delete(&member.key);
     assert!(agent_group(&cache, "db").members.is_empty());
 
@@ -114,15 +122,11 @@ fn check_reload_drops_member(cache: &mut FirewallCache, member: &KeyValue) {
     let mut sent_groups = GroupVersions::new();
     // The node needs `web`, and `db`, which the rule of `web` names.
     let needed_groups = 2;
-    assert_eq!(
-        cache
-            .update_for_node(&groups_in_use, &mut sent_groups)
-            .unwrap()
-            .groups
-            .len(),
-        needed_groups
-    );
+    let update = cache.update_for_node(&groups_in_use, &mut sent_groups).unwrap();
+    assert_eq!(update.groups.len(), needed_groups);
     assert!(cache.update_for_node(&groups_in_use, &mut sent_groups).is_none());
+
+    // The new listing lacks the member's claim. Both groups are sent again, without members.
     let listing = Listing {
         revision: 2,
         kvs: vec![web_group()],

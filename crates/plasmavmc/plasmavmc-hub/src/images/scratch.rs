@@ -12,10 +12,11 @@ impl ImageFiles {
     /// Fails if `bytes` exceeds the maximum image size, or if the disk's free space has fallen to its
     /// reserve.
     pub fn check_size(&self, bytes: u64) -> Result<(), ImageError> {
-        match self.limits.max_bytes {
-            max if bytes > max => Err(ImageError::TooLarge { max }),
-            _ => Ok(hearth_disk::check_free_space(&self.dir)?),
+        let max = self.limits.max_bytes;
+        if bytes > max {
+            return Err(ImageError::TooLarge { max });
         }
+        Ok(hearth_disk::check_free_space(&self.dir)?)
     }
 
     /// Unpacks an upload and maps it onto a volume of `volume_bytes`. The mapped disk is valid only until the
@@ -37,12 +38,13 @@ impl ImageFiles {
         max_disk_bytes: u64,
         work: fn(&std::path::Path, &Options<'_>) -> Result<T, plasmavmc_image::ImportError>,
     ) -> Result<(StagedUpload, T), ImageError> {
-        let slot = self.conversions.clone().acquire_owned().await;
-        let cancel = CancelOnDrop(Arc::default());
-        let cancelled = cancel.0.clone();
+        let permit = self.conversions.clone().acquire_owned().await;
+        let cancel_guard = CancelOnDrop(Arc::default());
+        let cancelled = cancel_guard.0.clone();
         let max_file_bytes = self.limits.max_bytes;
-        let work = tokio::task::spawn_blocking(move || {
-            let _slot = slot;
+        let conversion = tokio::task::spawn_blocking(move || {
+            // The thread holds the permit, because it may outlive a cancelled request.
+            let _permit = permit;
             let options = Options {
                 declared: None,
                 limits: Limits {
@@ -53,12 +55,13 @@ impl ImageFiles {
                 work_dir: &upload.directory,
                 cancelled: &cancelled,
             };
-            let disk = work(&upload.path, &options);
-            disk.map(|disk| (upload, disk))
+            let result = work(&upload.path, &options);
+            result.map(|output| (upload, output))
         });
-        match work.await.map_err(io::Error::other)? {
-            Err(plasmavmc_image::ImportError::Io(error)) => Err(error.into()),
-            outcome => Ok(outcome?),
+        match conversion.await.map_err(io::Error::other)? {
+            Ok(converted) => Ok(converted),
+            Err(plasmavmc_image::ImportError::Io(error)) => Err(ImageError::Disk(error)),
+            Err(error) => Err(ImageError::Content(error)),
         }
     }
 }
@@ -77,7 +80,8 @@ impl StagedUpload {
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ImageError> {
-    Ok(tokio::task::spawn_blocking(work)
+    let result = tokio::task::spawn_blocking(work)
         .await
-        .map_err(io::Error::other)??)
+        .map_err(io::Error::other)?;
+    Ok(result?)
 }

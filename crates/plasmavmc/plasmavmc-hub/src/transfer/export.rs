@@ -100,9 +100,12 @@ impl Export {
     async fn open(hub: &Hub, node: &Name, request: TransferRequest) -> Result<Self, ApiError> {
         let (connection, ready) = Connection::open(hub, node, Frame::Export(request)).await?;
         let items: Option<Vec<_>> = ready.items.into_iter().map(ItemInfo::from_wire).collect();
-        let items = items.filter(|items| !items.is_empty());
+        let items = match items {
+            Some(items) if !items.is_empty() => items,
+            _ => return Err(connection.protocol_error("its list of disks is invalid")),
+        };
         Ok(Self {
-            items: items.ok_or_else(|| connection.protocol_error("its list of disks is invalid"))?,
+            items,
             running: ready.running,
             frozen: ready.frozen,
             connection,
@@ -127,7 +130,10 @@ impl Export {
             self.position.offset = 0;
         }
         let Position { index, offset } = self.position;
-        match (self.connection.receive().await?, self.items.get(index)) {
+        let frame = self.connection.receive().await?;
+        // The agent must send extents while an item remains, and `Done` after the last item.
+        let current_item = self.items.get(index);
+        match (frame, current_item) {
             (Frame::Done(_), None) => Ok(None),
             (Frame::Extent(wire), Some(item)) => {
                 let (extent, length) = validate_extent(wire, self.position, item)
@@ -154,10 +160,10 @@ fn validate_extent(wire: TransferExtent, position: Position, item: &ItemInfo) ->
         Content::UnchangedBytes(length) if item.incremental => (length, Extent::Unchanged(length)),
         Content::Data(_) | Content::UnchangedBytes(_) => return None,
     };
-    let fits =
-        length == remaining || (0 < length && length < remaining && length.is_multiple_of(CHUNK_BYTES));
+    let ends_item = length == remaining;
+    let ends_at_chunk_boundary = 0 < length && length < remaining && length.is_multiple_of(CHUNK_BYTES);
     let is_next = wire.item as usize == position.index && wire.offset == position.offset;
-    if fits && is_next {
+    if is_next && (ends_item || ends_at_chunk_boundary) {
         Some((extent, length))
     } else {
         None
@@ -175,8 +181,8 @@ mod tests {
             size_bytes: 2 * CHUNK_BYTES + 512,
             incremental: false,
         };
-        // Returns an extent's length if it is accepted as the second chunk of item 1.
-        let length = |index, offset, content| {
+        // The export is at the second chunk of item 1. Returns an extent's length if it is accepted there.
+        let accepted_length = |index, offset, content| {
             let wire = TransferExtent {
                 item: index,
                 offset,
@@ -190,23 +196,35 @@ mod tests {
         };
         // These end at a chunk boundary and at the end of the disk.
         for good in [CHUNK_BYTES, CHUNK_BYTES + 512] {
-            assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(good)), Some(good));
+            assert_eq!(
+                accepted_length(1, CHUNK_BYTES, Content::ZeroBytes(good)),
+                Some(good)
+            );
         }
-        // Empty, unaligned, and twice past the end.
+        // The first is empty, the second is unaligned, and the last two go past the end.
         for bad in [0, 512, 2 * CHUNK_BYTES, u64::MAX] {
-            assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(bad)), None);
+            assert_eq!(accepted_length(1, CHUNK_BYTES, Content::ZeroBytes(bad)), None);
         }
         // The wrong item, then the wrong offset.
-        assert_eq!(length(0, CHUNK_BYTES, Content::ZeroBytes(CHUNK_BYTES)), None);
-        assert_eq!(length(1, 0, Content::ZeroBytes(CHUNK_BYTES)), None);
+        assert_eq!(
+            accepted_length(0, CHUNK_BYTES, Content::ZeroBytes(CHUNK_BYTES)),
+            None
+        );
+        assert_eq!(accepted_length(1, 0, Content::ZeroBytes(CHUNK_BYTES)), None);
         // Only an incremental export has unchanged ranges.
-        assert_eq!(length(1, CHUNK_BYTES, Content::UnchangedBytes(CHUNK_BYTES)), None);
+        assert_eq!(
+            accepted_length(1, CHUNK_BYTES, Content::UnchangedBytes(CHUNK_BYTES)),
+            None
+        );
         // Data must be exactly one chunk here, neither less nor more.
-        assert_eq!(length(1, CHUNK_BYTES, Content::Data(vec![1; 512])), None);
+        assert_eq!(accepted_length(1, CHUNK_BYTES, Content::Data(vec![1; 512])), None);
         let chunk = vec![1; usize::try_from(CHUNK_BYTES).unwrap()];
         let mut rest_of_disk = chunk.clone();
         rest_of_disk.extend([1; 512]);
-        assert_eq!(length(1, CHUNK_BYTES, Content::Data(chunk)), Some(CHUNK_BYTES));
-        assert_eq!(length(1, CHUNK_BYTES, Content::Data(rest_of_disk)), None);
+        assert_eq!(
+            accepted_length(1, CHUNK_BYTES, Content::Data(chunk)),
+            Some(CHUNK_BYTES)
+        );
+        assert_eq!(accepted_length(1, CHUNK_BYTES, Content::Data(rest_of_disk)), None);
     }
 }

@@ -78,14 +78,16 @@ impl ItemInfo {
     }
 }
 
+/// Builds the request for a transfer of a VM's disks. Fails if the transfer would have to wait for another
+/// operation (*activity*) on the VM.
 fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
     // During an unfinished clone or rollback, the disks do not hold the VM's data yet. These operations
     // finish on their own, so the error is one that callers may retry.
-    if let Some(blocker) = vm
-        .activities()
+    let activities = vm.activities();
+    let blocker = activities
         .iter()
-        .find(|blocker| admit(blocker.activity, Activity::Export) == Verdict::Queue)
-    {
+        .find(|current| admit(current.activity, Activity::Export) == Verdict::Queue);
+    if let Some(blocker) = blocker {
         return Err(blocker.error(ErrorKind::Unavailable));
     }
     Ok(TransferRequest {
@@ -126,8 +128,9 @@ impl Connection {
     async fn send(&mut self, frame: Frame) -> Result<(), ApiError> {
         let to_agent = self.pipe.to_agent.clone();
         let send_future = to_agent.send(TransferFrame { kind: Some(frame) });
-        // An agent sends a frame out of turn only to report a failure. Receive it, because it explains more
-        // than "the stream was closed".
+        // If the stream is closed, the first branch does not match, and the second waits for the reason. An
+        // agent sends a frame out of turn only to report a failure, which explains more than "the stream was
+        // closed".
         tokio::select! {
             biased;
             Ok(()) = send_future => Ok(()),
@@ -139,6 +142,7 @@ impl Connection {
         }
     }
 
+    /// Returns the next frame. Heartbeats are skipped, and a `Failed` frame becomes an error.
     async fn receive(&mut self) -> Result<Frame, ApiError> {
         loop {
             let frame = match timeout(IDLE_TIMEOUT, self.pipe.from_agent.message()).await {
