@@ -50,9 +50,14 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
         .unwrap();
     wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
 
-    // Send all requests to a server that the agent is not connected to.
-    let hub = format!(r#"{{"version":1,"address":"{}"}}"#, hub_server.address);
-    cluster.store.put("/plasmavmc/v1/hubs/node01", hub).await.unwrap();
+    // A server's hub is its endpoint for agents. Record that the agent is connected to `hub_server`, and send
+    // all requests to a second server, which has to forward them.
+    let hub_record = format!(r#"{{"version":1,"address":"{}"}}"#, hub_server.address);
+    cluster
+        .store
+        .put("/plasmavmc/v1/hubs/node01", hub_record)
+        .await
+        .unwrap();
     let other_server = cluster.start_server("vmc-2").await;
 
     let http = cluster.http_client();
@@ -61,7 +66,7 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
         "https://{}/v1/projects/default/volumes/data/contents",
         other_server.address
     );
-    let put = async |query: &str, body: Vec<u8>| {
+    let upload = async |query: &str, body: Vec<u8>| {
         let response = http
             .put(format!("{url}?{query}"))
             .bearer_auth(&token)
@@ -71,7 +76,7 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
             .unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     };
-    let get = async || {
+    let download = async || {
         http.get(&url)
             .bearer_auth(&token)
             .send()
@@ -85,15 +90,16 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
     // An upload that is shorter than the volume is padded with zeros.
     let end_of_data = 6 * MIB + 3;
     let truncated = sparse_disk()[..end_of_data].to_vec();
-    let sha256 = format!("sha256={}", hex::encode(Sha256::digest(&truncated)));
-    let (status, _) = put(&sha256, truncated).await;
+    let checksum_query = format!("sha256={}", hex::encode(Sha256::digest(&truncated)));
+    let (status, _) = upload(&checksum_query, truncated).await;
     assert_eq!(status, 200);
-    assert!(get().await == sparse_disk());
+    assert!(download().await == sparse_disk());
 
-    // Refused uploads leave the volume unchanged.
+    // Refused uploads leave the volume unchanged. Besides a wrong checksum or size, the server refuses files
+    // that are not raw disks. It recognises them by their magic bytes, which a fixed VHD has in its footer.
     let fixed_vhd = [vec![1; MIB - 100], b"conectix".to_vec(), vec![0; 504]].concat();
     for (query, body, expected_message) in [
-        (sha256.as_str(), vec![1; MIB], "SHA-256 is"),
+        (checksum_query.as_str(), vec![1; MIB], "SHA-256 is"),
         ("", vec![1; 9 * MIB + 1], "volume resize data 10MiB"),
         ("", Vec::new(), "is empty"),
         ("", b"<!DOCTYPE html><html>404</html>".to_vec(), "an HTML page"),
@@ -101,21 +107,24 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
         ("", b"QFI\xfb\0\0\0\x03".to_vec(), "qcow2"),
         ("", b"\x1f\x8b\x08 cut".to_vec(), "gzip"),
         ("", fixed_vhd, "fixed VHD"),
+        // The body lacks the magic bytes of the sparse transfer format.
         ("sparse=true", vec![1; MIB], "HSPARSE1"),
     ] {
-        let expected = if body.len() > 9 * MIB { 413 } else { 400 };
-        let (status, message) = put(query, body).await;
+        let expected_status = if body.len() > 9 * MIB { 413 } else { 400 };
+        let (status, message) = upload(query, body).await;
         assert!(
-            status == expected && message.contains(expected_message),
+            status == expected_status && message.contains(expected_message),
             "{expected_message}: {status} {message}"
         );
     }
-    assert!(get().await == sparse_disk());
+    assert!(download().await == sparse_disk());
 
     // With `raw`, the qcow2 magic is stored as data.
-    let (status, _) = put("raw=true", b"QFI\xfb".to_vec()).await;
+    let (status, _) = upload("raw=true", b"QFI\xfb".to_vec()).await;
     assert_eq!(status, 200);
-    assert!(get().await == [&b"QFI\xfb"[..], &vec![0; 9 * MIB - 4]].concat());
+    assert!(download().await == [&b"QFI\xfb"[..], &vec![0; 9 * MIB - 4]].concat());
+
+    // The uploads have left no temporary files behind.
     let incoming = cluster.data_dir_of("vmc-2").join("images/incoming");
     assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0);
     drop(agent);
@@ -141,6 +150,7 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
         .disks
         .insert(format!("{}/root", vm.id), sparse_disk());
 
+    // Create an image from the running VM.
     let idempotent_client = client.with_idempotency_key("once");
     let golden = "golden".parse().unwrap();
     let image = idempotent_client
@@ -154,6 +164,8 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
             .iter()
             .any(|warning| warning.contains("was running"))
     );
+
+    // A repeated request succeeds only with the same idempotency key.
     assert_eq!(
         idempotent_client
             .create_image(&project, &golden, "web")
@@ -164,6 +176,7 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
     let error = client.create_image(&project, &golden, "web").await.unwrap_err();
     assert!(error.to_string().contains("already exists"), "{error}");
 
+    // The server stores the image in a file that is named after its SHA-256.
     let file = cluster.data_dir_of("vmc-1").join("images").join(&image.sha256);
     let raw = file.with_file_name("expected");
     std::fs::write(&raw, sparse_disk()).unwrap();
@@ -187,7 +200,7 @@ fn assert_valid_qcow2_with_contents(file: &Path, raw: &Path) {
     assert!(compare.unwrap().success());
 }
 
-/// An upload into the volume of a running VM is refused.
+/// An upload into the volume of a running VM is refused. Expects the VM `web` to be running.
 async fn check_upload_needs_stopped_vm(client: &PlasmaClient, project: &Name, raw: &Path) {
     client
         .create_volume(project, &volume_request("data", "local", 9))
@@ -195,8 +208,10 @@ async fn check_upload_needs_stopped_vm(client: &PlasmaClient, project: &Name, ra
         .unwrap();
     wait_for_volume_state(client, project, "data", VolumeState::Available).await;
     client.attach_volume(project, &name("data"), "web").await.unwrap();
+    let skips_format_check = false;
+    let ignore_progress = |_, _| {};
     let in_use = client
-        .upload_volume(project, &name("data"), raw, false, |_, _| {})
+        .upload_volume(project, &name("data"), raw, skips_format_check, ignore_progress)
         .await;
     assert!(in_use.unwrap_err().to_string().contains("is not stopped"));
 }

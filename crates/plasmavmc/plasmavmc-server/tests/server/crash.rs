@@ -1,6 +1,8 @@
 //! Crash tests of VM creation and deletion. A server is killed at each fail point, and the request is retried
 //! on another server. The VM must be created once and started once, and its deletion must leave no keys
 //! behind.
+//!
+//! A fail point is a named place in the server's code at which a test can halt the server.
 
 use std::time::Duration;
 
@@ -58,10 +60,12 @@ pub(crate) async fn send_until_fail_point<T>(
 ) {
     let mut request = std::pin::pin!(request);
     let mut reached = std::pin::pin!(tokio::time::timeout(FAIL_POINT_TIMEOUT, reached));
-    tokio::select! {
-        reached = &mut reached => assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached"),
-        _ = &mut request => assert!(matches!(reached.await, Ok(Ok(()))), "`{point}` was not reached"),
-    }
+    let outcome = tokio::select! {
+    outcome = &mut reached => outcome,
+    // Some fail points come after the response, so keep waiting.
+    _ = &mut request => reached.await,
+    };
+    assert!(matches!(outcome, Ok(Ok(()))), "`{point}` was not reached");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,52 +75,70 @@ async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point()
     let token = cluster.user_token("root", Role::Admin, Node::Root);
     let project = name("default");
 
-    // This server is never killed. It starts first and wins the election for the sweep, so a killed server is
-    // never the leader.
+    // This server is never killed. It starts first, so it wins the election and runs the leader's background
+    // tasks. A killed server is therefore never the leader.
     let survivor = cluster.start_server("vmc-steady").await;
     let survivor_client = cluster.client(&survivor, &token);
     cluster.import_image(&survivor_client, "tiny").await;
-    let points = CREATE_FAIL_POINTS
-        .iter()
-        .map(|point| ("create", *point))
-        .chain(DELETE_FAIL_POINTS.iter().map(|point| ("delete", *point)));
-    for (number, (action, point)) in points.enumerate() {
+
+    // Each fail point gets a server, a node and a VM of its own.
+    let create_points = CREATE_FAIL_POINTS.map(|point| ("create", point));
+    let delete_points = DELETE_FAIL_POINTS.map(|point| ("delete", point));
+    for (number, (interrupted_request, point)) in create_points.into_iter().chain(delete_points).enumerate() {
         let victim = cluster.start_server(&format!("vmc-{number}")).await;
         let agent = connect_agent(&cluster, number, &victim, &survivor).await;
         let client = cluster.client(&victim, &token);
         let vm = format!("vm-{number}");
+        // A simulated node's `rack` label is the node's name, so this selects the new node.
         let create = VmCreate {
             node_selector: serde_json::from_value(serde_json::json!({"rack": format!("node{number}")}))
                 .unwrap(),
             ..VmCreate::new(&vm, "tiny")
         };
-        let key = format!("create-{number}");
+        let create_key = format!("create-{number}");
 
         // Send the request, and kill the server when it reaches the fail point.
         let created: Vm;
-        if action == "create" {
+        if interrupted_request == "create" {
             let reached = victim.fail_points.arm(point);
-            let send = client.create_vm(&project, &create, Some(&key));
+            let send = client.create_vm(&project, &create, Some(&create_key));
             send_until_fail_point(point, reached, send).await;
             victim.kill();
-            let send = async || survivor_client.create_vm(&project, &create, Some(&key)).await;
+            let send = async || {
+                survivor_client
+                    .create_vm(&project, &create, Some(&create_key))
+                    .await
+            };
             created = retry_while_unavailable(point, send).await;
         } else {
-            created = client.create_vm(&project, &create, Some(&key)).await.unwrap();
+            created = client
+                .create_vm(&project, &create, Some(&create_key))
+                .await
+                .unwrap();
             wait_until_settled(&client, &project, &vm).await;
-            let delete = client.with_idempotency_key(&format!("delete-{number}"));
+            let delete_client = client.with_idempotency_key(&delete_key(number));
             let reached = victim.fail_points.arm(point);
-            send_until_fail_point(point, reached, delete.delete_vm(&project, &name(&vm))).await;
+            send_until_fail_point(point, reached, delete_client.delete_vm(&project, &name(&vm))).await;
             victim.kill();
         }
-        assert_created_once_then_delete(&survivor_client, &agent, &created, action, number).await;
+
+        // The survivor completes the work, and nothing of the VM remains.
+        if interrupted_request == "create" {
+            assert_created_once(&survivor_client, &agent, &created).await;
+        }
+        finish_deletion(&survivor_client, &created, &delete_key(number)).await;
         wait_until("all keys of the VM are deleted", async || {
             cluster.vm_keys().await.is_empty().then_some(())
         })
         .await;
-        assert!(agent.guests().is_empty(), "{action} {point}");
+        assert!(agent.guests().is_empty(), "{interrupted_request} {point}");
         agent.kill().await;
     }
+}
+
+/// Returns the idempotency key for deleting the VM of round `number`.
+fn delete_key(number: usize) -> String {
+    format!("delete-{number}")
 }
 
 /// Starts an agent that connects to `victim` and can fall back to `survivor`.
@@ -144,27 +166,25 @@ async fn connect_agent(cluster: &Cluster, number: usize, victim: &Server, surviv
     agent
 }
 
-/// Checks that a retried creation produced one VM that started once. Then deletes the VM, or retries its
-/// interrupted deletion, and checks that both operations finish.
-async fn assert_created_once_then_delete(
-    client: &PlasmaClient,
-    agent: &SimAgent,
-    created: &Vm,
-    action: &str,
-    number: usize,
-) {
+/// Checks that a retried creation produced one VM that started once.
+async fn assert_created_once(client: &PlasmaClient, agent: &SimAgent, created: &Vm) {
+    let project = name("default");
+    let running = wait_until_settled(client, &project, created.name.as_str()).await;
+    assert_eq!(running.id, created.id);
+    let max_vms = 10;
+    let vms = client.all_vms(&project, max_vms).await.unwrap();
+    assert_eq!(vms.len(), 1, "{vms:?}");
+    let guests = agent.guests();
+    assert_eq!(guests.len(), 1);
+    assert_eq!(guests[0].starts, 1);
+}
+
+/// Deletes the VM, or retries its interrupted deletion. Checks that the operations of both the creation and
+/// the deletion finish.
+async fn finish_deletion(client: &PlasmaClient, created: &Vm, idempotency_key: &str) {
     let project = name("default");
     let vm = created.name.clone();
-    if action == "create" {
-        let running = wait_until_settled(client, &project, vm.as_str()).await;
-        assert_eq!(running.id, created.id);
-        let vms = client.all_vms(&project, 10).await.unwrap();
-        assert_eq!(vms.len(), 1, "{vms:?}");
-        let guests = agent.guests();
-        assert_eq!(guests.len(), 1);
-        assert_eq!(guests[0].starts, 1);
-    }
-    let idempotent_client = client.with_idempotency_key(&format!("delete-{number}"));
+    let idempotent_client = client.with_idempotency_key(idempotency_key);
     let deleted = retry_while_unavailable("the deletion", async || {
         idempotent_client.delete_vm(&project, &vm).await
     })

@@ -1,5 +1,5 @@
 //! Tests that a passthrough device is assigned only to projects that it is offered to, and to one VM at a
-//! time.
+//! time. A *mapping* gives devices on several nodes one name, by which VMs request them.
 
 use hearth_types::Name;
 use iam_client::{Node, Role};
@@ -27,9 +27,10 @@ const WITH_PASSTHROUGH: NodeProfile = NodeProfile {
     ],
     ..SMALL
 };
+/// The PCI addresses of the GPU's two functions.
 const GPU: [&str; 2] = ["0000:01:00.0", "0000:01:00.1"];
-const XHCI: &str = "0000:03:00.0";
-const DISK: &str = "0000:02:00.0";
+const USB_CONTROLLER: &str = "0000:03:00.0";
+const DISK_CONTROLLER: &str = "0000:02:00.0";
 const USB_STICK: &str = "1-2";
 
 /// Returns the devices that a simulated host reports: a GPU with two functions, a disk controller that the
@@ -39,15 +40,15 @@ pub(crate) fn host_devices() -> Vec<HostDevice> {
         address: address.to_owned(),
         id: "1234:0001".to_owned(),
         iommu_group,
-        controller: (address == USB_STICK).then(|| XHCI.to_owned()),
-        unavailable: (address == DISK).then(|| "the host uses its disk sda".to_owned()),
+        controller: (address == USB_STICK).then(|| USB_CONTROLLER.to_owned()),
+        unavailable: (address == DISK_CONTROLLER).then(|| "the host uses its disk sda".to_owned()),
         ..HostDevice::default()
     };
     [
         (GPU[0], Some(1)),
         (GPU[1], Some(1)),
-        (DISK, Some(2)),
-        (XHCI, Some(3)),
+        (DISK_CONTROLLER, Some(2)),
+        (USB_CONTROLLER, Some(3)),
         (USB_STICK, None),
     ]
     .map(device)
@@ -70,7 +71,7 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
     create_mappings(&client).await;
     check_visibility(&cluster, &server, &client, &project).await;
 
-    // Three requests on two servers race for two devices.
+    // Three requests on two servers race for the two GPUs, which are on n1 and n2. One request fails.
     let second_server = cluster.start_server("vmc-2").await;
     let second_client = cluster.client(
         &second_server,
@@ -78,14 +79,14 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
     );
     let gpu = name("gpu");
     let [a, b, c] = ["a", "b", "c"].map(vm_with_gpu);
-    let results = tokio::join!(
+    let (result_a, result_b, result_c) = tokio::join!(
         client.create_vm_from(&project, &a),
         second_client.create_vm_from(&project, &b),
         second_client.create_vm_from(&project, &c)
     );
-    let mut placed: Vec<_> = <[_; 3]>::from(results)
+    let mut placed: Vec<_> = [result_a, result_b, result_c]
         .into_iter()
-        .flatten()
+        .filter_map(Result::ok)
         .map(|vm| (vm.node.clone().unwrap(), vm.name.clone()))
         .collect();
     placed.sort();
@@ -95,10 +96,13 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
     for vm in [vm_on_n1, vm_on_n2] {
         wait_until_settled(&client, &project, vm.as_str()).await;
     }
+
+    // While a VM runs with a device, the mapping cannot be deleted and the VM cannot migrate.
     assert_refused(client.delete_device_mapping(&gpu).await, "has a device `gpu`");
     let result = client.migrate_vm(&project, vm_on_n1, &VmMigrate::default()).await;
     assert_refused(result, "passthrough devices");
 
+    // Free the GPU on n2, so that the stopped VM from n1 can migrate there.
     check_quota_and_remove_gpu(&cluster, &client, &project, vm_on_n2).await;
     for vm in [vm_on_n1, vm_on_n2] {
         let stopping = client.stop_vm(&project, vm, &VmStop::default()).await.unwrap();
@@ -107,6 +111,8 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
 
     let agent_n2 = &agents[1];
     check_offline_migration_to_n2(&client, &project, &gpu, vm_on_n1, agent_n2).await;
+
+    // Deleting the last user of the mapping frees it.
     client.delete_vm(&project, vm_on_n1).await.unwrap();
     wait_until("the device is free", async || {
         client.delete_device_mapping(&gpu).await.ok()
@@ -117,14 +123,15 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
 /// Creates the mappings `gpu` and `stick`, and checks that invalid ones are refused.
 async fn create_mappings(client: &PlasmaClient) {
     let on_n1_and_n2 = |addresses: &[&str]| {
-        body(
-            json!({"projects": ["default"], "devices": [{"node": "n1", "addresses": addresses}, {"node": "n2", "addresses": addresses}]}),
-        )
+        let devices = json!([{"node": "n1", "addresses": addresses}, {"node": "n2", "addresses": addresses}]);
+        body(json!({"projects": ["default"], "devices": devices}))
     };
 
     // A mapping needs a whole IOMMU group that neither the host nor another mapping uses.
     let gpu = name("gpu");
-    let result = client.create_device_mapping(&gpu, on_n1_and_n2(&[DISK])).await;
+    let result = client
+        .create_device_mapping(&gpu, on_n1_and_n2(&[DISK_CONTROLLER]))
+        .await;
     assert_refused(result, "the host uses its disk");
     let result = client.create_device_mapping(&gpu, on_n1_and_n2(&GPU[..1])).await;
     assert_refused(result, "must be listed with it");
@@ -140,8 +147,10 @@ async fn create_mappings(client: &PlasmaClient) {
         .create_device_mapping(&name("stick"), on_n1_and_n2(&[USB_STICK]))
         .await
         .unwrap();
+
+    // The stick is plugged into this controller, so the controller counts as mapped too.
     let result = client
-        .create_device_mapping(&name("usb"), on_n1_and_n2(&[XHCI]))
+        .create_device_mapping(&name("usb"), on_n1_and_n2(&[USB_CONTROLLER]))
         .await;
     assert_refused(result, "already in a mapping");
 }
@@ -173,6 +182,7 @@ async fn check_visibility(cluster: &Cluster, server: &Server, client: &PlasmaCli
     assert_eq!(offered.states.len(), 0);
 }
 
+/// Expects both GPUs to be in use by running VMs.
 async fn check_quota_and_remove_gpu(
     cluster: &Cluster,
     client: &PlasmaClient,
@@ -223,10 +233,14 @@ async fn check_offline_migration_to_n2(
         wait_for_operation(client, project, &migrating).await.state,
         OperationState::Done
     );
+
+    // The states are those of the GPUs on n1 and n2, in this order.
     assert_eq!(
         client.get_device_mapping(gpu).await.unwrap().states,
         ["free", &format!("used by default/{vm_on_n1}")]
     );
+
+    // Of the two VMs on n2, only the migrated one has the GPU.
     for spec in agent_n2
         .guests()
         .into_iter()

@@ -1,4 +1,6 @@
-//! Tests of the relay for guests' DNS queries from nodes that run no FlashDNS server.
+//! Tests of the relay for guests' DNS queries from nodes that run no FlashDNS server. The node sends each
+//! query to the server, which passes the bytes to its local resolver. The test plays both the node and the
+//! resolver.
 
 use hearth_service::client::{ChannelOptions, channel};
 use plasmavmc_client::agent::DnsQuery;
@@ -17,12 +19,12 @@ const OVER_TCP: bool = true;
 async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     let cluster = Cluster::start().await;
     let port = test_env::free_port().unwrap();
-    let udp = UdpSocket::bind(("127.0.0.1", port.port())).await.unwrap();
-    let tcp = TcpListener::bind(("127.0.0.1", port.port())).await.unwrap();
+    let resolver_udp = UdpSocket::bind(("127.0.0.1", port.port())).await.unwrap();
+    let resolver_tcp = TcpListener::bind(("127.0.0.1", port.port())).await.unwrap();
     let mut config = Cluster::default_config();
-    config.resolver = udp.local_addr().unwrap();
+    config.resolver = resolver_udp.local_addr().unwrap();
     let server = cluster.start_server_with("one", config).await;
-    let resolve = async |identity: &str, message: &[u8], tcp| {
+    let resolve = async |identity: &str, message: &[u8], is_tcp| {
         let channel = channel(
             &server.endpoint(),
             Some(&cluster.identity(identity)),
@@ -30,7 +32,7 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
         );
         let query = DnsQuery {
             message: message.to_vec(),
-            tcp,
+            tcp: is_tcp,
         };
         let response = DnsRelayClient::new(channel.unwrap()).resolve(query).await;
         response
@@ -56,9 +58,9 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     );
     let respond = async {
         let mut buffer = [0; 256];
-        let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
+        let (length, from) = resolver_udp.recv_from(&mut buffer).await.unwrap();
         assert_eq!(buffer[..length], datagram);
-        udp.send_to(b"response", from).await.unwrap();
+        resolver_udp.send_to(b"response", from).await.unwrap();
     };
     let (response, ()) = tokio::join!(resolve("node/a", &datagram, OVER_UDP), respond);
     assert_eq!(response.unwrap(), b"response");
@@ -66,7 +68,7 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     // Over TCP, where each message is preceded by its length.
     let framed = [&origin.header(OVER_TCP)[..], b"\0\x05query"].concat();
     let respond = async {
-        let (mut stream, _) = tcp.accept().await.unwrap();
+        let (mut stream, _) = resolver_tcp.accept().await.unwrap();
         let mut received = vec![0; framed.len()];
         stream.read_exact(&mut received).await.unwrap();
         assert_eq!(received, framed);
@@ -75,8 +77,8 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     let (response, ()) = tokio::join!(resolve("node/a", &framed, OVER_TCP), respond);
     assert_eq!(response.unwrap(), b"\0\x02ok");
 
-    // Without a resolver.
-    drop((udp, tcp));
+    // Once the resolver's sockets are closed, the relay reports that it is unavailable.
+    drop((resolver_udp, resolver_tcp));
     assert_eq!(
         resolve("node/a", &datagram, OVER_UDP).await,
         Err(Code::Unavailable)

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use crate::rest::{RestFixture, parse_request_line};
 
-/// One request on each line: expected status, method, path and optional body.
+/// One request on each line: expected status, method, path and optional body. Each step builds on the earlier
+/// ones. The only node has 4 GiB of memory, so a second VM with 3 GiB (3221225472 bytes) is refused.
 const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/24"}
     400 POST networks {"name": "tiny", "subnet": "10.61.0.0/31"}
     200 POST security-groups {"name": "web"}
@@ -50,20 +51,23 @@ async fn assert_dry_run(rest: &RestFixture, lines: &[&str]) -> Value {
 async fn a_dry_run_predicts_each_step_after_both_simulated_and_real_steps() {
     let mut rest = RestFixture::start().await;
     let steps = STEPS.lines().collect::<Vec<_>>();
+
+    // A dry run of all steps writes no records and starts no operations.
     let before = rest.cluster.vm_keys().await;
     assert_dry_run(&rest, &steps).await;
     assert_eq!(rest.cluster.vm_keys().await, before);
     assert_eq!(rest.run("200 GET operations").await["items"], json!([]));
+
     // Before each step is run for real, it is dry-run together with the steps that follow it.
     let batch_size = test_env::size(4, steps.len());
     for (index, step) in steps.iter().enumerate() {
         let end = steps.len().min(index + batch_size);
         let predicted = assert_dry_run(&rest, &steps[index..end]).await;
-        assert_eq!(
-            predicted["error"]["message"],
-            rest.run(step).await["error"]["message"]
-        );
+        let actual = rest.run(step).await;
+        assert_eq!(predicted["error"]["message"], actual["error"]["message"]);
     }
+
+    // An operation that has no dry run gets status 501. An empty dry run is refused.
     assert_dry_run(
         &rest,
         &[
@@ -76,6 +80,7 @@ async fn a_dry_run_predicts_each_step_after_both_simulated_and_real_steps() {
     rest.run(r#"400 POST /v1/dry-run/plasmavmc {"requests": []}"#)
         .await;
 
+    // A dry run checks permissions as the real request does.
     rest.token = rest.cluster.user_token("viewer", Role::Viewer, Node::Root);
     assert_dry_run(&rest, &["403 DELETE vms/a", "200 GET vms/a"]).await;
     let other = rest.cluster.iam.project("other").unwrap();

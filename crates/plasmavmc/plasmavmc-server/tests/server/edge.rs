@@ -1,4 +1,5 @@
-//! API tests of IP pools, floating IPs, port forwards and load balancers.
+//! API tests of the *edge*, which makes VMs reachable from outside the cluster: IP pools, floating IPs, port
+//! forwards and load balancers.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,7 @@ const WITH_EDGE: NodeProfile = NodeProfile {
     ..SMALL
 };
 
+/// Returns a request for a pool that is offered only to the project `default`.
 fn pool(name: &str, range: &str) -> IpPoolCreate {
     body(json!({"name": name, "ranges": [range], "projects": ["default"]}))
 }
@@ -29,6 +31,7 @@ async fn allocate(client: &PlasmaClient, project: &str, request: Value) -> Resul
     client.create_floating_ip(&name(project), &body(request)).await
 }
 
+/// Creates VMs with the label `app=web`, retrying until a node has registered.
 async fn create_vms(client: &PlasmaClient, project: &Name, names: &[&str]) {
     for vm in names {
         let mut request = VmCreate::new(*vm, "tiny");
@@ -47,6 +50,8 @@ async fn pools_and_private_networks_do_not_overlap() {
     cluster.iam.project("other").unwrap();
     let create_network =
         async |request: Value| client.create_network_from(&name("other"), &body(request)).await;
+
+    // A pool may not overlap a network, whether the pool is created or widened.
     create_network(json!({"name": "a", "subnet": "10.1.0.0/24", "ipv6_subnet": "fd01::/64"}))
         .await
         .unwrap();
@@ -61,8 +66,8 @@ async fn pools_and_private_networks_do_not_overlap() {
     let result = client.update_ip_pool(&name("four"), &wider).await;
     assert_refused(result, "of project `other`");
 
-    // The overlap is refused although the pools are not offered to this project, because the network's
-    // gateway would still take an address on the nodes.
+    // Nor may a network overlap a pool. This holds although the pools are not offered to the network's
+    // project, because the network's gateway would still take an address on the nodes.
     for request in [
         json!({"name": "b", "subnet": "10.2.0.0/24"}),
         json!({"name": "b", "subnet": "10.3.0.0/24", "ipv6_subnet": "fd02::/64"}),
@@ -71,15 +76,19 @@ async fn pools_and_private_networks_do_not_overlap() {
     }
 
     // When an overlapping pool and network are created concurrently, exactly one succeeds.
-    for round in 10..14 {
-        let subnet = format!("10.{round}.0.0/24");
-        let pool = pool(&format!("p{round}"), &subnet);
-        let config = body(json!({"name": format!("n{round}"), "subnet": subnet}));
-        let (pool, network) = tokio::join!(
-            client.create_ip_pool(&pool),
-            client.create_network_from(&project, &config)
+    for octet in 10..14 {
+        let subnet = format!("10.{octet}.0.0/24");
+        let pool_request = pool(&format!("p{octet}"), &subnet);
+        let network_request = body(json!({"name": format!("n{octet}"), "subnet": subnet}));
+        let (pool_result, network_result) = tokio::join!(
+            client.create_ip_pool(&pool_request),
+            client.create_network_from(&project, &network_request)
         );
-        assert_ne!(pool.is_ok(), network.is_ok(), "{pool:?} {network:?}");
+        assert_ne!(
+            pool_result.is_ok(),
+            network_result.is_ok(),
+            "{pool_result:?} {network_result:?}"
+        );
     }
 }
 
@@ -99,7 +108,8 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
     check_exhausted_pool(&cluster, &client, &project, &public).await;
     check_default_pool_and_quota(&client, &project).await;
 
-    // Deleting everything leaves no keys.
+    // Deleting everything leaves no keys. The floating IP `a` and the pool `six` are from the previous check.
+    // The first deletion is sent twice, which succeeds with the same idempotency key.
     let idempotent_client = client.with_idempotency_key("release");
     for _ in 0..2 {
         idempotent_client
@@ -130,6 +140,8 @@ async fn create_public_pool(client: &PlasmaClient) {
     ] {
         assert_refused(client.create_ip_pool(&pool("bad", range)).await, expected);
     }
+
+    // Creating an identical pool again returns the existing one.
     let request = pool("public", "192.0.2.0/29");
     assert_eq!(
         client.create_ip_pool(&request).await.unwrap(),
@@ -145,30 +157,29 @@ async fn create_public_pool(client: &PlasmaClient) {
 
 /// Allocates all addresses of the pool, and releases them again.
 async fn check_exhausted_pool(cluster: &Cluster, client: &PlasmaClient, project: &Name, public: &Name) {
-    // Eight requests from two projects race for six addresses.
+    // Eight requests from two projects race for the six host addresses of the /29.
     let racing = (0..8).map(|n| {
-        allocate(
-            client,
-            ["default", "other"][n % 2],
-            json!({"name": format!("ip{n}")}),
-        )
+        let requester = if n % 2 == 0 { "default" } else { "other" };
+        allocate(client, requester, json!({"name": format!("ip{n}")}))
     });
-    let (succeeded, failed): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
-        .await
-        .into_iter()
-        .partition(Result::is_ok);
+    let results = futures::future::join_all(racing).await;
+    let (succeeded, failed): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
     let addresses: BTreeSet<String> = succeeded.into_iter().map(|ip| ip.unwrap().address).collect();
     assert_eq!(addresses.len(), 6);
     assert_eq!(failed.len(), 2);
-    failed
-        .into_iter()
-        .for_each(|result| assert_refused(result, "no free address"));
+    for result in failed {
+        assert_refused(result, "no free address");
+    }
+
+    // Each floating IP has a DNS name.
     assert_eq!(keys(cluster, "/plasmavmc/v1/names/").await.len(), 6);
 
     // Allocated addresses keep the pool from shrinking and from being deleted.
     let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
     assert_refused(client.update_ip_pool(public, &shrink).await, "omit 192.0.2.6");
     assert_refused(client.delete_ip_pool(public).await, "still has 6");
+
+    // A project's view of the pool omits the pool's projects and allocations.
     let offered = client
         .list_project_ip_pools(project)
         .await
@@ -184,7 +195,8 @@ async fn check_exhausted_pool(cluster: &Cluster, client: &PlasmaClient, project:
     }
 }
 
-/// With several pools, a request that names none needs a default pool.
+/// With several pools, a request that names none needs a default pool. Adds the IPv6 pool `six` beside
+/// `public`, and leaves the floating IP `a` allocated from it.
 async fn check_default_pool_and_quota(client: &PlasmaClient, project: &Name) {
     client
         .create_ip_pool(&pool("six", "2001:db8::/64"))
@@ -225,6 +237,8 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
         .create_ip_pool(&pool("public", "192.0.2.0/29"))
         .await
         .unwrap();
+
+    // A VM has at most one floating IP on a NIC, and an address is allocated only once.
     let create = async |request: Value| client.create_floating_ip(&project, &body(request)).await;
     let ip = create(json!({"name": "a", "vm": "web"})).await.unwrap();
     assert_eq!(ip.vm.as_deref(), Some("web"));
@@ -236,20 +250,24 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
     let result = create(json!({"name": "b", "address": ip.address})).await;
     assert_refused(result, "already allocated");
 
-    let a = name("a");
-    let forward = async |request: Value| client.create_port_forward(&project, &a, &body(request)).await;
+    let ip_name = name("a");
+    let forward = async |request: Value| {
+        client
+            .create_port_forward(&project, &ip_name, &body(request))
+            .await
+    };
     let attach = async |vm: &str| {
         client
-            .attach_floating_ip(&project, &a, &body(json!({"vm": vm})))
+            .attach_floating_ip(&project, &ip_name, &body(json!({"vm": vm})))
             .await
     };
 
     // An address is either attached or has port forwards, never both.
     let range = json!({"protocol": "tcp", "port": 80, "last_port": 90, "vm": "web"});
     assert_refused(forward(range.clone()).await, "is attached");
-    assert_refused(client.delete_floating_ip(&project, &a).await, "is attached");
+    assert_refused(client.delete_floating_ip(&project, &ip_name).await, "is attached");
     assert_eq!(attach("db").await.unwrap().vm.as_deref(), Some("db"));
-    client.detach_floating_ip(&project, &a).await.unwrap();
+    client.detach_floating_ip(&project, &ip_name).await.unwrap();
     forward(range).await.unwrap();
     let result = forward(json!({"protocol": "tcp", "port": 90, "vm": "db"})).await;
     assert_refused(result, "already forwarded");
@@ -258,22 +276,31 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
         .unwrap();
     assert_refused(attach("db").await, "has port forwards");
     client
-        .delete_port_forward(&project, &a, TransportProtocol::Udp, 90)
+        .delete_port_forward(&project, &ip_name, TransportProtocol::Udp, 90)
         .await
         .unwrap();
     assert_eq!(
-        client.list_port_forwards(&project, &a).await.unwrap().items.len(),
+        client
+            .list_port_forwards(&project, &ip_name)
+            .await
+            .unwrap()
+            .items
+            .len(),
         1
     );
 
     // Deleting a VM removes its forwards.
     client.delete_vm(&project, &name("web")).await.unwrap();
-    assert_eq!(client.get_floating_ip(&project, &a).await.unwrap().forwards, []);
+    assert_eq!(
+        client.get_floating_ip(&project, &ip_name).await.unwrap().forwards,
+        []
+    );
 
-    // A node without the feature blocks new attachments.
-    let _old = SimAgent::start(&cluster, "node02", vec![server.endpoint()], SMALL).await;
+    // A node that lacks the `edge` feature blocks new attachments.
+    let _old_agent = SimAgent::start(&cluster, "node02", vec![server.endpoint()], SMALL).await;
     wait_until("the node registers", async || {
-        client.list_nodes().await.unwrap().items.into_iter().nth(1)
+        let node_count = client.list_nodes().await.unwrap().items.len();
+        (node_count >= 2).then_some(())
     })
     .await;
     assert_refused(attach("db").await, "node02 does not support");
@@ -283,13 +310,15 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
 async fn a_load_balancer_is_validated_and_fails_over_from_a_dead_node() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
-    let first = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_EDGE).await;
+    let first_agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_EDGE).await;
     create_vms(&client, &project, &["web"]).await;
     client
         .create_ip_pool(&pool("public", "192.0.2.0/29"))
         .await
         .unwrap();
-    let create = async |field: &str, value: Value| {
+
+    // Creates a load balancer from a valid request in which one field is replaced.
+    let create_with = async |field: &str, value: Value| {
         let mut request = json!({"name": "front", "selector": {"app": "web"}, "listeners": [{"protocol": "tcp", "port": 80}]});
         request[field] = value;
         client.create_load_balancer(&project, &body(request)).await
@@ -314,24 +343,30 @@ async fn a_load_balancer_is_validated_and_fails_over_from_a_dead_node() {
             "not an IPv4 network",
         ),
     ] {
-        assert_refused(create(field, value).await, expected);
+        assert_refused(create_with(field, value).await, expected);
     }
-    let balancer = create("health_check", json!({"protocol": "http"})).await.unwrap();
+
+    // An HTTP health check defaults to the listener's port and the path `/`.
+    let balancer = create_with("health_check", json!({"protocol": "http"}))
+        .await
+        .unwrap();
     let check = &balancer.health_check;
     assert_eq!(check.port, Some(80));
     assert_eq!(check.path.as_deref(), Some("/"));
     assert_eq!(balancer.backends.len(), 1);
 
+    // The load balancer moves to node02 when node01 dies. Its node is read from the project's record.
     let is_on = async |node: &str| {
         let listing = cluster.store.list("/plasmavmc/v1/edge/projects/").await.unwrap();
         let record: Value = serde_json::from_slice(&listing.kvs[0].value).unwrap();
         (record["load_balancers"]["front"]["node"] == node).then_some(())
     };
     wait_until("the load balancer is placed", async || is_on("node01").await).await;
-    let _second = SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_EDGE).await;
-    first.kill().await;
+    let _second_agent = SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_EDGE).await;
+    first_agent.kill().await;
     wait_until("the load balancer fails over", async || is_on("node02").await).await;
 
+    // An update keeps the address, and a deletion returns the address to the pool.
     let front = name("front");
     let update = body(json!({"selector": {"app": "db"}}));
     let updated = client
@@ -356,6 +391,8 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
         create_vms(&client, project, &["web"]).await;
     }
     create_node_address_pool(&client).await;
+
+    // The node's own address is shared, so it cannot be attached to a VM or given to a load balancer.
     let result = client
         .create_floating_ip(&project, &body(json!({"name": "host", "vm": "web"})))
         .await;
@@ -387,6 +424,8 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     assert_ne!(first.is_ok(), second.is_ok(), "{first:?} {second:?}");
     forward(&other, 80).await.unwrap();
     assert_refused(forward(&project, 80).await, "taken by another project");
+
+    // A port that is in use cannot be withdrawn. Deleting the VM that it leads to frees it.
     let result = client
         .update_ip_pool(&host, &body(json!({"ports": ["81"]})))
         .await;
@@ -401,7 +440,9 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
 /// refused first.
 async fn create_node_address_pool(client: &PlasmaClient) {
     let create = async |node: &str, range: &str, ports: &[&str]| {
-        client.create_ip_pool(&body(json!({"name": "host", "ranges": [range], "all_projects": true, "node": node, "ports": ports}))).await
+        let request =
+            json!({"name": "host", "ranges": [range], "all_projects": true, "node": node, "ports": ports});
+        client.create_ip_pool(&body(request)).await
     };
     for (ports, expected) in [
         ("1-100", "port 22 of a node is reserved"),
@@ -421,8 +462,10 @@ async fn create_node_address_pool(client: &PlasmaClient) {
 }
 
 /// Node addresses must not be stored in `pools` or `floating_ips`, where an older release would read and
-/// announce them.
+/// announce them. This test has only node addresses, so those fields must be empty: `pools` in the record of
+/// all pools, and `floating_ips` in each project's record.
 async fn assert_hidden_from_older_releases(cluster: &Cluster) {
+    // The prefix matches both `edge/pools` and `edge/projects/`.
     let pools_and_projects_prefix = "/plasmavmc/v1/edge/p";
     for kv in cluster.store.list(pools_and_projects_prefix).await.unwrap().kvs {
         let record: Value = serde_json::from_slice(&kv.value).unwrap();

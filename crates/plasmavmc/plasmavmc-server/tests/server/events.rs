@@ -76,7 +76,7 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
     let web = wait_until_settled(&client, &project, "web").await;
     assert_eq!(web.state, VmState::Running);
 
-    // The VM is stopped and deleted before the subscriber reconnects.
+    // The server dies and is replaced. The VM is stopped and deleted before the subscriber reconnects.
     let server = cluster
         .replace_server(server, "vmc-2", Cluster::default_config())
         .await;
@@ -101,12 +101,11 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
     // Resuming after the last event yields nothing, even if that revision has been compacted.
     compact_past_last_change(&cluster).await;
     let mut events = client.events(&project, position);
-    assert!(
-        tokio::time::timeout(Duration::from_millis(300), events.next())
-            .await
-            .is_err()
-    );
+    let next_event = tokio::time::timeout(Duration::from_millis(300), events.next()).await;
+    assert!(next_event.is_err());
 
+    // A position that the store does not have yields `Reset`, which tells the subscriber to list everything
+    // again.
     let unknown_position = "99999999".to_owned();
     let mut events = client.events(&project, Some(unknown_position));
     assert_eq!(events.next().await.unwrap(), Event::Reset);
@@ -115,10 +114,12 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
     check_outsider_cannot_subscribe(&cluster, &server, &project).await;
 }
 
-/// Events carry the current state, so the deletion may be reported before the stream has reached the last
-/// change.
+/// Reads events until the stream's position, which is a store revision, has reached the project's last
+/// change. An event carries the current state rather than that of its revision. The stream may therefore have
+/// reported the deletion while it is still at an earlier position.
 async fn read_to_last_change(cluster: &Cluster, events: &mut Events) {
-    let last_revision = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
+    let change_feed = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap();
+    let last_revision = change_feed.kvs[0].mod_revision;
     while events.position().unwrap().parse::<i64>().unwrap() < last_revision {
         tokio::time::timeout(WAIT_TIMEOUT, events.next())
             .await
@@ -189,12 +190,15 @@ async fn usage_is_still_reported_after_a_vm_is_deleted() {
         .unwrap();
     wait_until_settled(&client, &project, "web").await;
 
-    // The agent has reported the same counters several times. They are counted once.
+    // The simulated agent always reports 5 CPU seconds, 70 bytes received and 30 sent. It has done so several
+    // times, but the counters are counted once.
     let stopped = usage().await;
     assert_eq!(stopped.cpu_s, 5);
     assert_eq!(stopped.received_bytes, 70);
     assert_eq!(stopped.sent_bytes, 30);
     assert!(stopped.existed_s >= stopped.running_s);
+
+    // A stopped VM goes on existing, but its running time no longer grows.
     wait_until("the stopped VM is charged only for its disk", async || {
         (usage().await.existed_s > stopped.existed_s).then_some(())
     })

@@ -1,4 +1,4 @@
-//! Load test in which three schedulers, backed by a real Chainfire, fill many nodes exactly to capacity.
+//! Load test in which three servers, backed by a real Chainfire, fill many nodes exactly to capacity.
 //!
 //! The nodes are simulated: their records and sessions are in the store, but they have no agents. The default
 //! run is scaled down; `./test --full` sends 5000 creates for 4000 slots on 200 nodes.
@@ -85,9 +85,11 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     let ServerGroup { servers, clients } = start_three_servers(&cluster).await;
     cluster.iam.project("limited").unwrap();
 
-    // Record the cluster id, as an agent's first session would. If the nodes were older than the id, the
-    // server would wait for them as it does after a restore.
+    // The server writes the cluster id on first use, normally when the first agent connects. Listing orphans
+    // has the same effect. The id must be written before the nodes: if the nodes were older than the id, the
+    // server would assume that the store was restored, and wait for them to report.
     clients[0].list_orphans().await.unwrap();
+
     let session_ttl_s = 3600;
     let lease = cluster.store.lease_grant(session_ttl_s).await.unwrap();
     let registrations = (0..nodes).map(|number| {
@@ -99,6 +101,7 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         .buffer_unordered(32)
         .collect::<Vec<()>>()
         .await;
+
     let limits = QuotaLimits {
         vms: Some(VM_QUOTA),
         ..QuotaLimits::default()
@@ -118,10 +121,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         };
         let client = &clients[number % SERVERS];
         async move {
-            (
-                project,
-                create_with_retries(client, project, format!("vm-{number}")).await,
-            )
+            let outcome = create_with_retries(client, project, format!("vm-{number}")).await;
+            (project, outcome)
         }
     });
     let outcomes: Vec<_> = futures::stream::iter(requests)
@@ -130,6 +131,7 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         .await;
     let elapsed = started_at.elapsed();
 
+    // Every request was either placed or refused for lack of a node or of quota.
     let mut placed: Vec<&Vm> = Vec::new();
     let mut refused: BTreeMap<&str, usize> = BTreeMap::new();
     let mut by_project: BTreeMap<&Name, u32> = BTreeMap::new();
@@ -154,11 +156,15 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         placed.len(),
         placed.len() as f64 / elapsed.as_secs_f64()
     );
+
     let limited_vms = by_project.get(&limited).copied().unwrap_or(0);
     assert!(
         limited_vms <= VM_QUOTA,
         "{limited_vms} VMs in a project that may have {VM_QUOTA}"
     );
+
+    // The project `limited` may stay below its quota if the nodes fill up first. Apart from that, a request
+    // is refused only when every slot is taken.
     let unlimited_requests = creates - creates.div_ceil(LIMITED_REQUEST_INTERVAL);
     assert_eq!(
         placed.len(),
@@ -212,6 +218,8 @@ async fn assert_store_matches_responses(
             "{project}"
         );
     }
+
+    // Each VM has exactly one record, name, address and assignment to a node.
     for prefix in ["vms", "vmnames", "addresses", "assign"] {
         let listing = cluster
             .store

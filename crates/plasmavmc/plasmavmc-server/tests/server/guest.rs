@@ -1,4 +1,6 @@
 //! Tests of guest agent calls and metrics, including through a server that the node is not connected to.
+//!
+//! The guest's responses, such as exit codes and CPU usage, are fixed values from `agent_guest.rs`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -33,10 +35,19 @@ async fn create_running_vm(client: &PlasmaClient, project: &Name, vm: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_server_reaches_the_guest() {
     let mut cluster = Cluster::start().await;
+
+    // With a host address, servers forward calls to each other. The client uses one server, and the agent is
+    // connected to the other.
     cluster.host_address = Some([127, 0, 0, 1].into());
     let (_server, client, project) = cluster.start_default_server().await;
-    let hub_server = cluster.start_server("other").await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![hub_server.endpoint()], WITH_GUEST_AGENT).await;
+    let agent_server = cluster.start_server("other").await;
+    let _agent = SimAgent::start(
+        &cluster,
+        "node01",
+        vec![agent_server.endpoint()],
+        WITH_GUEST_AGENT,
+    )
+    .await;
     let web = name("web");
     create_running_vm(&client, &project, "web").await;
     assert_eq!(
@@ -46,8 +57,11 @@ async fn any_server_reaches_the_guest() {
 
     check_exec(&client, &project, &web).await;
     check_file_copies(&client, &project, &web).await;
+
+    // The simulated node has a value only for the CPUs in use.
+    let since_s = 60;
     let point = client
-        .vm_metrics(&project, &web, 60)
+        .vm_metrics(&project, &web, since_s)
         .await
         .unwrap()
         .points
@@ -57,18 +71,20 @@ async fn any_server_reaches_the_guest() {
 
     // Only servers may forward calls.
     let node = cluster.identity("node/node02");
-    let hub = channel(&hub_server.endpoint(), Some(&node), &ChannelOptions::default()).unwrap();
+    let hub = channel(&agent_server.endpoint(), Some(&node), &ChannelOptions::default()).unwrap();
     let result = GuestCallsClient::new(hub)
         .forward(ForwardedGuestCall::default())
         .await;
     assert_eq!(result.unwrap_err().code(), tonic::Code::PermissionDenied);
 }
 
-/// A command starts once per idempotency key. The simulated guest echoes its input.
+/// A command starts once per idempotency key. The simulated guest echoes its input, writes the maximum amount
+/// to stderr and exits with code 3.
 async fn check_exec(client: &PlasmaClient, project: &Name, web: &Name) {
     let mut exec = ExecCreate::default();
     let error = client.start_exec(project, web, &exec).await.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
+
     exec.command = vec!["cat".to_owned()];
     exec.stdin_base64 = BASE64.encode(b"\0\xff");
     let idempotent_client = client.with_idempotency_key("once");
@@ -86,6 +102,7 @@ async fn check_exec(client: &PlasmaClient, project: &Name, web: &Name) {
         pid
     );
     assert_ne!(client.start_exec(project, web, &exec).await.unwrap().pid, pid);
+
     let wait_s = 0;
     let finished_exec = client.get_exec(project, web, pid, wait_s).await.unwrap();
     assert_eq!(finished_exec.exit_code, Some(3));
@@ -98,15 +115,20 @@ async fn check_exec(client: &PlasmaClient, project: &Name, web: &Name) {
 
 /// Files of several chunks, of exactly one, and of none are copied intact.
 async fn check_file_copies(client: &PlasmaClient, project: &Name, web: &Name) {
+    let path_that_needs_escaping = "/a &b";
     for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
         let contents = Vec::from_iter((0..length).map(|index| (index % 251) as u8));
         let reader = Box::new(std::io::Cursor::new(contents.clone()));
         client
-            .write_guest_file(project, web, "/a &b", 0o600, reader)
+            .write_guest_file(project, web, path_that_needs_escaping, 0o600, reader)
             .await
             .unwrap();
-        let chunks = client.read_guest_file(project, web, "/a &b").await.unwrap();
-        assert!(chunks.try_collect::<Vec<_>>().await.unwrap().concat() == contents);
+        let stream = client
+            .read_guest_file(project, web, path_that_needs_escaping)
+            .await
+            .unwrap();
+        let chunks: Vec<_> = stream.try_collect().await.unwrap();
+        assert!(chunks.concat() == contents);
     }
     let missing_file_error = client
         .read_guest_file(project, web, "/missing")
@@ -129,6 +151,8 @@ async fn a_projects_metrics_exclude_other_projects() {
     let url = format!("https://{}/v1/projects/other/metrics", server.address);
     let response = http.get(url).bearer_auth(token).send().await.unwrap();
     let text = response.text().await.unwrap();
+
+    // The metrics of `other` have one sample for the node and one for `shop`, but none for `web`.
     let samples = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
     let [up, cpu] = samples[..] else { panic!("{text}") };
     assert_eq!(up, "hearth_node_up{node=\"node01\"} 1");

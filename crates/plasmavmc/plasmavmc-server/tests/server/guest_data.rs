@@ -63,7 +63,7 @@ async fn keys_and_user_data_are_validated_and_reach_the_agent_normalized() {
         );
     }
 
-    // An older CLI sends comment lines as key entries.
+    // An older CLI sends comment lines as key entries. The key has a byte order mark, tabs and a CRLF.
     let keys = [
         "# team keys".to_owned(),
         format!("\u{feff}{}\r\n", SSH_KEY.replace(' ', "\t")),

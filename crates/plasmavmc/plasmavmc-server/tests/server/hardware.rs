@@ -20,7 +20,9 @@ const WITH_VIRTUAL_HARDWARE: NodeProfile = NodeProfile {
     ..SMALL
 };
 
-/// Shell script that builds an OVA appliance with 3 vCPUs, 640 MiB of memory, UEFI and three disks.
+/// Shell script that builds an OVA appliance with 3 vCPUs, 640 MiB of memory, UEFI and three disks. OVF's
+/// resource types are 3 for CPUs, 4 for memory and 17 for disks. Disks `a` (1 MiB) and `b` (2 MiB) have
+/// files, and disk `c` (3 MiB) is empty.
 const APPLIANCE_SCRIPT: &str = r#"echo '<Envelope>
   <References><File id="a" href="a.vmdk"/><File id="b" href="b.vmdk"/></References>
   <DiskSection><Disk diskId="a" fileRef="a"/><Disk diskId="b" fileRef="b"/><Disk diskId="c" capacity="3145728"/></DiskSection>
@@ -54,6 +56,7 @@ async fn import_from_script(client: &PlasmaClient, image: &str, script: &str) ->
     imported.unwrap()
 }
 
+/// Returns a request for the VM `pc`, which leaves its vCPUs and memory to the image's defaults.
 fn vm_config(mut fields: Value) -> VmConfig {
     fields["name"] = "pc".into();
     let mut config: VmConfig = serde_json::from_value(fields).unwrap();
@@ -80,12 +83,14 @@ async fn cds_reach_the_node_and_protect_their_images() {
     assert_eq!(cd.kind, ImageKind::Iso);
     check_invalid_hardware_is_refused(&client, &project).await;
 
-    // A VM that installs from a CD has an empty root disk.
+    // A VM that installs from a CD has an empty root disk, and gets 2 GiB of memory for the installer.
     let request = vm_config(json!({ "cdroms": ["cd"], "disk_bytes": 1 << 30 }));
     let created = client.create_vm_from(&project, &request).await.unwrap();
     assert_eq!(created.image.as_str(), "");
     assert_eq!(created.memory_bytes, 2 << 30);
     wait_until_settled(&client, &project, "pc").await;
+
+    // The VM has drives 1 and 2. The node's assignment lists those that contain a CD.
     let wait_for_drives = async |expected: &[u32]| {
         wait_until("the node has the CDs", async || {
             let spec = agent.guests().pop()?.assignment.spec?;
@@ -112,6 +117,7 @@ async fn cds_reach_the_node_and_protect_their_images() {
     client.delete_project_image(&project, &cd.name).await.unwrap();
 }
 
+/// Expects the ISO image `cd` to exist, and a node without TPM support.
 async fn check_invalid_hardware_is_refused(client: &PlasmaClient, project: &Name) {
     for (fields, expected_message) in [
         (json!({}), "the size of an empty root disk"),
@@ -155,6 +161,8 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
     let (server, client, project) = cluster.start_default_server().await;
     let _agent = start_node(&cluster, &client, server.endpoint()).await;
     let image = import_from_script(&client, "box-1.0", APPLIANCE_SCRIPT).await;
+
+    // The import creates a separate image for the second disk, which cannot be deleted before the appliance.
     let data_disk_image = "box-1.0-disk2".parse().unwrap();
     let error = client
         .delete_project_image(&project, &data_disk_image)
@@ -162,6 +170,7 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
         .unwrap_err();
     assert!(error.to_string().contains("is a data disk of"), "{error}");
 
+    // The first disk becomes the root disk, and the other two become volumes.
     let vm = client
         .create_vm_from(&project, &vm_config(json!({ "image": "box-1.0" })))
         .await

@@ -29,7 +29,8 @@ const KEY_PREFIX: &str = "/plasmavmc/";
 
 /// The key-value store that backs a test cluster.
 enum StoreBackend {
-    /// Debian's etcd without TLS and fsync. It takes as much CPU time as Chainfire, but a busy disk does not stall it.
+    /// Debian's etcd without TLS and fsync. Chainfire, the store in production, speaks etcd's protocol. Most
+    /// tests use etcd, because a busy disk does not stall it.
     Etcd {
         _process: Process,
         address: String,
@@ -78,12 +79,13 @@ impl StoreBackend {
         }
     }
 
-    fn client(&self, path: &str) -> Client {
+    /// Returns a client with the identity `identity_path`, such as `service/plasmavmc`. Etcd needs none.
+    fn client(&self, identity_path: &str) -> Client {
         match self {
             Self::Etcd { address, .. } => {
                 Client::connect(&ClientConfig::new([address.clone()]), None).unwrap()
             }
-            Self::Chainfire(chainfire) => chainfire.client(path),
+            Self::Chainfire(chainfire) => chainfire.client(identity_path),
         }
     }
 }
@@ -123,7 +125,7 @@ impl Server {
     pub(crate) fn kill(mut self) {
         if let Some(runtime) = self.runtime.take() {
             // Wait for the runtime to end. Like a killed process, the server must have released its image
-            // directory before a successor starts.
+            // directory before a successor starts. Tokio allows that wait only outside of async code.
             std::thread::spawn(|| runtime.shutdown_timeout(WAIT_TIMEOUT))
                 .join()
                 .unwrap();
@@ -197,7 +199,7 @@ impl Cluster {
         let name = name.to_owned();
         let identity = self.identity("service/plasmavmc");
         let authorizer = self.iam.authorizer();
-        let address = self.host_address;
+        let host_address = self.host_address;
         let fail_points = FailPoints::in_process();
         let server_fail_points = fail_points.clone();
         let (address_tx, address_rx) = tokio::sync::oneshot::channel();
@@ -216,7 +218,7 @@ impl Cluster {
             .await;
             let _ = address_tx.send(listener.local_addr());
             let parts = ServerParts {
-                address,
+                address: host_address,
                 local_aegis_url: None,
                 name,
                 data_dir,
@@ -226,8 +228,11 @@ impl Cluster {
                 config,
                 fail_points: server_fail_points,
             };
-            let result = serve(parts, listener, server_tasks).await;
-            Ok(result.inspect_err(|error| println!("the server failed: {error:?}"))?)
+            if let Err(error) = serve(parts, listener, server_tasks).await {
+                println!("the server failed: {error:?}");
+                return Err(error.into());
+            }
+            Ok(())
         });
         drop(runtime_guard);
         let address = address_rx.await.expect("the server starts");
@@ -349,11 +354,13 @@ impl Cluster {
             "/trash/",
             "/trashsync",
         ];
+        let outlives_vm =
+            |key: &str| key.ends_with("/info") || excluded.iter().any(|part| key.contains(part));
         listing
             .kvs
             .iter()
             .map(|kv| kv.key_text().into_owned())
-            .filter(|key| !key.ends_with("/info") && !excluded.iter().any(|part| key.contains(part)))
+            .filter(|key| !outlives_vm(key))
             .collect()
     }
 }

@@ -16,10 +16,11 @@ enum WaitFor {
     VmDeletion,
 }
 
-/// A mutating request, and a different request with the same method that reuses its key.
+/// A mutating request, and a conflicting request: a different one with the same method that reuses its key.
 struct Mutation {
     method: &'static str,
     path: &'static str,
+    /// Empty if the request has no body.
     body: &'static str,
     other_path: &'static str,
     other_body: &'static str,
@@ -86,6 +87,7 @@ const MUTATIONS: [Mutation; 15] = [
         "/projects/default/groups/db",
         "/projects/default/groups/web",
     ),
+    // An upload has a body, but its conflicting request differs only in the image's name.
     Mutation {
         other_path: "/images/cba",
         ..with_other_body("PUT", "/images/abc", "abc", "abc")
@@ -186,6 +188,7 @@ fn mutating_operations() -> Vec<(String, bool)> {
     for methods in openapi["paths"].as_object().unwrap().values() {
         for (method, operation) in methods.as_object().unwrap() {
             let id = operation["operationId"].as_str().unwrap().to_owned();
+            // `explain_creation` is a POST that changes nothing.
             if method != "get" && id != "explain_creation" {
                 let parameters = operation["parameters"].as_array().unwrap();
                 let accepts_key = parameters.iter().any(|p| p["name"] == "Idempotency-Key");
@@ -219,6 +222,8 @@ async fn every_mutation_runs_once_per_idempotency_key() {
         let method = mutation.method;
         let path = mutation.path;
         let key = format!("key-{number}");
+
+        // The first request takes effect.
         let first = raw_client.send(method, path, mutation.body, &key).await;
         assert!((200..300).contains(&first.status), "{method} {path}: {first:?}");
         match mutation.wait_for {
@@ -229,14 +234,19 @@ async fn every_mutation_runs_once_per_idempotency_key() {
             }
             WaitFor::Nothing => {}
         }
+
+        // The same request with the same key gets the same response.
         let replayed = raw_client.send(method, path, mutation.body, &key).await;
         assert_eq!(replayed, first, "{method} {path}");
+
+        // A different request with that key is refused.
         let conflicting = raw_client
             .send(method, mutation.other_path, mutation.other_body, &key)
             .await;
         assert_eq!(conflicting.status, 409, "{method} {path}: {conflicting:?}");
         let message = conflicting.body["error"]["message"].as_str().unwrap();
         assert!(message.contains("used for a different request"), "{message}");
+
         let key_with_space = "a b";
         let invalid_key_response = raw_client.send(method, path, mutation.body, key_with_space).await;
         assert_eq!(
@@ -244,6 +254,8 @@ async fn every_mutation_runs_once_per_idempotency_key() {
             "{method} {path}: {invalid_key_response:?}"
         );
     }
+
+    // The mutations have deleted their VM, group and images again, and no replay has recreated them.
     assert_eq!(
         client.list_images().await.unwrap().items.len(),
         1,
@@ -269,7 +281,8 @@ async fn a_late_retry_does_not_undo_a_newer_change() {
     .await;
     wait_until_settled(&clients[0], &project, "web").await;
 
-    // Send the same stop request twelve times concurrently, spread over all servers.
+    // Send the same stop request twelve times concurrently, spread over all servers. It takes effect once, so
+    // the VM's generation, which counts its changes, goes from 1 to 2.
     let idempotent_clients: Vec<_> = clients
         .iter()
         .map(|client| client.with_idempotency_key("stop-1"))
@@ -282,10 +295,13 @@ async fn a_late_retry_does_not_undo_a_newer_change() {
         let web = web.clone();
         async move { client.stop_vm(&project, &web, &options).await.unwrap() }
     };
-    let responses = futures::future::join_all((0..12).map(|n| stop(&idempotent_clients[n % 3]))).await;
+    let stops = (0..12).map(|n| stop(&idempotent_clients[n % idempotent_clients.len()]));
+    let responses = futures::future::join_all(stops).await;
     assert!(responses.iter().all(|response| *response == responses[0]));
     assert_eq!(responses[0].generation, 2);
     wait_until_settled(&clients[0], &project, "web").await;
+
+    // Start the VM again. A late retry of the stop gets its old response and leaves the VM running.
     clients[1].start_vm(&project, &web).await.unwrap();
     wait_until_settled(&clients[0], &project, "web").await;
     assert_eq!(stop(&idempotent_clients[2]).await, responses[0]);
@@ -307,6 +323,8 @@ async fn idempotency_records_expire() {
 
     // One record is for the quota and one for the image upload.
     assert_eq!(record_count().await, 2);
+
+    // A server that keeps the records for only one second deletes them.
     server.stop().await;
     let mut config = Cluster::default_config();
     config.request_memory_s = 1;

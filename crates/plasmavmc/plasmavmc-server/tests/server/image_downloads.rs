@@ -17,6 +17,7 @@ fn disk() -> Vec<u8> {
 /// Returns the URL of a local mirror, and the future that serves it. The mirror has [`disk`] and its checksum
 /// at Debian's paths.
 async fn start_mirror() -> (String, impl Future<Output = ()>) {
+    // The checksum file also lists another image, with a made-up digest.
     let sums = format!(
         "{}  other.qcow2\n{}  debian-13-generic-amd64.qcow2\n",
         "1".repeat(128),
@@ -44,18 +45,19 @@ async fn check_imports(mirror: &str) {
     let tenant = cluster.user_token("olga", Role::Admin, Node::Project(project_id));
     let http = cluster.http_client();
     let base = format!("https://{}/v1/projects/default", server.address);
-    let assert_download = async |token: &str, body: Value, status: u16, text: &str| {
+    let assert_download = async |token: &str, body: Value, expected_status: u16, expected_text: &str| {
         let request = http.post(format!("{base}/image-downloads")).bearer_auth(token);
         let response = request.json(&body).send().await.unwrap();
         let actual_status = response.status().as_u16();
         let actual_text = response.text().await.unwrap();
-        assert_eq!(actual_status, status, "{body}: {actual_text}");
-        assert!(actual_text.contains(text), "{body}: {actual_text}");
+        assert_eq!(actual_status, expected_status, "{body}: {actual_text}");
+        assert!(actual_text.contains(expected_text), "{body}: {actual_text}");
     };
     let url = format!("{mirror}{DEBIAN_IMAGE_DIR}/debian-13-generic-amd64.qcow2");
     let sums = format!("{mirror}{DEBIAN_IMAGE_DIR}/SHA512SUMS");
     let sha256 = hex::encode(Sha256::digest(disk()));
 
+    // Downloading from a custom URL or mirror needs a permission that a project's administrator lacks.
     let by_url = json!({"name": "by-url", "url": url, "checksum": sha256});
     let by_name = json!({"name": "debian-13", "catalog": "debian-13", "mirror": mirror});
     for body in [by_url, by_name] {
@@ -66,6 +68,9 @@ async fn check_imports(mirror: &str) {
     // A custom checksum URL needs the same permission as a custom image URL.
     let custom_checksum_url = json!({"name": "x", "catalog": "rocky-9", "checksum": sums});
     assert_download(&tenant, custom_checksum_url, 403, "vmc.image.import").await;
+
+    // A download is refused if it cannot be verified, has the wrong digest or has no valid source. A checksum
+    // of 64 digits is a SHA-256, and one of 128 digits a SHA-512.
     for (body, status, text) in [
         (json!({"name": "x", "url": url}), 400, "securely"),
         (
@@ -89,6 +94,7 @@ async fn check_imports(mirror: &str) {
         assert_download(&admin, body, status, text).await;
     }
 
+    // An upload needs no digest, because the server computes it.
     let upload = http.put(format!("{base}/images/uploaded")).bearer_auth(&tenant);
     let response = upload.body(disk()).send().await.unwrap();
     assert_eq!(response.json::<Value>().await.unwrap()["sha256"], sha256);
@@ -100,6 +106,8 @@ async fn check_imports(mirror: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn downloads_are_verified_and_only_administrators_choose_the_address() {
     let (url, serve) = start_mirror().await;
+
+    // The mirror serves for as long as the checks run.
     tokio::select! {
         () = serve => panic!("the mirror stopped"),
         () = Box::pin(check_imports(&url)) => {}

@@ -73,6 +73,8 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
     )
     .await;
     assert!(text.contains("names a backing file"), "{text}");
+
+    // The test configuration limits images to 4 MiB.
     let text = upload_error(
         &client,
         &prepare_upload(&cluster, "large", ImageFormat::Raw, &vec![7; 5 << 20]),
@@ -82,6 +84,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
         text,
         "invalid_argument: the request body is larger than 4194304 bytes, the limit of this operation"
     );
+
     let text = upload_error(
         &client,
         &prepare_upload(&cluster, "tiny", ImageFormat::Raw, b"other bytes"),
@@ -91,6 +94,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
         text,
         "already_exists: a different image named `tiny` already exists"
     );
+
     assert_eq!(image_files(&cluster), before);
     assert_eq!(client.list_images().await.unwrap().items.len(), 1);
 }
@@ -107,6 +111,7 @@ async fn only_an_unused_image_can_be_deleted_and_its_file_is_removed() {
         "importing the same bytes again changes nothing"
     );
 
+    // An image that a VM uses cannot be deleted.
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("web", "tiny");
     wait_until("the VM is placed", async || {
@@ -131,12 +136,15 @@ async fn only_an_unused_image_can_be_deleted_and_its_file_is_removed() {
         wait_until_deleted(&client, &project, vm).await;
     }
 
+    // Once it is unused, the deletion removes its file and its records. Only the directory's fixed entries
+    // remain.
     client.delete_image(&name("tiny")).await.unwrap();
     assert!(client.get_image(&name("tiny")).await.unwrap_err().is_not_found());
     assert_eq!(
         image_files(&cluster),
         BTreeSet::from([".lock".to_owned(), "incoming".to_owned()])
     );
+    // The prefix matches both the image records and their names.
     let remaining = cluster.store.list("/plasmavmc/v1/image").await.unwrap();
     assert!(remaining.kvs.is_empty());
 }
@@ -192,6 +200,7 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
     let cluster = Cluster::start().await;
     let (first, client, _) = cluster.start_default_server().await;
     let node = cluster.identity("node/node01");
+    // These are the contents that `import_image` gives the image `tiny`.
     let bytes = "tiny".repeat(1000).into_bytes();
     let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
     let file = |server: &str| cluster.data_dir_of(server).join("images").join(&sha256);
@@ -202,23 +211,29 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
         .await
     };
 
-    // A corrupted file is not replicated to other servers. Importing the same image again repairs it.
-    std::fs::write(file("vmc-1"), "rotten").unwrap();
+    // Corrupt the only copy, which a second server therefore does not replicate. Lacking a copy of its own,
+    // that server forwards a fetch to the first one, and so returns the corrupt bytes.
+    let corrupt_contents = b"rotten";
+    std::fs::write(file("vmc-1"), corrupt_contents).unwrap();
     let second = cluster.start_server("vmc-2").await;
     let offset = 2;
     let fetch_via_second = async || fetch_image(&node, &second.endpoint(), &sha256, offset).await.ok();
     assert_eq!(
         wait_until("the fetch is forwarded to the first server", fetch_via_second).await,
-        b"tten"
+        corrupt_contents[offset as usize..]
     );
+
+    // Importing the same image again repairs the file, and the second server replicates it.
     cluster.import_image(&client, "tiny").await;
     assert!(wait_for_copy("vmc-2").await == bytes);
 
+    // After the first server has died, a third one replicates the image from the second.
     first.kill();
     let third = cluster.start_server("vmc-3").await;
     assert!(wait_for_copy("vmc-3").await == bytes);
     assert!(fetch_image(&node, &third.endpoint(), &sha256, 0).await.unwrap() == bytes);
 
+    // A deletion removes the copies on all live servers.
     let client = cluster.client(&third, &cluster.user_token("ada", Role::Admin, Node::Root));
     client.delete_image(&name("tiny")).await.unwrap();
     wait_until("the copies are gone", async || {
@@ -264,9 +279,8 @@ impl SmallDisk {
             .arg(mount_point)
             .stderr(std::process::Stdio::null())
             .status();
-        mount
-            .is_ok_and(|status| status.success())
-            .then(|| Self(mount_point.to_owned()))
+        let is_mounted = mount.is_ok_and(|status| status.success());
+        is_mounted.then(|| Self(mount_point.to_owned()))
     }
 }
 

@@ -25,11 +25,10 @@ pub(crate) async fn wait_until_settled(client: &PlasmaClient, project: &Name, vm
 /// Waits until the API no longer finds the VM.
 pub(crate) async fn wait_until_deleted(client: &PlasmaClient, project: &Name, vm: &str) {
     wait_until(&format!("{vm} is deleted"), async || {
-        client
-            .get_vm(project, &name(vm))
-            .await
-            .err()
-            .filter(ClientError::is_not_found)
+        match client.get_vm(project, &name(vm)).await {
+            Err(error) if error.is_not_found() => Some(()),
+            _ => None,
+        }
     })
     .await;
 }
@@ -44,13 +43,8 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     let (server, client, project) = cluster.start_default_server().await;
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     wait_until("the node registers", async || {
-        client
-            .list_nodes()
-            .await
-            .unwrap()
-            .items
-            .pop()
-            .filter(|node| node.state == NodeState::Ready)
+        let node = client.list_nodes().await.unwrap().items.pop()?;
+        (node.state == NodeState::Ready).then_some(())
     })
     .await;
 
@@ -66,7 +60,7 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     server.stop().await;
 }
 
-/// Creates the VM `web`, which the following steps use.
+/// Creates the VM `web`, which the following steps use. A VM's generation starts at 1 and counts its changes.
 async fn create_and_check_vm(cluster: &Cluster, client: &PlasmaClient, project: &Name, agent: &SimAgent) {
     let mut request = VmCreate::new("web", "tiny");
     request.ssh_keys = vec![SSH_KEY.to_owned()];
@@ -139,6 +133,8 @@ async fn a_console_carries_bytes_both_ways() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+
+    // A console needs a VM that exists and is running.
     let missing_vm_error = client.console(&project, &name("web")).await.unwrap_err();
     assert_eq!(error_kind(&missing_vm_error), ErrorKind::NotFound);
     let request = VmCreate {
@@ -155,6 +151,7 @@ async fn a_console_carries_bytes_both_ways() {
     client.start_vm(&project, &name("web")).await.unwrap();
     wait_until_settled(&client, &project, "web").await;
 
+    // The simulated console echoes its input in upper case, and closes on `bye`.
     let mut console = client.console(&project, &name("web")).await.unwrap();
     assert_eq!(console.recv().await.unwrap().unwrap(), "login: ");
     console.send("hello").await.unwrap();
@@ -177,15 +174,18 @@ async fn rejected_creations_explain_the_reason_and_leave_no_keys() {
         "{no_nodes_error}"
     );
 
-    let small = NodeProfile {
+    let low_memory = NodeProfile {
         memory_mib: 128,
         ..SMALL
     };
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], small).await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], low_memory).await;
     wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
+
+    // Returns the error for a request that `change` has modified. Even the unmodified request is refused,
+    // because the default VM does not fit on the node.
     let creation_error = async |change: fn(&mut VmCreate)| {
         let mut request = VmCreate::new("web", "tiny");
         change(&mut request);
@@ -224,9 +224,13 @@ async fn the_same_idempotency_key_returns_the_same_vm() {
     let request = VmCreate::new("web", "tiny");
     let create = async |request: &VmCreate, key| client.create_vm(&project, request, Some(key)).await;
     let first = wait_until("the VM is placed", async || create(&request, "key-1").await.ok()).await;
+
+    // Concurrent retries return the first VM.
     let (a, b) = tokio::join!(create(&request, "key-1"), create(&request, "key-1"));
     assert_eq!(a.unwrap().id, first.id);
     assert_eq!(b.unwrap().id, first.id);
+
+    // A different request with the same key, the same name with a new key, and a malformed key are refused.
     let reused_key_error = create(&VmCreate::new("db", "tiny"), "key-1").await.unwrap_err();
     assert_eq!(error_kind(&reused_key_error), ErrorKind::Conflict);
     let duplicate_name_error = create(&request, "key-2").await.unwrap_err();
@@ -253,8 +257,11 @@ async fn a_vms_address_comes_from_the_range_of_its_nodes_network_mode() {
     };
     let hub = || vec![server.endpoint()];
     let _routed = SimAgent::start(&cluster, "node01", hub(), SMALL).await;
-    let agent = SimAgent::start(&cluster, "node02", hub(), user_mode).await;
+    let user_mode_agent = SimAgent::start(&cluster, "node02", hub(), user_mode).await;
     wait_for_nodes(&client, 2).await;
+
+    // In user mode, the address is from the configured `user_network`, and the NIC has no gateway or
+    // resolvers.
     let request = VmCreate {
         network_mode: Some("user".to_owned()),
         ..VmCreate::new("web", "tiny")
@@ -267,17 +274,12 @@ async fn a_vms_address_comes_from_the_range_of_its_nodes_network_mode() {
         vm.address
     );
     wait_until_settled(&client, &project, "web").await;
-    let nic = agent
-        .guests()
-        .pop()
-        .unwrap()
-        .assignment
-        .spec
-        .unwrap()
-        .nic
-        .unwrap();
+    let guest = user_mode_agent.guests().pop().unwrap();
+    let nic = guest.assignment.spec.unwrap().nic.unwrap();
     assert_eq!(nic.gateway.as_str(), "");
     assert_eq!(nic.resolvers.len(), 0);
+
+    // In routed mode, the address is from `routed_network`. A simulated node's `rack` label is its name.
     let rack_selector = serde_json::from_value(serde_json::json!({"rack": "node01"})).unwrap();
     let request = VmCreate {
         node_selector: rack_selector,
@@ -304,6 +306,8 @@ async fn a_deleted_vms_resources_are_not_freed_while_its_node_is_down() {
     .await;
     wait_until_settled(&client, &project, "web").await;
     let before = cluster.vm_keys().await;
+
+    // While the node is down, the VM's state is unknown, and its deletion is accepted but cannot finish.
     agent.kill().await;
     let vm = client.get_vm(&project, &name("web")).await.unwrap();
     assert_eq!(vm.state, VmState::Unknown);
@@ -316,10 +320,12 @@ async fn a_deleted_vms_resources_are_not_freed_while_its_node_is_down() {
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
 
-    // Wait for two sweeps, which must not free anything.
+    // The server's sweep removes dangling records every second. Wait for two sweeps, which must not free
+    // anything.
     tokio::time::sleep(std::time::Duration::from_millis(2500)).await;
     assert_eq!(cluster.vm_keys().await, before);
 
+    // The deletion finishes once the node is back.
     let _restarted = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     wait_until_deleted(&client, &project, "web").await;
     assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
@@ -341,6 +347,7 @@ async fn vms_are_listed_page_by_page() {
         };
         client.create_vm(&project, &request, None).await.unwrap();
     }
+
     let mut listed_names = Vec::new();
     let mut page = plasmavmc_client::types::PageQuery {
         page_size: Some(2),
@@ -356,8 +363,10 @@ async fn vms_are_listed_page_by_page() {
         }
     }
     assert_eq!(listed_names, ["vm-0", "vm-1", "vm-2", "vm-3", "vm-4"]);
+
     let max_vms = 3;
     assert_eq!(client.all_vms(&project, max_vms).await.unwrap().len(), max_vms);
+
     page.page_size = Some(0);
     assert_eq!(
         error_kind(&client.list_vms(&project, &page).await.unwrap_err()),
@@ -404,6 +413,8 @@ async fn a_node_full_of_large_vms_can_connect_again() {
         (restarted.guests().len() == VMS).then_some(())
     })
     .await;
+
+    // The server has split the assignments over a full sync and several deltas.
     let received = restarted.state.lock().unwrap().received_messages.clone();
     assert_eq!(
         received[..5],

@@ -1,5 +1,8 @@
 //! Tests of live migration, draining and maintenance. A VM must run on exactly one node, however its
 //! migration is interrupted.
+//!
+//! A *drain* cordons a node, so that it gets no new VMs, and migrates its VMs away. *Maintenance* does the
+//! same, and brings the VMs back when it ends. A VM's *epoch* grows with each attempt to place it on a node.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,13 +13,13 @@ use plasmavmc_client::types::{
     NodeUpdate, Operation, OperationState, Vm, VmCreate, VmMigrate, VmState, VolumeState,
 };
 
-use crate::agent::{GuestMigrationState, MigrationBehavior, SimAgent, SimAgentState, WITH_MIGRATION};
+use crate::agent::{Guest, GuestMigrationState, MigrationBehavior, SimAgent, SimAgentState, WITH_MIGRATION};
 use crate::crash::{retry_while_unavailable, send_until_fail_point};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes::wait_for_volume_state;
 
-/// The server's fail points on the path of a migration.
+/// The server's fail points on the path of a migration. A test can halt the server at each of them.
 const FAIL_POINTS: [&str; 6] = [
     "migrate.decided",
     "migrate.begun",
@@ -59,45 +62,53 @@ pub(crate) async fn wait_for_operation(client: &PlasmaClient, project: &Name, vm
 
 /// Returns the nodes on which the VM's vCPUs are running.
 fn nodes_running_vm(agents: &[&SimAgent], vm: &Vm) -> Vec<String> {
-    let is_running_vm = |agent: &&&SimAgent| {
-        agent.guests().iter().any(|guest| {
-            guest.assignment.vm_id == vm.id.to_string()
-                && guest.migration_state == GuestMigrationState::Local
-                && guest.state == plasmavmc_client::agent::VmState::Running
-        })
+    let is_running_copy = |guest: &Guest| {
+        guest.assignment.vm_id == vm.id.to_string()
+            && guest.migration_state == GuestMigrationState::Local
+            && guest.state == plasmavmc_client::agent::VmState::Running
     };
     agents
         .iter()
-        .filter(is_running_vm)
+        .filter(|agent| agent.guests().iter().any(is_running_copy))
         .map(|agent| agent.node.clone())
         .collect()
 }
 
-/// Waits until the VM runs only on the node that the control plane reports, with no other guest, claim or
-/// eviction record left. Returns the VM.
+/// Waits until the VM runs only on the node that the control plane reports, and nothing of it remains on
+/// other nodes: no guest, no claim on their capacity, and no eviction record, which tells a node to remove
+/// its copy. Returns the VM, which must be the only one in the cluster.
 async fn wait_for_single_copy(cluster: &Cluster, client: &PlasmaClient, agents: &[&SimAgent], vm: &Vm) -> Vm {
     let mut last_summary = String::new();
     wait_until("the VM runs only on its assigned node", async || {
         let current = client.get_vm(&vm.project, &vm.name).await.ok()?;
         let nodes = client.list_nodes().await.ok()?.items;
-        let claimed = nodes.iter().filter(|node| node.vms > 0);
-        let claimed: Vec<_> = claimed.map(|node| node.name.clone()).collect();
+        let claimed_nodes: Vec<_> = nodes
+            .iter()
+            .filter(|node| node.vms > 0)
+            .map(|node| node.name.clone())
+            .collect();
         let copies: usize = agents.iter().map(|agent| agent.guests().len()).sum();
         let assigned_node = current.node.clone()?;
-        let running = nodes_running_vm(agents, vm);
-        let evicted = cluster.store.list("/plasmavmc/v1/evicted/").await.ok()?.kvs.len();
-        let summary = format!("{:?} on {assigned_node}, going to {:?}, claims {claimed:?}, {copies} copies, runs on {running:?}, {evicted} evicted",
-            current.state, current.moving_to);
+        let running_nodes = nodes_running_vm(agents, vm);
+        let evictions = cluster.store.list("/plasmavmc/v1/evicted/").await.ok()?.kvs.len();
+
+        // Print each change, so that a timeout shows how far the cluster got.
+        let summary = format!(
+            "{:?} on {assigned_node}, going to {:?}, claims {claimed_nodes:?}, {copies} copies, \
+             runs on {running_nodes:?}, {evictions} evicted",
+            current.state, current.moving_to
+        );
         if summary != last_summary {
             println!("{summary}");
             last_summary = summary;
         }
+
         let has_converged = current.state == VmState::Running
             && current.moving_to.is_none()
-            && claimed == [assigned_node.clone()]
-            && running == [assigned_node]
+            && claimed_nodes == [assigned_node.clone()]
+            && running_nodes == [assigned_node]
             && copies == 1
-            && evicted == 0;
+            && evictions == 0;
         has_converged.then_some(current)
     })
     .await
@@ -138,7 +149,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     .await;
 }
 
-/// The VM and its volume get a new epoch, the number that tells owners apart.
+/// The VM keeps its id and address, and both the VM and its root volume `web` advance to epoch 2.
 async fn check_migration_to_node2(
     cluster: &Cluster,
     client: &PlasmaClient,
@@ -155,8 +166,10 @@ async fn check_migration_to_node2(
     let operation = wait_for_operation(client, project, &migrating).await;
     assert_eq!(operation.kind.as_str(), "migrate", "{operation:?}");
     assert_eq!(operation.state, OperationState::Done, "{operation:?}");
+    // The simulated agent always reports a downtime of 90 ms.
     let detail = operation.detail.unwrap();
     assert_eq!(detail, "migrated from node1 to node2 with 90 ms of downtime");
+
     let agents = [agent1, agent2];
     let migrated = wait_for_single_copy(cluster, client, &agents, web).await;
     assert_eq!(migrated.node.as_deref(), Some("node2"));
@@ -174,6 +187,7 @@ async fn check_migration_to_node2(
         0,
         "the guest was not booted on the target"
     );
+
     let replayed = idempotent_client
         .migrate_vm(project, &web.name, &VmMigrate::default())
         .await
@@ -199,7 +213,7 @@ async fn check_pause_during_migration_to_node1(client: &PlasmaClient, project: &
     .await;
 }
 
-/// The VM must be on node1.
+/// Expects the VM to be on node1.
 async fn check_invalid_targets_are_refused(client: &PlasmaClient, project: &Name, web: &Vm) {
     for (request, kind, expected_message) in [
         (
@@ -259,7 +273,8 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
     let agents = [&agent1, &restarted];
     wait_for_single_copy(&cluster, &client, &agents, &web).await;
 
-    // Each of the five failed migrations has used up an epoch.
+    // A migration now succeeds. Each of the five failed ones has used up an epoch: the failures on the source
+    // and on the target, the stop, the cancellation and the dead target.
     restarted.state.lock().unwrap().migration_behavior = MigrationBehavior::Succeed;
     let migrating = client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
@@ -306,11 +321,14 @@ async fn check_stop_supersedes_migration(client: &PlasmaClient, project: &Name, 
         .await
         .unwrap();
     assert_eq!(migrating.moving_to.as_deref(), Some("node2"));
+
+    // A second request for the same target joins the running operation.
     let repeated = client
         .migrate_vm(project, &web.name, &migrate_to("node2"))
         .await
         .unwrap();
     assert_eq!(repeated.operation, migrating.operation);
+
     client
         .stop_vm(project, &web.name, &plasmavmc_client::types::VmStop::default())
         .await
@@ -322,6 +340,8 @@ async fn check_stop_supersedes_migration(client: &PlasmaClient, project: &Name, 
         (vm.state == VmState::Stopped).then_some(())
     })
     .await;
+
+    // The following checks need a running VM.
     client.start_vm(project, &web.name).await.unwrap();
     wait_until_settled(client, project, "web").await;
 }
@@ -362,6 +382,9 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
     let survivor = cluster.start_server("vmc-steady").await;
     let survivor_client = cluster.client(&survivor, &token);
     cluster.import_image(&survivor_client, "tiny").await;
+
+    // Each round has a new server and new agents. The agents keep their guests in `agent_states`, so the VM
+    // that the first round creates migrates back and forth between the two nodes.
     let agent_states: [Arc<Mutex<SimAgentState>>; 2] = Default::default();
     let mut web = None;
     for (number, point) in FAIL_POINTS.into_iter().enumerate() {
@@ -411,6 +434,7 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
 }
 
 /// Starts the agents of node1 and node2 with their earlier state, and waits until both have synchronized.
+/// `hubs` are the servers' endpoints, of which the agents try the first one first.
 async fn connect_agents(
     cluster: &Cluster,
     hubs: &[String],
@@ -454,12 +478,16 @@ async fn a_drained_node_keeps_only_the_vms_that_cannot_move() {
             .unwrap();
         wait_until_settled(&client, &project, vm).await;
     }
+
+    // A simulated node's `rack` label is its name, so this selector pins the VM to node1.
     let pinned = VmCreate {
         node_selector: serde_json::from_value(serde_json::json!({ "rack": "node1" })).unwrap(),
         ..VmCreate::new("own", "tiny")
     };
     client.create_vm(&project, &pinned, None).await.unwrap();
     wait_until_settled(&client, &project, "own").await;
+
+    // Without another node, all four VMs stay. Their `stays` field gives the reason.
     let drain = NodeUpdate {
         draining: Some(true),
         ..NodeUpdate::default()
@@ -490,6 +518,8 @@ async fn a_drained_node_keeps_only_the_vms_that_cannot_move() {
             Some("node2")
         );
     }
+
+    // An uncordon ends the drain.
     let uncordon = NodeUpdate {
         schedulable: Some(true),
         ..NodeUpdate::default()
@@ -529,6 +559,7 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
     let maintenance_has_ended =
         async || (client.get_maintenance(&node1).await.unwrap() == Maintenance::default()).then_some(());
 
+    // Maintenance moves all four VMs to node2.
     client.set_maintenance(&node1, true).await.unwrap();
     wait_until("the node is empty", node_is_empty).await;
 
@@ -536,6 +567,8 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
     let repeated = client.set_maintenance(&node1, true).await.unwrap();
     let vms_to_return = 4;
     assert_eq!(repeated, Maintenance::new(MaintenanceState::On, vms_to_return));
+
+    // Only the VMs that came from node1, and still exist, return to it.
     client
         .create_vm(&project, &vm_on_shared_storage("later"), None)
         .await
@@ -590,11 +623,10 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     };
     let wait_for_drain = async |state| {
         wait_until("the drain reaches the expected state", async || {
-            let mut operations =
-                retry_while_unavailable("listing", async || client.cluster_operations(10).await).await;
-            operations
-                .pop()
-                .filter(|operation| operation.kind == "drain" && operation.state == state)
+            let max_operations = 10;
+            let list = async || client.cluster_operations(max_operations).await;
+            let latest = retry_while_unavailable("listing", list).await.pop()?;
+            (latest.kind == "drain" && latest.state == state).then_some(latest)
         })
         .await
     };
@@ -606,6 +638,7 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
         stuck.detail.unwrap(),
         "VMs left: 1; default/web cannot move: there is no other node"
     );
+    // A drain belongs to no project.
     client.cancel_operation(None, &stuck.id).await.unwrap();
     assert_eq!(
         wait_for_drain(OperationState::Failed).await.error.unwrap(),
@@ -624,18 +657,14 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     let finished = wait_for_drain(OperationState::Done).await;
     assert_eq!(finished.id, running.id);
     assert_eq!(finished.who.as_str(), "root");
-    wait_for_single_copy(
-        &cluster,
-        &client,
-        &[&agent1, &agent2],
-        &wait_until_settled(&client, &project, "web").await,
-    )
-    .await;
+    let web = wait_until_settled(&client, &project, "web").await;
+    wait_for_single_copy(&cluster, &client, &[&agent1, &agent2], &web).await;
 
     check_pause_cannot_be_cancelled(&client, &project, &agent2).await;
 }
 
-/// An operation that a node carries out cannot be cancelled.
+/// An operation that a node carries out cannot be cancelled. The VM's agent is disconnected first, so that
+/// the pause stays unfinished.
 async fn check_pause_cannot_be_cancelled(client: &PlasmaClient, project: &Name, agent2: &SimAgent) {
     agent2.disconnect().await;
     let pause = client

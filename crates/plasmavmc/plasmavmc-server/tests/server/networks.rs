@@ -32,6 +32,7 @@ async fn two_projects_can_use_the_same_subnet() {
     let new_agent = SimAgent::start(&cluster, "node02", hubs, NETWORKED).await;
     wait_for_nodes(&client, 2).await;
 
+    // Both projects fill a network with the same subnet, and so get the same addresses.
     let mut addresses = Vec::new();
     for project in ["default", "other"] {
         let project = name(project);
@@ -43,14 +44,8 @@ async fn two_projects_can_use_the_same_subnet() {
             let mut request = VmCreate::new(format!("vm{vm}"), "tiny");
             request.network = Some("back".to_owned());
             request.memory_bytes = 64 << 20;
-            addresses.push(
-                client
-                    .create_vm(&project, &request, None)
-                    .await
-                    .unwrap()
-                    .address
-                    .unwrap(),
-            );
+            let created = client.create_vm(&project, &request, None).await.unwrap();
+            addresses.push(created.address.unwrap());
         }
     }
     let (default_addresses, other_addresses) = addresses.split_at(VMS_PER_NETWORK);
@@ -58,19 +53,21 @@ async fn two_projects_can_use_the_same_subnet() {
     assert_eq!(to_set(default_addresses).len(), VMS_PER_NETWORK);
     assert_eq!(to_set(default_addresses), to_set(other_addresses));
 
-    // All VMs are placed on the node that can isolate networks, and each NIC carries its network's number.
+    // All VMs are placed on the node that can isolate networks. Each NIC carries its network's number, which
+    // is unique in the cluster.
     assert_eq!(old_agent.guests().len(), 0);
     wait_until("the node has all VMs", async || {
         (new_agent.guests().len() == 2 * VMS_PER_NETWORK).then_some(())
     })
     .await;
-    let numbers = new_agent.guests().into_iter().map(|guest| {
+    let mut network_numbers = BTreeSet::new();
+    for guest in new_agent.guests() {
         let nic = guest.assignment.spec.unwrap().nic.unwrap();
         assert_eq!(nic.gateway.as_str(), "10.0.0.1");
         assert_eq!(nic.prefix_length, 29);
-        nic.network
-    });
-    assert_eq!(numbers.collect::<BTreeSet<_>>(), BTreeSet::from([1, 2]));
+        network_numbers.insert(nic.network);
+    }
+    assert_eq!(network_numbers, BTreeSet::from([1, 2]));
 
     check_invalid_requests(&client, &project).await;
     delete_vms_and_networks(&client).await;

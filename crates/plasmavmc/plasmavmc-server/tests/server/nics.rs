@@ -1,5 +1,9 @@
 //! Tests of NICs: validation, ownership of addresses, and the release of each claim once the node has removed
 //! the NIC.
+//!
+//! A *claim* is the key in the store that reserves an IP or MAC address. NIC 0 is in the *shared network*,
+//! 10.77.0.0/16, unless it names another. A NIC's *allowed addresses* are those that its guest may use
+//! besides its own, such as a virtual IP.
 
 use hearth_types::Name;
 use plasmavmc_client::settings::VmDetails;
@@ -50,6 +54,7 @@ impl Fixture {
         }
     }
 
+    /// Creates a VM with the given NICs. NIC 0 exists even if `nics` does not list it.
     async fn create_vm(&self, project: &str, vm: &str, nics: Value) -> Result<VmDetails, ClientError> {
         let request = json!({"name": vm, "image": "tiny", "memory_bytes": 64 << 20, "nics": nics});
         self.client.create_vm_from(&name(project), &body(request)).await
@@ -60,7 +65,8 @@ impl Fixture {
         wait_until_deleted(&self.client, &self.project, vm).await;
     }
 
-    /// Returns whether the store has a claim on the given IP or MAC address.
+    /// Returns whether the store has a claim on the given IP or MAC address. A claim's key ends with the
+    /// address.
     async fn is_claimed(&self, address: &str) -> bool {
         let keys = self.cluster.vm_keys().await;
         keys.iter().any(|key| key.rsplit('/').next() == Some(address))
@@ -80,6 +86,9 @@ impl Fixture {
 async fn conflicting_addresses_and_invalid_nics_are_refused() {
     let fixture = Fixture::start(WITH_NICS).await;
     fixture.cluster.iam.project("other").unwrap();
+
+    // `web` has a fixed address and a virtual IP in the shared network, and part of the secondary range of
+    // `back`.
     let nics = json!([
         {"index": 0, "address": "10.77.0.5", "mac": "02:00:00:00:00:05", "allowed_addresses": allow("10.77.0.100")},
         {"network": "back", "allowed_addresses": allow("10.244.1.0/24")},
@@ -88,6 +97,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
 
     let mut errors = refused_creations(&fixture).await;
     errors.extend(refused_changes(&fixture).await);
+    // The messages are in the order of the requests. The hint after the first semicolon is left out.
     let messages = errors.iter().map(|text| text.split("; ").next().unwrap());
     expect_test::expect![[r"
         10.77.0.5 is already in use in that network
@@ -116,8 +126,8 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
     .assert_eq(&messages.collect::<Vec<_>>().join("\n"));
 
     // A virtual IP is shared within the project, and stays claimed until its last holder is gone.
-    let peer = json!([{"index": 0, "allowed_addresses": allow("10.77.0.100")}]);
-    fixture.create_vm("default", "peer", peer).await.unwrap();
+    let peer_nics = json!([{"index": 0, "allowed_addresses": allow("10.77.0.100")}]);
+    fixture.create_vm("default", "peer", peer_nics).await.unwrap();
     fixture.delete_vm("web").await;
     assert!(fixture.is_claimed("10.77.0.100").await && !fixture.is_claimed("10.77.0.5").await);
     fixture.delete_vm("peer").await;
@@ -213,6 +223,8 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     let project = &fixture.project;
     let web = name("web");
     fixture.create_vm("default", "web", json!([])).await.unwrap();
+
+    // Add NIC 1 to a VM that has only NIC 0. A repeated request does not add a second one.
     let nic = body(json!({"network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05"}));
     let idempotent_client = client.with_idempotency_key("add-1");
     let added = idempotent_client.add_nic(project, &web, &nic).await.unwrap();
@@ -245,7 +257,8 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
 
     // While the agent is disconnected, the removed NIC's addresses stay claimed.
     fixture.agent.disconnect().await;
-    assert_eq!(client.remove_nic(project, &web, 1).await.unwrap().nics.len(), 1);
+    let without_nic = client.remove_nic(project, &web, 1).await.unwrap();
+    assert_eq!(without_nic.nics.len(), 1);
     assert!(fixture.is_claimed("10.0.0.5").await && fixture.is_claimed("02:00:00:00:00:05").await);
     client.delete_network(project, &name("back")).await.unwrap_err();
 
@@ -262,7 +275,7 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     wait_until_settled(client, project, "web").await;
     assert!(!fixture.is_claimed("10.0.0.5").await && !fixture.is_claimed("02:00:00:00:00:05").await);
 
-    // Deleting the VM must not release the address a second time, because another VM now holds it.
+    // The VM `heir` takes over the address. Deleting `web` must not release that address a second time.
     fixture.create_vm("default", "heir", json!([nic])).await.unwrap();
     fixture.delete_vm("web").await;
     assert!(fixture.is_claimed("10.0.0.5").await);
@@ -270,28 +283,24 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     fixture.assert_no_keys_remain().await;
 }
 
-/// The node and the DNS record both have the new NIC.
+/// The node and the DNS record both have NIC 1 of `web`, which must be the only VM. Its network `back` has
+/// the number 1.
 async fn check_added_nic_is_published(fixture: &Fixture) {
-    let assigned = fixture
-        .agent
-        .guests()
-        .remove(0)
-        .assignment
-        .spec
-        .unwrap()
-        .secondary_nics;
-    let assigned: Vec<_> = assigned
+    let spec = fixture.agent.guests().remove(0).assignment.spec.unwrap();
+    let assigned: Vec<_> = spec
+        .secondary_nics
         .iter()
         .map(|nic| (nic.index, nic.address.as_str(), nic.network_mtu))
         .collect();
     assert_eq!(assigned, [(1, "10.0.0.5", 9000)]);
-    let published = fixture
+
+    let dns_records = fixture
         .cluster
         .store
         .list(plasmavmc_client::names::PREFIX)
         .await
         .unwrap();
-    let published = plasmavmc_client::names::secondary_nics(&published.kvs[0].value);
+    let published = plasmavmc_client::names::secondary_nics(&dns_records.kvs[0].value);
     assert_eq!(
         json!(published),
         json!([{"network": 1, "addresses": ["10.0.0.5"]}])
@@ -300,6 +309,7 @@ async fn check_added_nic_is_published(fixture: &Fixture) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_agent_gets_no_nic_that_it_would_ignore() {
+    // This profile lacks the feature `nics`, which both a second NIC and a rate limit need.
     let fixture = Fixture::start(NETWORKED).await;
     let unplaced = fixture
         .create_vm("default", "two", json!([{"network": "back"}]))

@@ -1,4 +1,4 @@
-//! Tests that a node can act only for itself and its own VMs.
+//! Tests that a node can act only for itself and its own VMs. The *hub* is the server's endpoint for agents.
 
 use hearth_service::client::{ChannelOptions, channel};
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
@@ -77,9 +77,12 @@ async fn a_node_cannot_hijack_the_consoles_guest_calls_or_transfers_of_another()
     let hub = channel(&server.endpoint(), Some(&other_node), &ChannelOptions::default()).unwrap();
     agent.state.lock().unwrap().impostor = Some(Impostor(hub.clone()));
 
+    // From now on the impostor responds to each request before the real node does. The console, the guest
+    // call for metrics and the disk transfer for an image must all still be served by the real node.
     let mut console = client.console(&project, &name("web")).await.unwrap();
     assert_eq!(console.recv().await.unwrap().unwrap(), "login: ");
-    let metrics = client.vm_metrics(&project, &name("web"), 60).await.unwrap();
+    let since_s = 60;
+    let metrics = client.vm_metrics(&project, &name("web"), since_s).await.unwrap();
     assert_eq!(metrics.points.len(), 1);
     client
         .create_image(&project, &"copy".parse().unwrap(), "web")
@@ -109,6 +112,8 @@ async fn a_node_can_register_only_under_its_own_name() {
             ..Hello::default()
         })),
     };
+
+    // Opens a session with the certificate `identity`, claiming to be `node`. Returns the hub's status code.
     let try_register = async |identity: &str, node: &str| {
         let hub = channel(
             &server.endpoint(),
@@ -128,6 +133,7 @@ async fn a_node_can_register_only_under_its_own_name() {
             Err(status) => status.code(),
         }
     };
+
     assert_eq!(try_register("node/node01", "node02").await, Code::InvalidArgument);
     assert_eq!(
         try_register("service/aegis", "node02").await,

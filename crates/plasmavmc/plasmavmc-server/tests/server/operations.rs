@@ -1,4 +1,6 @@
 //! Tests that every VM request has an operation, and that the operation ends even if a server or agent dies.
+//! An operation is the record that tracks a request. The response to the request is the VM, with the
+//! operation's id.
 
 use std::time::Duration;
 
@@ -11,14 +13,20 @@ use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
-async fn operation_of(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
-    let id = vm.operation.as_ref().expect("a request to a VM has an operation");
+/// A limit for listings that no test reaches.
+const MAX_OPERATIONS: usize = 100;
+
+async fn operation_of(client: &PlasmaClient, project: &Name, response: &Vm) -> Operation {
+    let id = response
+        .operation
+        .as_ref()
+        .expect("a request to a VM has an operation");
     client.get_operation(project, id).await.unwrap()
 }
 
-async fn wait_until_ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
-    wait_until(&format!("{:?} ends", vm.operation), async || {
-        let operation = operation_of(client, project, vm).await;
+async fn wait_until_ended(client: &PlasmaClient, project: &Name, response: &Vm) -> Operation {
+    wait_until(&format!("{:?} ends", response.operation), async || {
+        let operation = operation_of(client, project, response).await;
         operation.ended_at.is_some().then_some(operation)
     })
     .await
@@ -40,9 +48,11 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
         client.create_vm(&project, &request, None).await.ok()
     })
     .await;
+
+    // Checks the operation of one response, and remembers its id for the listing below.
     let mut ids = Vec::new();
-    let mut assert_done = async |kind: &str, vm: Vm| {
-        let operation = wait_until_ended(&client, &project, &vm).await;
+    let mut assert_done = async |kind: &str, response: Vm| {
+        let operation = wait_until_ended(&client, &project, &response).await;
         assert_eq!(operation.kind.as_str(), kind);
         assert_eq!(operation.state, OperationState::Done);
         assert_eq!(operation.error.as_deref(), None);
@@ -73,7 +83,7 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
     assert_done("delete", client.delete_vm(&project, &web).await.unwrap()).await;
     wait_until_deleted(&client, &project, "web").await;
 
-    let listed = client.all_operations(&project, 100).await.unwrap();
+    let listed = client.all_operations(&project, MAX_OPERATIONS).await.unwrap();
     let listed: Vec<_> = listed.into_iter().map(|operation| operation.id).collect();
     assert_eq!(listed, ids, "operations are listed in request order");
     let page = PageQuery {
@@ -101,20 +111,22 @@ async fn an_operation_survives_its_server_and_can_be_superseded() {
 
     // Disconnect the agent but keep its node's lease, so that operations stay pending.
     agent.disconnect().await;
-    let pending = client
+    let creating_web = client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
-    let db = client
+    let creating_db = client
         .create_vm(&project, &VmCreate::new("db", "tiny"), None)
         .await
         .unwrap();
     assert_eq!(
-        operation_of(&client, &project, &pending).await.state,
+        operation_of(&client, &project, &creating_web).await.state,
         OperationState::Pending
     );
-    let deleting = client.delete_vm(&project, &name("db")).await.unwrap();
-    let superseded = operation_of(&client, &project, &db).await;
+
+    // Deleting `db` supersedes its pending creation.
+    let deleting_db = client.delete_vm(&project, &name("db")).await.unwrap();
+    let superseded = operation_of(&client, &project, &creating_db).await;
     assert_eq!(superseded.state, OperationState::Failed);
     let message = superseded.error.unwrap();
     assert!(
@@ -128,11 +140,11 @@ async fn an_operation_survives_its_server_and_can_be_superseded() {
     let server = cluster.start_server("vmc-2").await;
     let client = cluster.client(&server, &token);
     assert_eq!(
-        operation_of(&client, &project, &pending).await.state,
+        operation_of(&client, &project, &creating_web).await.state,
         OperationState::Pending
     );
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    for vm in [&pending, &deleting] {
+    for vm in [&creating_web, &deleting_db] {
         assert_eq!(
             wait_until_ended(&client, &project, vm).await.state,
             OperationState::Done,
@@ -152,6 +164,8 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
+
+    // Without an agent, the creation stays pending.
     agent.disconnect().await;
     let pending = client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
@@ -178,13 +192,13 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     let short_retention_server = cluster.start_server_with("vmc-3", config).await;
     let client = cluster.client(&short_retention_server, &token);
     wait_until("ended operations expire", async || {
-        let remaining = client.all_operations(&project, 100).await.unwrap();
+        let remaining = client.all_operations(&project, MAX_OPERATIONS).await.unwrap();
         remaining.is_empty().then_some(())
     })
     .await;
     tokio::time::sleep(Duration::from_millis(10)).await;
 
-    // A pending operation does not expire.
+    // A pending operation does not expire, even after more than twice the retention.
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(
@@ -193,7 +207,8 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     );
 }
 
-/// Stores a copy of `pending`'s operation whose VM no longer exists, as an older server can leave behind.
+/// The server fails an orphan, which is an operation whose VM no longer exists, as an older server can leave
+/// behind. The orphan here is a copy of the operation of `pending`, with a new id and an unknown VM.
 async fn check_only_an_orphan_fails(cluster: &Cluster, client: &PlasmaClient, project: &Name, pending: &Vm) {
     let id = pending.operation.clone().unwrap();
     let key = format!("/plasmavmc/v1/operations/{}/{id}", pending.project_id);

@@ -1,4 +1,5 @@
-//! Runs `tests/permissions.txt` against a server with simulated agents.
+//! Runs `tests/permissions.txt` against a server with simulated agents. That script lists requests and the
+//! permissions that they need. It pauses wherever it needs a state that no request can create.
 
 use access_test::{Caller, PermissionTest, Transport};
 use hearth_service::client::{ChannelOptions, channel};
@@ -38,7 +39,8 @@ const WITH_ALL_FEATURES: NodeProfile = NodeProfile {
     ..SMALL
 };
 
-/// Reports a VM and a volume without records, as a node does after a restore of Chainfire. Returns the VM's ID.
+/// Reports a VM and a volume that the store has no records of, as a node does after the store was restored
+/// from a backup. The VM is a copy of one of the agent's guests, with a new ID. Returns that ID.
 async fn report_orphans(cluster: &Cluster, server: &Server, agent: &SimAgent, volume: &str) -> String {
     let orphan = Assignment {
         vm_id: uuid::Uuid::now_v7().to_string(),
@@ -65,8 +67,8 @@ async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
     let id = uuid::Uuid::now_v7();
     let subject = crate::harness::name("cluster");
     let now_ms = hearth_service::clock::now_ms().try_into().unwrap();
-    let operation =
-        operation::new_pending(id, "root", OperationKind::Backup, CLUSTER, None, &subject, now_ms);
+    let vm = None;
+    let operation = operation::new_pending(id, "root", OperationKind::Backup, CLUSTER, vm, &subject, now_ms);
     let record = serde_json::to_vec(&operation.with_display_kind("cluster_backup")).unwrap();
     cluster
         .store
@@ -80,6 +82,8 @@ async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
 async fn every_request_needs_exactly_its_permissions() {
     let cluster = Cluster::start().await;
     let caller = Caller::in_world(&cluster.iam);
+
+    // Any 32 bytes serve as the key with which the server seals secrets.
     let mut config = Cluster::default_config();
     let key_file = cluster.data_dir_of("seal.key");
     std::fs::write(&key_file, [7; 32]).unwrap();
@@ -92,14 +96,18 @@ async fn every_request_needs_exactly_its_permissions() {
 
     let transport = Transport::https(server.address, |path| cluster.identity(path).files().clone());
     let mut test = PermissionTest::new("plasmavmc", transport, caller);
+
+    // The script refers to these values by name.
     test.set_variable("data", cluster.data_dir_of("targets").display());
     test.set_variable(
         "closed",
         format!("http://127.0.0.1:{}/", test_env::reserve_port().unwrap()),
     );
     test.set_body("two_disks", crate::backups::vm_stream());
+
     while let Some(pause) = test.run_to_pause().await {
         match pause.as_str() {
+            // Add a second node, and make every migration stall so that it stays in progress.
             "add-silent-node" => {
                 agents.push(
                     SimAgent::start(&cluster, "node02", vec![server.endpoint()], WITH_ALL_FEATURES).await,

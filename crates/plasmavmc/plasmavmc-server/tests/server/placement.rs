@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures::future::{join, join_all};
 use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::types::{GroupCreate, GroupRule, Node, NodeUpdate, QuotaLimits, VmCreate};
 use plasmavmc_client::{ClientError, PlasmaClient};
@@ -51,6 +52,8 @@ async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
         ..QuotaLimits::default()
     };
     client.set_quota(&project, &limits).await.unwrap();
+
+    // Many more requests than the quota allows race on two servers.
     let creations = (0..24).map(|number| {
         let client = &clients[number % 2];
         let project = &project;
@@ -59,10 +62,12 @@ async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
     });
     let mut placed = Vec::new();
     let mut errors = BTreeSet::new();
-    for outcome in futures::future::join_all(creations).await {
+    for outcome in join_all(creations).await {
         match outcome {
             Ok(vm) => placed.push(vm),
-            Err(error) => drop(errors.insert(format_error(&error))),
+            Err(error) => {
+                errors.insert(format_error(&error));
+            }
         }
     }
 
@@ -79,16 +84,17 @@ async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
     assert_eq!(quota.vms_used, 4);
     assert_eq!(quota.vcpus_used, 4);
     assert_eq!(quota.memory_bytes_used, 1 << 30);
+
+    // The explanation blames the quota, not the nodes.
     let explanation = client
         .explain_creation(&project, &VmCreate::new("x", "tiny"))
         .await
         .unwrap();
-    assert!(
-        !explanation.placeable
-            && explanation.quota.is_some()
-            && explanation.nodes.iter().all(|node| node.fits)
-    );
+    assert!(!explanation.placeable);
+    assert!(explanation.quota.is_some());
+    assert!(explanation.nodes.iter().all(|node| node.fits));
 
+    // Without limits, the usage is still counted, and its record goes away with the last VM.
     let unlimited = client.set_quota(&project, &QuotaLimits::default()).await.unwrap();
     assert_eq!(unlimited.vms_used, 4);
     for vm in &placed {
@@ -116,17 +122,19 @@ async fn vms_that_predate_quotas_are_counted() {
     let quotas = cluster.store.list("/plasmavmc/v1/quotas/").await.unwrap();
     assert_eq!(quotas.kvs.len(), 1);
     cluster.store.delete(&quotas.kvs[0].key).await.unwrap();
+
+    // The server's periodic sweep recreates the record.
     wait_until("the sweep recounts the usage", async || {
         (client.get_quota(&project).await.unwrap().vms_used == 2).then_some(())
     })
     .await;
+
+    // Delete the record again. Setting a limit recounts the usage immediately.
     let limits = QuotaLimits {
         vms: Some(2),
         ..QuotaLimits::default()
     };
     cluster.store.delete(&quotas.kvs[0].key).await.unwrap();
-
-    // Setting a limit recounts the usage immediately.
     assert_eq!(client.set_quota(&project, &limits).await.unwrap().vms_used, 2);
     let error = client
         .create_vm(&project, &VmCreate::new("three", "tiny"), None)
@@ -156,6 +164,8 @@ async fn groups_keep_vms_apart_and_together() {
     );
     create_strict_groups(&client, &project).await;
     check_concurrent_placement(&client, &project).await;
+
+    // The group `db` now has one VM on each of the three nodes.
     let db_group = client.get_group(&project, &name("db")).await.unwrap();
     assert_eq!(db_group.vms, 3);
     assert_eq!(db_group.members.len(), 3);
@@ -168,7 +178,7 @@ async fn groups_keep_vms_apart_and_together() {
     assert!(fitting_nodes[0].current);
     assert_eq!(fitting_nodes[0].node, vm.node);
 
-    // Deleting a member frees its node for another.
+    // A group with members cannot be deleted. Deleting a member frees its node for another.
     let in_use = client.delete_group(&project, &name("db")).await.unwrap_err();
     assert_eq!(in_use.kind(), Some(ErrorKind::FailedPrecondition));
     client.delete_vm(&project, &vm.name).await.unwrap();
@@ -198,27 +208,34 @@ async fn create_strict_groups(client: &PlasmaClient, project: &Name) {
     client.create_group(project, &app).await.unwrap();
 }
 
-/// Creates all VMs concurrently, so that they race for nodes and for the group.
+/// Creates five VMs in each group concurrently, so that they race for nodes and for the group. There are
+/// three nodes, so only three VMs of `db` can be kept apart.
 async fn check_concurrent_placement(client: &PlasmaClient, project: &Name) {
-    let (dbs, apps) = futures::future::join(
-        futures::future::join_all((0..5).map(|n| create_in_group(client, project, format!("db-{n}"), "db"))),
-        futures::future::join_all(
-            (0..5).map(|n| create_in_group(client, project, format!("app-{n}"), "app")),
-        ),
-    )
-    .await;
-    let placed: Vec<String> = dbs
+    let db_requests = (0..5).map(|n| create_in_group(client, project, format!("db-{n}"), "db"));
+    let app_requests = (0..5).map(|n| create_in_group(client, project, format!("app-{n}"), "app"));
+    let (db_results, app_results) = join(join_all(db_requests), join_all(app_requests)).await;
+
+    let db_nodes: Vec<String> = db_results
         .iter()
-        .filter_map(|vm| vm.as_ref().ok()?.node.clone())
+        .filter_map(|result| result.as_ref().ok())
+        .filter_map(|vm| vm.node.clone())
         .collect();
-    assert_eq!(placed.len(), 3, "one on each node");
-    assert_eq!(placed.iter().collect::<BTreeSet<_>>().len(), 3);
-    let message = dbs.iter().find_map(|vm| vm.as_ref().err()).unwrap().to_string();
+    assert_eq!(db_nodes.len(), 3, "one on each node");
+    assert_eq!(db_nodes.iter().collect::<BTreeSet<_>>().len(), 3);
+    let message = db_results
+        .iter()
+        .find_map(|result| result.as_ref().err())
+        .unwrap()
+        .to_string();
     assert!(
         message.contains("node01: it already runs a VM of anti-affinity group db"),
         "{message}"
     );
-    let app_nodes: BTreeSet<_> = apps.iter().map(|vm| vm.as_ref().unwrap().node.clone()).collect();
+
+    let app_nodes: BTreeSet<_> = app_results
+        .iter()
+        .map(|result| result.as_ref().unwrap().node.clone())
+        .collect();
     assert_eq!(app_nodes.len(), 1, "all on one node");
 }
 
@@ -240,13 +257,16 @@ async fn deleting_a_node_that_is_down_and_empty_also_removes_its_cordon() {
     let agents = start_nodes(&cluster, &server, &client, 2).await;
     let empty_node = name("node01");
     let used_node = name("node02");
-    let cordon = NodeUpdate {
-        schedulable: Some(false),
-        ..NodeUpdate::default()
-    };
-    client.update_node(&empty_node, &cordon).await.unwrap();
+
+    // The cordon sends the VM to the other node.
+    client
+        .update_node(&empty_node, &with_schedulable(false))
+        .await
+        .unwrap();
     let request = VmCreate::new("web", "tiny");
     client.create_vm(&project, &request, None).await.unwrap();
+
+    // Only a node that is both down and empty can be deleted.
     assert!(format_error(&client.delete_node(&empty_node).await.unwrap_err()).contains("is up"));
     for agent in &agents {
         agent.kill().await;
@@ -255,6 +275,7 @@ async fn deleting_a_node_that_is_down_and_empty_also_removes_its_cordon() {
     client.delete_node(&empty_node).await.unwrap();
     assert!(client.get_node(&empty_node).await.unwrap_err().is_not_found());
 
+    // The node joins again without its cordon.
     let _restarted = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let request = VmCreate::new("db", "tiny");
     let vm = wait_until("the node accepts VMs", async || {
@@ -289,7 +310,7 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
         assert_eq!(vm.node.as_deref(), Some("node02"));
     }
 
-    // It does not even get a VM whose selector matches no other node.
+    // It does not even get a VM whose selector matches no other node. The `rack` label comes from the agent.
     let labelled = update_node("node01", set_gold_tier).await;
     assert_eq!(labelled.labels.get("tier"), Some("gold"));
     assert_eq!(labelled.labels.get("rack"), Some("node01"));

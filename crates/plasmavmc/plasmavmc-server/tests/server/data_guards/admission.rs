@@ -20,7 +20,8 @@ use crate::harness::name;
 
 impl StoreFixture {
     async fn is_refused(&self, subject: &Subject, requested: Activity) -> bool {
-        let admission = Admission::decide(&self.store, subject, &[], requested)
+        let earlier_jobs = &[];
+        let admission = Admission::decide(&self.store, subject, earlier_jobs, requested)
             .await
             .unwrap();
         admission.first_with_verdict(Verdict::Refuse).is_some()
@@ -48,6 +49,7 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
     check_detachment_needs_confirmation(&fixture).await;
 }
 
+/// A volume cannot be deleted while a copy of it is still being created, even if the copying keeps failing.
 async fn check_source_of_unfinished_copy_is_kept(fixture: &StoreFixture) {
     fixture.put_volume(&volume(StorageClass::Local)).await;
     let source = Subject {
@@ -71,7 +73,9 @@ async fn check_source_of_unfinished_copy_is_kept(fixture: &StoreFixture) {
         });
         copy.volume.provisioned = case == "made";
         copy.volume.deleting = case == "deleting";
-        copy.volume.last_error = (case == "failing").then(|| "the disk is full".to_owned());
+        if case == "failing" {
+            copy.volume.last_error = Some("the disk is full".to_owned());
+        }
         fixture.put(&keys::volume(PROJECT, copy.id), &copy).await;
         assert_eq!(
             fixture.is_refused(&source, Activity::DeleteVolume).await,
@@ -95,7 +99,9 @@ async fn check_busy_vm_refuses_requests(fixture: &StoreFixture) {
         (&json!({"migration": migration()}), Activity::Rollback),
         (&json!({"desired": "deleted"}), Activity::Restore),
     ] {
-        for (vm, is_refused) in [(vm(changes), true), (vm(&json!({})), false)] {
+        let busy_vm = vm(changes);
+        let idle_vm = vm(&json!({}));
+        for (vm, is_refused) in [(busy_vm, true), (idle_vm, false)] {
             fixture.put_vm(&vm).await;
             let view = store.vm(PROJECT, VM).await.unwrap().unwrap();
             let subject = Subject::of_vm(&view);
@@ -106,15 +112,18 @@ async fn check_busy_vm_refuses_requests(fixture: &StoreFixture) {
             );
         }
     }
+
+    // The disks of a VM that is on hold do not have their data yet, so they cannot be transferred either.
     assert!(check_transferable(store, &vm(&on_hold)).await.is_err());
     check_transferable(store, &vm(&json!({}))).await.unwrap();
 }
 
-/// A detached volume that no report lists becomes free only after a report that has reached the generation
-/// of the detachment and has a complete list of volumes.
+/// A volume that is being detached becomes free only when the VM's node confirms that it has closed the
+/// volume. The node confirms this with a report that omits the volume. The report must be about the
+/// generation (the VM's change count) of the detachment, and its list of volumes must be complete.
 async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
     let store = &fixture.store;
-    let detached_in = 5;
+    let detach_generation = 5;
     struct Case {
         generation: u64,
         is_complete: bool,
@@ -122,17 +131,17 @@ async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
     }
     let cases = [
         Case {
-            generation: detached_in - 1,
+            generation: detach_generation - 1,
             is_complete: true,
             is_free: false,
         },
         Case {
-            generation: detached_in,
+            generation: detach_generation,
             is_complete: false,
             is_free: false,
         },
         Case {
-            generation: detached_in,
+            generation: detach_generation,
             is_complete: true,
             is_free: true,
         },
@@ -150,9 +159,11 @@ async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
         let is_detaching = true;
         holder
             .volumes
-            .push(detaching.to_vm_volume(detached_in, is_detaching));
+            .push(detaching.to_vm_volume(detach_generation, is_detaching));
         fixture.put_vm(&holder).await;
         fixture.put_volume(&detaching).await;
+
+        // The node reports no open volumes.
         let volumes = ReportedVolumes {
             is_complete,
             ..ReportedVolumes::default()

@@ -1,7 +1,11 @@
 //! Tests of transaction guards: a change must fail to commit if a record that it was based on has changed
 //! since it was read.
+//!
+//! The test VM is on the *lost node*, which has neither a session nor a fencing lease. The *healthy node* has
+//! both. In `record` and `vm`, the last argument overrides fields of the record, so `{}` keeps the defaults.
 
 use chainfire_client::Op;
+use hearth_types::ProjectId;
 use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Usage};
 use plasmavmc_store::db::write_set::{create_record_writes, delete_record_writes};
@@ -21,6 +25,8 @@ use super::{
 use crate::harness::name;
 
 const NOW_MS: i64 = 0;
+/// In place of a project, selects the images that all projects share.
+const PUBLIC: Option<ProjectId> = None;
 
 /// A write by another server between the read and the commit.
 #[derive(Debug)]
@@ -66,6 +72,7 @@ fn image(image_name: &str) -> ImageRecord {
     record(base, &json!({"name": image_name}))
 }
 
+/// Returns a migration in progress to the healthy node.
 pub(super) fn migration() -> MigrationRecord {
     let base = json!({
         "to": healthy_node(), "operation": uuid::Uuid::nil(),
@@ -75,8 +82,9 @@ pub(super) fn migration() -> MigrationRecord {
 }
 
 impl StoreFixture {
-    /// Checks that `commit` fails after each race, and succeeds without one. Before each `read`, the store is
-    /// reset to one VM with a shared volume.
+    /// Calls `read`, applies one race and passes the result of `read` to `commit`, which must return false.
+    /// Repeats this for each race, and finally without a race, when `commit` must return true. Before each
+    /// `read`, the store is reset to one VM with a shared volume.
     async fn check_races<T>(
         &self,
         case: &str,
@@ -84,7 +92,8 @@ impl StoreFixture {
         read: impl AsyncFn() -> T,
         commit: impl AsyncFn(T) -> bool,
     ) {
-        for race in races.iter().map(Some).chain([None]) {
+        let rounds = races.iter().map(Some).chain([None]);
+        for race in rounds {
             self.reset().await;
             self.put_vm_with_volume(StorageClass::Shared, &json!({})).await;
             let read_result = read().await;
@@ -105,6 +114,7 @@ impl StoreFixture {
         }
     }
 
+    /// Like [`Self::check_races`], for a change whose guards and writes `plan` returns.
     async fn check_write_set(&self, case: &str, races: &[Race], plan: impl AsyncFn() -> WriteSet) {
         self.check_races(case, races, plan, async |change| self.commit(change).await)
             .await;
@@ -118,6 +128,7 @@ impl StoreFixture {
             .revision
     }
 
+    /// Creates the image `tiny` and reads it back.
     async fn stored_image(&self) -> Stored<ImageRecord> {
         assert!(
             self.store
@@ -170,7 +181,7 @@ async fn check_fencing_and_ha_restart(fixture: &StoreFixture) {
     };
     fixture
         .check_races("an HA restart", &races, read, async |(vm, to, fence_revision)| {
-            let restart = FailoverMove {
+            let failover = FailoverMove {
                 vm: &vm,
                 fence_revision,
                 to: &to,
@@ -178,19 +189,21 @@ async fn check_fencing_and_ha_restart(fixture: &StoreFixture) {
                 devices: WriteSet::default(),
                 leader: &leader_guard(),
             };
-            store.move_vm(&restart).await.unwrap()
+            store.move_vm(&failover).await.unwrap()
         })
         .await;
 }
 
+/// A failover depends on the VM's volume and on the allocations of the node that the VM leaves.
 async fn check_failover(fixture: &StoreFixture) {
     let store = &fixture.store;
     let races = [volume_changes(), Race::Write(keys::node_alloc(&lost_node()))];
     fixture
         .check_write_set("a failover", &races, async || {
             let to = fixture.node(&healthy_node()).await;
+            let operation = None;
             let planned = store
-                .prepare_failover(&fixture.vm().await, &to, &to.alloc.value, None)
+                .prepare_failover(&fixture.vm().await, &to, &to.alloc.value, operation)
                 .await;
             let (_, write_set) = planned.unwrap().unwrap();
             write_set
@@ -207,14 +220,14 @@ async fn check_migration_start_and_abort(fixture: &StoreFixture) {
             let vm = fixture.vm().await;
             let to = fixture.node(&healthy_node()).await;
             let basis = store.placement_inputs(PROJECT, []).await.unwrap();
-            let departure = MigrationStart {
+            let start = MigrationStart {
                 vm: &vm,
                 after: &vm.value,
                 to: &to,
                 alloc: &to.alloc.value,
                 basis: &basis,
             };
-            departure.write_set(&migration()).unwrap()
+            start.write_set(&migration()).unwrap()
         })
         .await;
 
@@ -266,7 +279,7 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
     check_vm_change(&fixture).await;
     check_volume_changes(&fixture).await;
     check_volume_creation(&fixture).await;
-    check_reliance_on_lack_of_protection(&fixture).await;
+    check_protection_guard(&fixture).await;
     check_purge_and_single_record_writes(&fixture).await;
 }
 
@@ -279,6 +292,7 @@ async fn check_vm_change(fixture: &StoreFixture) {
         .await;
 }
 
+/// The changes here write back the values that they read, because only their guards matter.
 async fn check_volume_changes(fixture: &StoreFixture) {
     let store = &fixture.store;
     let races = [
@@ -318,6 +332,8 @@ async fn check_volume_changes(fixture: &StoreFixture) {
         .await;
 }
 
+/// A new volume needs an unused id and an unused name. It is written as a `VolumeWrite` if it is created
+/// together with a VM, and otherwise as a `VolumeChange`.
 async fn check_volume_creation(fixture: &StoreFixture) {
     let races = [
         volume_changes(),
@@ -326,6 +342,7 @@ async fn check_volume_creation(fixture: &StoreFixture) {
     for is_created_with_vm in [true, false] {
         fixture
             .check_write_set("creating a volume", &races, async || {
+                // Remove the fixture's volume, so that it can be created.
                 fixture
                     .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
                     .await;
@@ -347,7 +364,9 @@ async fn check_volume_creation(fixture: &StoreFixture) {
     }
 }
 
-async fn check_reliance_on_lack_of_protection(fixture: &StoreFixture) {
+/// The check that a VM's volumes have no deletion protection returns guards. They fail if a volume changes,
+/// because the change may have turned protection on.
+async fn check_protection_guard(fixture: &StoreFixture) {
     let store = &fixture.store;
     fixture
         .check_write_set(
@@ -355,7 +374,10 @@ async fn check_reliance_on_lack_of_protection(fixture: &StoreFixture) {
             &[volume_changes()],
             async || {
                 let vm = fixture.vm().await.value;
-                protection::check_volumes_of(store, &vm, |_| true).await.unwrap()
+                let every_volume_is_affected = true;
+                protection::check_volumes_of(store, &vm, |_| every_volume_is_affected)
+                    .await
+                    .unwrap()
             },
         )
         .await;
@@ -364,6 +386,9 @@ async fn check_reliance_on_lack_of_protection(fixture: &StoreFixture) {
 async fn check_purge_and_single_record_writes(fixture: &StoreFixture) {
     let store = &fixture.store;
     let item = trash_item(&json!({}));
+
+    // Purging a deleted VM from the trash also deletes the records of its snapshots. That must fail if the
+    // trash item changes or if the VM's record reappears.
     let races = [
         Race::Write(format!("/plasmavmc/v1/trash/{PROJECT}/{}", item.id)),
         vm_changes(),
@@ -411,15 +436,15 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
     fixture
         .check_races(
             "creating",
-            &[image_changes(), name_is_taken(None, "tiny")],
+            &[image_changes(), name_is_taken(PUBLIC, "tiny")],
             async || (),
             create,
         )
         .await;
 
-    let mark = async |stored| store.set_image_deleting(&stored, true).await.unwrap().is_some();
+    let mark_as_deleting = async |stored| store.set_image_deleting(&stored, true).await.unwrap().is_some();
     fixture
-        .check_races("marking", &[image_changes()], read, mark)
+        .check_races("marking", &[image_changes()], read, mark_as_deleting)
         .await;
 
     let remove = async |stored| store.remove_image(&stored, WriteSet::default()).await.unwrap();
@@ -436,7 +461,7 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
     fixture
         .check_races(
             "renaming",
-            &[image_changes(), name_is_taken(None, "new")],
+            &[image_changes(), name_is_taken(PUBLIC, "new")],
             read,
             rename,
         )
@@ -471,6 +496,8 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     let group: SecurityGroupRecord =
         record(json!({"name": web, "rules": [], "created_at_ms": 0}), &json!({}));
 
+    // A deletion fails if the group changes. It also fails if the project's quota record changes, because
+    // that is how it notices that a VM has joined.
     let read = async || {
         fixture.put(&key, &group).await;
         store.security_group(PROJECT, &web).await.unwrap().unwrap()
@@ -485,6 +512,7 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     let races = [Race::Write(key.clone()), Race::Write(keys::quota(PROJECT))];
     fixture.check_races("deleting", &races, read, delete).await;
 
+    // Joining fails if the group is deleted or the VM changes.
     let member = super::vm(&json!({"security_groups": [web]}));
     let quota_key = keys::quota(PROJECT);
     let usage = Usage {
@@ -505,6 +533,8 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     };
     let races = [Race::Delete(key.clone()), vm_changes()];
     fixture.check_races("joining", &races, read, join).await;
+
+    // The last round committed. Equal revisions mean that it wrote both records in one transaction.
     let stored_quota: Stored<QuotaRecord> = store.get(&quota_key).await.unwrap().unwrap();
     assert_eq!(
         stored_quota.revision,

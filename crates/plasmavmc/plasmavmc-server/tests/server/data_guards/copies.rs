@@ -1,7 +1,8 @@
 //! Tests of which copy of a disk is authoritative after replication, failover, migration, moves and deletion.
 //!
 //! A generation counts a VM's changes, and an epoch its placements on a node. The test VM is in generation 5
-//! and epoch 3, on the lost node.
+//! and epoch 3. It is on the *lost node*, which has neither a session nor a fencing lease; the *healthy node*
+//! has both. The JSON that is passed to `vm` or `observed` overrides fields of the default record.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -34,7 +35,7 @@ const REPLICATED_GENERATION: u64 = 5;
 const REPLICATION_INTERVAL_S: u32 = 60;
 
 /// Returns the record fields of a VM that was replicated to the healthy node in generation 5. `disks` maps
-/// each copied disk to its storage pool, where `""` is the default pool.
+/// each copied disk, which is `root` or a volume's id, to its storage pool. `""` is the default pool.
 pub(super) fn replicated(disks: &Value) -> Value {
     let mut replication = json!(Replication::new(healthy_node(), REPLICATION_INTERVAL_S));
     replication["last"] = json!({
@@ -51,11 +52,13 @@ fn with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
     vm
 }
 
+/// Returns the record fields of a VM with one snapshot, named `s`, that includes the test volume.
 pub(super) fn with_snapshot(state: &str) -> Value {
     let entry = json!({"id": Uuid::nil(), "name": "s", "state": state, "consistent": true, "volumes": [VOLUME], "size_bytes": 0});
     json!({"snapshots": {"entries": [entry], "clones": []}})
 }
 
+/// Returns a node's report that the VM is stopped in its current epoch and generation, modified by `changes`.
 pub(super) fn observed(changes: &Value) -> ObservedRecord {
     let base = json!({
         "version": 1, "epoch": 3, "generation": 5, "phase": "stopped", "reason": "", "reporter": "agent", "seq": 1, "pid": 0,
@@ -164,53 +167,56 @@ fn a_replica_that_may_be_the_last_copy_is_kept() {
     let root_only = replicated(&json!({"root": ""}));
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
     struct Case<'a> {
-        changes: &'a Value,
+        /// The VM's record fields, which say what the replica contains.
+        replica: &'a Value,
         node_alive: bool,
+        /// The disks that the VM's node reports as lost. `own_file` is a file that is not a volume, such as
+        /// the root disk.
         missing: Value,
         is_dispensable: bool,
     }
     let cases = [
         Case {
-            changes: &complete,
+            replica: &complete,
             node_alive: true,
             missing: json!([]),
             is_dispensable: true,
         },
         // The VM's node is down, or has lost one of the VM's own files or its volume.
         Case {
-            changes: &complete,
+            replica: &complete,
             node_alive: false,
             missing: json!([]),
             is_dispensable: false,
         },
         Case {
-            changes: &complete,
+            replica: &complete,
             node_alive: true,
             missing: json!(["own_file"]),
             is_dispensable: false,
         },
         Case {
-            changes: &complete,
+            replica: &complete,
             node_alive: true,
             missing: json!([{"volume": VOLUME}]),
             is_dispensable: false,
         },
         // A lost volume does not count if the replica lacks it too.
         Case {
-            changes: &root_only,
+            replica: &root_only,
             node_alive: true,
             missing: json!([{"volume": VOLUME}]),
             is_dispensable: true,
         },
         Case {
-            changes: &root_only,
+            replica: &root_only,
             node_alive: true,
             missing: json!([{"volume": VOLUME}, "own_file"]),
             is_dispensable: false,
         },
     ];
     for Case {
-        changes,
+        replica,
         node_alive,
         missing,
         is_dispensable,
@@ -219,7 +225,7 @@ fn a_replica_that_may_be_the_last_copy_is_kept() {
         let report = observed(&json!({"disks": {"files": [], "missing": [], "missing_disks": missing}}));
         let view = VmView {
             record: Stored {
-                value: with_local_volume(changes, 1),
+                value: with_local_volume(replica, 1),
                 revision: 1,
             },
             observed: Some(Stored {
@@ -231,12 +237,13 @@ fn a_replica_that_may_be_the_last_copy_is_kept() {
         assert_eq!(
             check_replica_not_last_copy(&view).is_ok(),
             is_dispensable,
-            "{changes}, {node_alive}, {missing}"
+            "{replica}, {node_alive}, {missing}"
         );
     }
 }
 
 impl StoreFixture {
+    /// Tries to fail the VM over to the healthy node. Returns whether that succeeded.
     async fn fail_over(&self) -> bool {
         let to = self.node(&healthy_node()).await;
         match self
@@ -272,19 +279,21 @@ async fn check_failover(fixture: &StoreFixture) {
     fixture.put_vm_with_volume(StorageClass::Local, &json!({})).await;
     assert!(!fixture.fail_over().await, "the volume has no replica");
 
+    // The VM now has a complete replica. However, an eviction record says that the target still has a
+    // superseded copy of the VM from an earlier epoch.
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
     fixture.put_vm_with_volume(StorageClass::Local, &complete).await;
-    let mut superseded = plasmavmc_store::vm::migration::migration_eviction_record(&vm(&json!({})), 1);
-    superseded.trash_item = Some(Uuid::nil());
-    fixture
-        .put(&keys::evicted(&healthy_node(), VM), &superseded)
-        .await;
+    let earlier_epoch = 1;
+    let mut eviction =
+        plasmavmc_store::vm::migration::migration_eviction_record(&vm(&json!({})), earlier_epoch);
+    eviction.trash_item = Some(Uuid::nil());
+    fixture.put(&keys::evicted(&healthy_node(), VM), &eviction).await;
     assert!(
         !fixture.fail_over().await,
         "the target has not yet moved its older copy to the trash"
     );
 
-    // The failover now succeeds, and the disks on the lost node go to the trash.
+    // Without that record the failover succeeds, and the disks on the lost node go to the trash.
     fixture
         .store
         .delete_eviction_record(&healthy_node(), VM)
@@ -295,21 +304,17 @@ async fn check_failover(fixture: &StoreFixture) {
     let item = fixture.store.trash(None).await.unwrap().remove(0).value;
     assert_eq!(item.reason, TrashReason::Superseded);
     assert_eq!(item.volumes.len(), 1);
-    assert_eq!(
-        fixture
-            .store
-            .evicted(&lost_node(), VM)
-            .await
-            .unwrap()
-            .unwrap()
-            .trash_item,
-        Some(item.id)
-    );
-    let is_trashed = |task: &TaskRecord| matches!(task.task, Task::Discard { trash_item, .. } if trash_item == Some(item.id));
+    let lost_node_eviction = fixture.store.evicted(&lost_node(), VM).await.unwrap().unwrap();
+    assert_eq!(lost_node_eviction.trash_item, Some(item.id));
+    let is_trashed = |record: &TaskRecord| match record.task {
+        Task::Discard { trash_item, .. } => trash_item == Some(item.id),
+        _ => false,
+    };
     assert!(fixture.tasks(&lost_node()).await.iter().any(is_trashed));
 }
 
-/// A migration completes only if the target is alive and can reach the volume.
+/// A migration completes only if the target is alive and can reach the volume. The source reports that it has
+/// handed the guest over. A target is dead if its session key or its lease key is missing.
 async fn check_migration(fixture: &StoreFixture) {
     let report = MigrationReport {
         epoch: MIGRATION_EPOCH,
@@ -321,7 +326,7 @@ async fn check_migration(fixture: &StoreFixture) {
         copied_volumes: 0,
         error: String::new(),
     };
-    for (class, removed_key, is_moved) in [
+    for (class, missing_liveness_key, is_moved) in [
         (StorageClass::Shared, None, true),
         (StorageClass::Local, None, false),
         (StorageClass::Shared, Some(keys::session(&healthy_node())), false),
@@ -335,7 +340,9 @@ async fn check_migration(fixture: &StoreFixture) {
         fixture
             .put_vm_with_volume(class, &json!({"migration": migration()}))
             .await;
-        fixture.write(removed_key.iter().map(Op::delete).collect()).await;
+        fixture
+            .write(missing_liveness_key.iter().map(Op::delete).collect())
+            .await;
         let volume_epoch = fixture.volume().await.value.volume.epoch;
         fixture
             .store
@@ -346,13 +353,15 @@ async fn check_migration(fixture: &StoreFixture) {
         assert_eq!(
             after.placement.node == healthy_node(),
             is_moved,
-            "{class:?}, {removed_key:?}"
+            "{class:?}, {missing_liveness_key:?}"
         );
         assert_eq!(
             after.next_epoch(),
             MIGRATION_EPOCH + 1,
             "the migration's epoch is never reused"
         );
+
+        // A new epoch for the volume fences its former holder.
         assert_eq!(fixture.volume().await.value.volume.epoch > volume_epoch, is_moved);
     }
 }
@@ -365,6 +374,8 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
     check_replica_confirmation(&fixture).await;
 }
 
+/// A move of a volume from the lost node to the healthy node discards the source only after the target has
+/// reported success for the current move.
 async fn check_move_confirmation(fixture: &StoreFixture) {
     let store = &fixture.store;
     let mut moving = volume(StorageClass::Local);
@@ -385,8 +396,8 @@ async fn check_move_confirmation(fixture: &StoreFixture) {
     moving.volume.moving = Some(Box::new(current.clone()));
     fixture.put_volume(&moving).await;
 
-    // A move discards its source only after a successful report from its target.
-    for (node, task, error, is_moved) in [
+    let peer_address = "";
+    for (node, disk_move, error, is_moved) in [
         (lost_node(), &current, NO_ERROR, false),
         (healthy_node(), &aborted, NO_ERROR, false),
         (healthy_node(), &current, "the disk is full", false),
@@ -394,10 +405,12 @@ async fn check_move_confirmation(fixture: &StoreFixture) {
     ] {
         fixture.put_volume(&moving).await;
         fixture
-            .write(vec![moving.move_task(task, node.as_str(), "").unwrap()])
+            .write(vec![
+                moving.move_task(disk_move, node.as_str(), peer_address).unwrap(),
+            ])
             .await;
         let report = StorageReport {
-            id: task.id.clone(),
+            id: disk_move.id.clone(),
             done: true,
             error: error.to_owned(),
             ..StorageReport::default()
@@ -419,6 +432,7 @@ async fn check_move_confirmation(fixture: &StoreFixture) {
 /// A replica is complete only after a successful report from the target of the current replication.
 async fn check_replica_confirmation(fixture: &StoreFixture) {
     let store = &fixture.store;
+    // Each `Replication` gets a new id. Both have a task, but the VM's record names only the current one.
     let current = Replication::new(healthy_node(), REPLICATION_INTERVAL_S);
     let former = Replication::new(healthy_node(), REPLICATION_INTERVAL_S);
     let vm = vm(&json!({"disks": {"replication": current}}));
@@ -435,13 +449,15 @@ async fn check_replica_confirmation(fixture: &StoreFixture) {
         (healthy_node(), &current, "the disk is full", false),
         (healthy_node(), &current, NO_ERROR, true),
     ] {
+        // The VM's own node reports about the VM. The replica's node reports about its task, without a VM id.
+        let vm_id = if node == lost_node() {
+            VM.to_string()
+        } else {
+            String::new()
+        };
         let report = StorageReport {
             id: replication.id.clone(),
-            vm_id: if node == lost_node() {
-                VM.to_string()
-            } else {
-                String::new()
-            },
+            vm_id,
             error: error.to_owned(),
             replica: Some(ReplicaState {
                 disks: [("root".to_owned(), String::new())].into(),
@@ -518,6 +534,7 @@ async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
             after.deleting, is_deleted,
             "own: {is_owned_by_vm}, protected: {is_protected}"
         );
+        // A deleted volume joins the VM's trash item.
         assert_eq!(after.trash_item, is_deleted.then(|| Uuid::max().to_string()));
     }
 }
@@ -565,6 +582,7 @@ async fn check_snapshot_removal(fixture: &StoreFixture) {
             usize::from(is_kept),
             "{state} in epoch {epoch}"
         );
+        // A volume cannot be detached while a snapshot includes it.
         assert_eq!(after.check_detachable(VOLUME).is_err(), is_kept);
     }
 }

@@ -1,7 +1,8 @@
 //! Tests of how the control plane handles a node's inventory of VMs and volumes, and nodes that have not
 //! reported one. An *orphan* is a VM or volume that a node has, but that belongs to no project.
 //!
-//! The protocol calls an inventory `Holdings`. An *epoch* counts a VM's placements on a node.
+//! The protocol calls an inventory `Holdings`. An *epoch* counts a VM's placements on a node, and a
+//! *generation* counts its changes. The test VM is placed on `lost_node()`.
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply, MigrateIn};
@@ -47,8 +48,8 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
         ..HeldVolume::default()
     });
 
-    // The node may have deleted the VM and the volume since it built its inventory, so it must confirm them
-    // first.
+    // The store knows neither the VM nor the volume. The node may have deleted them since it built its
+    // inventory, so each is recorded as an orphan only when a later inventory confirms it.
     let reply = fixture.report_inventory(&lost_node(), &vm_and_volume).await;
     assert_eq!(reply.unconfirmed, [VM.to_string(), VOLUME.to_string()]);
     assert!(!fixture.has_key(&volume_key(VOLUME)).await);
@@ -57,7 +58,7 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
     assert!(fixture.has_key(&volume_key(VOLUME)).await);
     vm_and_volume.confirmed.clear();
 
-    // Only an inventory from the orphans' own node that lacks them removes their records.
+    // An orphan's record is removed only when the orphan's own node reports an inventory without it.
     fixture.put_orphan_vm(vm(&json!({}))).await;
     for (node, inventory, is_kept) in [
         (healthy_node(), &empty, true),
@@ -76,6 +77,7 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
             "{node}, {inventory:?}"
         );
     }
+
     fixture.put_orphan_volume(StorageClass::Shared).await;
     fixture.report_inventory(&lost_node(), &empty).await;
     assert!(
@@ -83,7 +85,7 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
         "a shared volume may be missing only because its storage is not mounted"
     );
 
-    // An orphan keeps its network's number reserved.
+    // Private networks are numbered from 1. An orphan keeps its network's number reserved.
     assert_eq!(fixture.store.free_network_number().await.unwrap(), Some(1));
     let network = json!({"name": "lan", "number": 1, "subnet": "10.77.0.0/24"});
     fixture.put_orphan_vm(vm(&json!({"network": network}))).await;
@@ -98,7 +100,9 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
     let mut arriving = inventory_with_vm(VM_EPOCH + 1);
     arriving.vms[0].migrate_in = Some(MigrateIn::default());
 
-    // Once the store is restored from a backup, an epoch can be used twice.
+    // In each row, a node reports a copy of the VM. The copy is superseded if the VM has since been placed on
+    // another node. Once the store is restored from a backup, an epoch can be used twice, so a copy on
+    // another node is then superseded even in the VM's current epoch.
     let restored_store = true;
     let original_store = false;
     let trashed = true;
@@ -155,19 +159,21 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
     }
 }
 
-/// A node creates a new root disk unless the VM's record says that one exists.
+/// A node creates a new root disk unless the VM's record says that one exists. Records of older releases have
+/// no list of files, so the store infers whether the disk exists when the node reports its inventory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let fixture = StoreFixture::start().await;
 
     // Variants of the VM's record. A VM's machine type is pinned when it first runs.
-    let plain = json!({});
+    let never_ran = json!({});
     let has_run = json!({"pinned_machine_type": "q35"});
     let has_run_without_ha = json!({"pinned_machine_type": "q35", "ha": false});
     let failed_over = json!({"pinned_machine_type": "q35", "disks": {"files": []}});
-    let new = json!({"generation": 1});
+    let just_created = json!({"generation": 1});
     let on_hold = json!({"hold": {"id": VM, "reason": "being restored"}});
     let without_image = json!({"image": null});
+    // This requirement marks a VM whose disks may have snapshot layers.
     let layered = json!({"wishes": {"features": ["snapshots"]}});
     let snapshotted = with_snapshot("ready");
 
@@ -178,17 +184,20 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let with_root = Some(json!({"disks": {"files": ["root"], "missing": []}}));
     let without_root = Some(json!({"disks": {"files": [], "missing": []}}));
 
+    // Whether the node's inventory lists the VM.
     let listed = true;
     let unlisted = false;
+
+    // The expected result.
     let root_exists = true;
     let no_root = false;
     for (changes, report, is_in_inventory, has_root) in [
         // Without a report, the disk exists if the VM has run and its record has no list of files.
-        (&plain, &None, listed, no_root),
+        (&never_ran, &None, listed, no_root),
         (&has_run, &None, listed, root_exists),
         (&failed_over, &None, listed, no_root),
         // A report that lists the files decides.
-        (&plain, &with_root, listed, root_exists),
+        (&never_ran, &with_root, listed, root_exists),
         (&has_run, &without_root, listed, no_root),
         // A VM that has run has its disk, unless an HA restart on this node is still recreating it.
         (&has_run, &running, listed, root_exists),
@@ -196,10 +205,10 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
         (&has_run, &starting, unlisted, root_exists),
         (&has_run_without_ha, &starting, listed, root_exists),
         // A VM that never ran has a disk only if there are signs of a restore, clone or snapshot.
-        (&plain, &stopped, listed, no_root),
-        (&plain, &stopped, unlisted, root_exists),
-        (&plain, &starting, unlisted, no_root),
-        (&new, &stopped, unlisted, no_root),
+        (&never_ran, &stopped, listed, no_root),
+        (&never_ran, &stopped, unlisted, root_exists),
+        (&never_ran, &starting, unlisted, no_root),
+        (&just_created, &stopped, unlisted, no_root),
         (&on_hold, &stopped, unlisted, no_root),
         (&without_image, &stopped, listed, root_exists),
         (&layered, &stopped, listed, root_exists),
@@ -230,6 +239,8 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     let fixture = StoreFixture::start().await;
     let store = &fixture.store;
     fixture.reset().await;
+
+    // After a restore of the store, the cluster waits for a report from every node.
     store.check_all_reported().await.unwrap();
     fixture.restore_cluster().await;
     store.mark_node_reported(&healthy_node()).await.unwrap();
@@ -238,7 +249,8 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     store.mark_node_reported(&lost_node()).await.unwrap();
     store.check_all_reported().await.unwrap();
 
-    // When a whole node shuts down, the other nodes count as shut down too.
+    // The agent process `first` announces a planned shutdown. If the whole machine shuts down, and not only
+    // the agent or its guests, the other live nodes are marked as shut down too.
     let announced_at_ms = 0;
     for is_whole_node in [false, true] {
         store
@@ -248,18 +260,22 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
         assert_eq!(store.is_shut_down(&healthy_node()).await.unwrap(), is_whole_node);
     }
 
-    // That lasts for 30 seconds. The node's own mark remains until a new agent process reports.
-    for (node, agent, now_ms, is_marked) in [
+    // The other nodes keep that mark for 30 seconds. The announcing node keeps its mark until a different
+    // agent process reports.
+    for (node, agent_process, now_ms, is_marked) in [
         (healthy_node(), "any", 30_000, true),
         (healthy_node(), "any", 30_001, false),
         (lost_node(), "first", 60_000, true),
         (lost_node(), "second", 60_000, false),
     ] {
-        store.clear_shutdown_mark(&node, agent, now_ms).await.unwrap();
+        store
+            .clear_shutdown_mark(&node, agent_process, now_ms)
+            .await
+            .unwrap();
         assert_eq!(
             store.is_shut_down(&node).await.unwrap(),
             is_marked,
-            "{node}, {agent}, {now_ms}"
+            "{node}, {agent_process}, {now_ms}"
         );
     }
 }

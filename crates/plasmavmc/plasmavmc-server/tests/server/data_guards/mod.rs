@@ -1,5 +1,8 @@
 //! Tests of the individual checks that protect disks from being lost. They write records directly and call
 //! `Store`. Only the tests in `requests` run a server.
+//!
+//! This module has the fixture and the default records. A `changes` argument is a JSON object whose fields
+//! replace those of the default record.
 
 mod admission;
 mod compares;
@@ -32,10 +35,11 @@ const OTHER_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(9));
 const VM: VmId = VmId::from_uuid(Uuid::from_u128(2));
 const VOLUME: VolumeId = VolumeId::from_uuid(Uuid::from_u128(3));
 const IMAGE: ImageId = ImageId::from_uuid(Uuid::from_u128(4));
+/// The key that stands for the leader's election key. A test deletes it to depose the leader.
 const LEADER: &str = "/plasmavmc/test-leader";
 const MIB: u64 = 1 << 20;
 
-/// The node that hosts the VM. It has lost its session and its lease.
+/// The node that hosts the VM. It has lost its session and its fencing lease.
 fn lost_node() -> Name {
     name("lost")
 }
@@ -69,7 +73,7 @@ fn vm(changes: &Value) -> VmRecord {
     record(base, changes)
 }
 
-/// A fully created volume without a holder. If it is local, it is stored on the lost node.
+/// A fully created volume that no VM or node has open. If it is local, it is stored on the lost node.
 fn volume(class: StorageClass) -> VolumeRecord {
     let mut state = Volume::new(class, lost_node().as_str(), MIB).freed();
     state.provisioned = true;
@@ -129,6 +133,7 @@ impl StoreFixture {
                 "network_mode": "routed", "accelerator": "tcg", "accelerator_reason": "", "agent_version": "", "boot_id": "",
                 "schedulable": true, "features": ["trash", "volumes"], "storage_classes": ["local", "shared"],
             });
+            // The guard is the node's fencing agent.
             let guard_record = json!({"version": 1, "node": node, "boot_id": "", "incarnation": ""});
             keys_and_values.push((keys::node_info(&node), info));
             keys_and_values.push((keys::node_alloc(&node), json!(empty_alloc_record())));
@@ -177,6 +182,7 @@ impl StoreFixture {
         self.put_volume(&volume).await;
     }
 
+    /// Stores the VM as an orphan, which is a VM that a node has but that belongs to no project.
     async fn put_orphan_vm(&self, vm: VmRecord) {
         let orphan = OrphanVm {
             version: 1,

@@ -22,11 +22,12 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
     let tiny = name("tiny");
     let image = store.image_by_name(None, &tiny).await.unwrap().unwrap().value;
 
-    // The marker belongs to an earlier image of the same name.
+    // A marker asks for an image to be deleted once it is unused. This marker is stale: its creation time is
+    // that of an earlier image of the same name.
     let marker = DeferredDeletion::new(None, &tiny, image.created_at_ms - 1);
     fixture.write(vec![marker.write(deferred::IMAGES).unwrap()]).await;
 
-    // Deleting any image also processes the markers for deferred deletions.
+    // Deleting any image also processes the markers. The stale marker is dropped, and `tiny` remains.
     fixture.cluster.import_image(&client, "unused").await;
     client.delete_image(&name("unused")).await.unwrap();
     wait_until("the marker is gone", async || {
@@ -36,7 +37,7 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
     .await;
     client.get_image(&tiny).await.unwrap();
 
-    // A volume that is being created blocks the deletion, but is not named to another project.
+    // A volume that is being created from the image blocks the deletion.
     let mut image_volume = volume(StorageClass::Local);
     image_volume.image = Some(ImageReference::from(&image));
     image_volume.volume.provisioned = false;
@@ -46,6 +47,9 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
         result,
         "volume `data` of project `default` is being created from image `tiny`",
     );
+
+    // The fixture's volume belongs to a different project id than the client's project. Once the image is
+    // private, the error therefore does not name the volume.
     let private: ImageName = "tiny".parse().unwrap();
     client.unpublish_image(&project, &private).await.unwrap();
     let result = client.delete_project_image(&project, &private).await;
@@ -54,6 +58,7 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
         "a volume of another project is being created from image `tiny`",
     );
 
+    // A finished volume no longer needs the image.
     image_volume.volume.provisioned = true;
     fixture.put_volume(&image_volume).await;
     client.delete_project_image(&project, &private).await.unwrap();
@@ -64,6 +69,8 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
 async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored() {
     let fixture = StoreFixture::start().await;
     fixture.reset().await;
+
+    // No node is alive. The lost node has a local volume and the data of a trash item.
     let liveness_keys = [
         keys::session(&healthy_node()),
         guard::lease_key(healthy_node().as_str()),
@@ -83,6 +90,7 @@ async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored(
     assert_refused(result, "which has the data, is unreachable");
     assert_refused(client.delete_node(&lost_node()).await, "still has VMs or volumes");
 
+    // Without the volume the node can be removed, but its trash is then out of reach.
     fixture
         .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
         .await;

@@ -1,5 +1,9 @@
 //! Tests that a restore from the trash or an adoption neither overwrites data that is still needed nor takes
 //! resources from another VM. An adoption gives a project an orphan: a VM or volume that only its node knows.
+//!
+//! A trash item is either restored as a VM or volume of its own, or overwrites the disks of the one that it
+//! came from. The items' data is on `lost_node()`. The ids of items and snapshots contain their creation
+//! time.
 
 use hearth_service::error::ApiError;
 use hearth_types::VmId;
@@ -57,12 +61,13 @@ impl StoreFixture {
             .unwrap()
     }
 
+    /// Plans to overwrite the existing VM or volume with `item`. Nothing is committed.
     async fn overwrite(&self, item: &TrashRecord) -> Result<(), ApiError> {
         let mut plan = self.plan().await;
         Box::pin(plan.overwrite(item)).await.map(drop)
     }
 
-    /// Returns the id of the restored VM or volume.
+    /// Plans to restore `item`, and returns the id that the VM or volume would get. Nothing is committed.
     async fn restore(&self, item: &TrashRecord, new_name: Option<&str>) -> Result<Uuid, ApiError> {
         let config = Cluster::default_config();
         let mut plan = self.plan().await;
@@ -77,17 +82,20 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     fixture.reset().await;
     let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS)}));
     check_stop_must_be_confirmed(&fixture, &item).await;
-    fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
 
+    // The remaining checks need a report that confirms the stop, which is what the default report does.
+    fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
     check_stopped_vm_loses_nothing(&fixture, &item).await;
     check_snapshots_around_failover(&fixture).await;
 }
 
 async fn check_stop_must_be_confirmed(fixture: &StoreFixture, item: &TrashRecord) {
     let plain = stopped_vm(&json!({}));
+    // A power request was made in generation 4, and the VM was changed again in generation 5.
     let changed = stopped_vm(&json!({"power_generation": 4}));
 
-    // The node must have confirmed the stop in the VM's current epoch (3) and generation (5).
+    // The node must have confirmed the stop in the VM's current epoch (3), which counts its placements, and
+    // in its current generation (5), which counts its changes. The empty `report` is such a confirmation.
     for (case, vm, report, refusal) in [
         ("stopped", &plain, json!({}), ACCEPTED),
         ("about to start", &vm(&json!({})), json!({}), NOT_STOPPED),
@@ -151,8 +159,9 @@ async fn check_stopped_vm_loses_nothing(fixture: &StoreFixture, item: &TrashReco
     }
 }
 
-/// The disks that a failover left behind (`superseded`) contain only the earlier
-/// snapshots. Disks that were trashed since (`replaced`) contain only the later ones.
+/// Snapshots are stored in the disks, so an overwrite loses those that the item's disks lack. The disks that
+/// a failover left behind (reason `superseded`) contain only the snapshots from before the failover. Disks
+/// that were trashed later (reason `replaced`) contain only those from after it.
 async fn check_snapshots_around_failover(fixture: &StoreFixture) {
     let failover_ms = 2000;
     let failover = json!({"replica": "", "volumes": [], "from": healthy_node(), "at_ms": failover_ms, "replica_age_s": 0});
@@ -198,12 +207,11 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
         assert_outcome(fixture.overwrite(&item).await, refusal, case);
     }
 
+    // An attached volume also depends on the state and the snapshots of its VM, which is reported as stopped.
     fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
-
-    // An attached volume also depends on the state and the snapshots of its VM.
     let older = vm_with_snapshot_at(TRASHED_AT_MS - 1);
     let newer = vm_with_snapshot_at(TRASHED_AT_MS + 1);
-    for (case, class, mut holder, refusal) in [
+    for (case, class, mut attached_vm, refusal) in [
         (
             "a VM that is to run",
             StorageClass::Local,
@@ -212,11 +220,12 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
         ),
         ("an older snapshot", StorageClass::Local, older.clone(), ACCEPTED),
         ("a newer snapshot", StorageClass::Local, newer, LOSES_SNAPSHOT),
+        // A trashed RBD image may contain no snapshots at all, not even older ones.
         ("a snapshot in Ceph", StorageClass::Rbd, older, LOSES_SNAPSHOT),
     ] {
         let current = attached_volume(class);
-        holder.volumes.push(current.new_attachment(1));
-        fixture.put_vm(&holder).await;
+        attached_vm.volumes.push(current.new_attachment(1));
+        fixture.put_vm(&attached_vm).await;
         fixture.put_volume(&current).await;
         assert_outcome(fixture.overwrite(&item_for_class(class)).await, refusal, case);
     }
@@ -278,13 +287,22 @@ async fn check_boot_volume_reuse(fixture: &StoreFixture) {
             _ => {}
         }
         fixture.put_volume(&boot).await;
-        let refusal = (case != "free").then_some("is deleted or in use");
+        let is_free = case == "free";
+        let refusal = if is_free {
+            ACCEPTED
+        } else {
+            Some("is deleted or in use")
+        };
         assert_outcome(fixture.restore(&item, None).await, refusal, case);
 
         // An adoption attaches volumes too.
         if matches!(case, "free" | "attached" | "deleting") {
             let mut plan = fixture.plan().await;
-            let refusal = (case != "free").then_some("is not a free volume");
+            let refusal = if is_free {
+                ACCEPTED
+            } else {
+                Some("is not a free volume")
+            };
             assert_outcome(
                 plan.attach(&trashed_vm, &trashed_vm.volumes[0]).await,
                 refusal,
@@ -294,8 +312,8 @@ async fn check_boot_volume_reuse(fixture: &StoreFixture) {
     }
 }
 
-/// Releasing a VM frees the address in its record, so an orphan whose address conflicts must be stored
-/// without one.
+/// Deleting an orphan first stores it as a deleted VM, whose release then frees the address in its record.
+/// If that address has since been given to another VM (`conflict`), the record must have no address.
 async fn check_conflicting_address(fixture: &StoreFixture) {
     for conflict in [false, true] {
         fixture.reset().await;

@@ -1,5 +1,8 @@
 //! Tests of records and claims that the background tasks must not remove. The *sweep* is the leader's periodic
-//! pass that deletes dangling records; a *claim* reserves an address or a node's capacity.
+//! pass that deletes dangling records; a *claim* reserves an address or a node's capacity. An *orphan* is a
+//! VM or volume that a node has, but that belongs to no project.
+//!
+//! The test VM is on `lost_node()`, which is down. `healthy_node()` is up.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -24,6 +27,7 @@ use crate::harness::name;
 const NOW_MS: i64 = 0;
 const REPLICATION_INTERVAL_S: u32 = 60;
 const STUCK_TIMEOUT_MS: i64 = 60_000;
+/// A record that this release cannot read, because its version is too new.
 const FUTURE_VERSION_RECORD: &str = r#"{"version": 99}"#;
 
 impl StoreFixture {
@@ -56,7 +60,8 @@ async fn check_address_and_capacity(fixture: &StoreFixture) {
     let store = &fixture.store;
     let web = vm(&json!({}));
     let vm_key = keys::vm(PROJECT, VM);
-    let address_key = keys::address(None, web.placement.address);
+    let shared_network = None;
+    let address_key = keys::address(shared_network, web.placement.address);
 
     // An address and a node's capacity are freed only by the leader, and only if their VM is certainly gone.
     for case in [
@@ -73,6 +78,7 @@ async fn check_address_and_capacity(fixture: &StoreFixture) {
             .await
             .unwrap();
         assert!(fixture.commit(claim).await);
+
         match case {
             "a VM" => fixture.put_vm(&web).await,
             "an orphan" => fixture.put_orphan_vm(web.clone()).await,
@@ -80,6 +86,7 @@ async fn check_address_and_capacity(fixture: &StoreFixture) {
             "a former leader" => fixture.write(vec![Op::delete(LEADER)]).await,
             _ => {}
         }
+
         let outcome = store.sweep(&leader_guard(), NOW_MS, STUCK_TIMEOUT_MS).await;
         assert_eq!(outcome.is_err(), case == "an unreadable VM", "{case}");
         let is_kept = case != "no VM";
@@ -92,10 +99,10 @@ async fn check_address_and_capacity(fixture: &StoreFixture) {
 /// An unreadable DNS record is kept.
 async fn check_unreadable_dns_record(fixture: &StoreFixture) {
     fixture.reset().await;
-    let foreign_name = format!("{}default/web", names::PREFIX);
-    fixture.put_text(&foreign_name, "unreadable").await;
+    let dns_key = format!("{}default/web", names::PREFIX);
+    fixture.put_text(&dns_key, "unreadable").await;
     fixture.sweep().await;
-    assert!(fixture.has_key(&foreign_name).await);
+    assert!(fixture.has_key(&dns_key).await);
 }
 
 /// A deleted VM is released only if it was reported gone in its current placement epoch.
@@ -112,29 +119,32 @@ async fn check_deleted_vm(fixture: &StoreFixture) {
     }
 }
 
-/// The target of a migration keeps its assignment; an unrelated node does not.
+/// An assignment key ties a VM to a node. The target of a migration keeps its assignment, while the sweep
+/// removes that of an unrelated node.
 async fn check_assignments(fixture: &StoreFixture) {
     let store = &fixture.store;
     let web = vm(&json!({}));
     fixture.reset().await;
+    // A session key brings the migration's source back up.
     fixture.put_text(&keys::session(&lost_node()), "{}").await;
     fixture.put_vm(&vm(&json!({"migration": migration()}))).await;
-    for (node, has_vm) in [(healthy_node(), true), (name("former"), false)] {
+    for (node, is_migration_target) in [(healthy_node(), true), (name("former"), false)] {
         let key = keys::assign(&node, VM);
         fixture.put(&key, &assignment_of(&web)).await;
         assert_eq!(
             store.assignments(&node).await.unwrap().vms.len(),
-            usize::from(has_vm),
+            usize::from(is_migration_target),
             "{node}"
         );
         assert_eq!(
             store.assigned_vm(PROJECT, VM, &node).await.unwrap().is_some(),
-            has_vm,
+            is_migration_target,
             "{node}"
         );
+        // The VM is not placed on either node, because the migration has not finished.
         assert!(store.vms_on(&node).await.unwrap().is_empty(), "{node}");
         fixture.sweep().await;
-        assert_eq!(fixture.has_key(&key).await, has_vm, "{node}");
+        assert_eq!(fixture.has_key(&key).await, is_migration_target, "{node}");
     }
 }
 
@@ -143,6 +153,8 @@ async fn check_replica_tasks(fixture: &StoreFixture) {
     let store = &fixture.store;
     let web = vm(&json!({}));
     fixture.reset().await;
+
+    // The node gets two tasks: to keep one replica and to delete another.
     let replica = Replication::new(lost_node(), REPLICATION_INTERVAL_S);
     let obsolete = Replication::new(lost_node(), REPLICATION_INTERVAL_S);
     fixture
@@ -151,6 +163,8 @@ async fn check_replica_tasks(fixture: &StoreFixture) {
             obsolete.delete_replica_op().unwrap(),
         ])
         .await;
+
+    // A report without `done` ends neither task.
     let unfinished = StorageReport {
         id: obsolete.id.clone(),
         ..StorageReport::default()
@@ -161,6 +175,8 @@ async fn check_replica_tasks(fixture: &StoreFixture) {
         .unwrap();
     fixture.sweep().await;
     assert_eq!(fixture.tasks(&lost_node()).await.len(), 2);
+
+    // Once the node is removed, the sweep drops only the deletion task.
     fixture
         .write(vec![Op::delete(keys::node_info(&lost_node()))])
         .await;
@@ -182,16 +198,18 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
     assert!(fixture.has_volume_claim(&lost_node()).await);
     assert!(!fixture.has_volume_claim(&healthy_node()).await);
 
+    // A copy that is being made has a claim too, whether for a move of the volume or a migration of its VM.
     let to = Location {
         node: Some(healthy_node().to_string()),
         ..local.volume.location()
     };
+    let copy_epoch = 2;
     let mut migrating = migration();
-    migrating.volumes.push(local.copy_at(to.clone(), 2));
+    migrating.volumes.push(local.copy_at(to.clone(), copy_epoch));
     local.volume.moving = Some(Box::new(Move {
         id: "move".to_owned(),
         to,
-        epoch: 2,
+        epoch: copy_epoch,
         sender: lost_node().to_string(),
     }));
     fixture.put_volume(&local).await;
@@ -225,23 +243,24 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
 
 /// A replica has a claim unless its node is down while the VM's node is up.
 async fn check_replica_claims(fixture: &StoreFixture) {
-    for (source, replica, is_claimed) in [
+    for (vm_node, replica_node, is_claimed) in [
         (name("also-healthy"), healthy_node(), true),
         (name("also-lost"), lost_node(), true),
         (healthy_node(), lost_node(), false),
     ] {
         fixture.reset().await;
+        // A node is up if it has a session key, so `also-healthy` is up and `also-lost` is down.
         fixture
             .put_text(&keys::session(&name("also-healthy")), "{}")
             .await;
-        let replication = Replication::new(replica.clone(), REPLICATION_INTERVAL_S);
+        let replication = Replication::new(replica_node.clone(), REPLICATION_INTERVAL_S);
         let mut replicated = vm(&json!({"disks": {"replication": replication}}));
-        replicated.placement.node = source.clone();
+        replicated.placement.node = vm_node.clone();
         fixture.put_vm(&replicated).await;
         assert_eq!(
-            fixture.has_volume_claim(&replica).await,
+            fixture.has_volume_claim(&replica_node).await,
             is_claimed,
-            "from {source} to {replica}"
+            "from {vm_node} to {replica_node}"
         );
     }
 }
@@ -254,6 +273,8 @@ async fn unreadable_record_is_not_treated_as_absent() {
     assert!(store.find_vm_using_image(IMAGE).await.unwrap().is_none());
     assert!(store.find_volume_awaiting_image(IMAGE).await.unwrap().is_none());
     assert!(store.owners().await.unwrap().is_empty());
+
+    // A project counts as an owner of resources even if its only record is unreadable.
     for key in [
         keys::vm(PROJECT, VM),
         keys::volume(PROJECT, VOLUME),
@@ -265,6 +286,7 @@ async fn unreadable_record_is_not_treated_as_absent() {
         assert!(store.owners().await.unwrap().contains(&PROJECT), "{key}");
     }
 
+    // A search fails if it meets an unreadable record.
     fixture
         .put_text(&keys::vm(PROJECT, VM), FUTURE_VERSION_RECORD)
         .await;
@@ -294,6 +316,7 @@ async fn check_unreadable_fencing_record(fixture: &StoreFixture) {
             is_readable
         );
         let revision = store.client().get(&key).await.unwrap().unwrap().mod_revision;
+        // An error counts as not fenced.
         let is_fenced = store
             .fence(&lost_node(), revision, NOW_MS, &leader_guard())
             .await
@@ -316,6 +339,8 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
         rules: default_rules(&web).into_iter().collect(),
         created_at_ms,
     };
+
+    // The marker asks for the group with this name and creation time to be deleted once it is unused.
     for case in ["unused", "created again", "has a VM", "named by a rule"] {
         fixture.reset().await;
         let marker = DeferredDeletion::new(Some(PROJECT), &web, created_at_ms);

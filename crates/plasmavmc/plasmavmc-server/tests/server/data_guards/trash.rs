@@ -1,7 +1,7 @@
 //! Tests of which trash entries a node is ordered to purge.
 //!
 //! An entry is a disk in a node's trash, named `ITEM.DISK.REASON`. An item is the control plane's record of
-//! the entries that were trashed together.
+//! the entries that were trashed together. The items in these tests are on `lost_node()`.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -69,6 +69,8 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
     check_purge_order_recipient(&fixture).await;
 }
 
+/// An item can expire in two ways, which must agree: when its node reports the entry, and in the leader's
+/// periodic pass.
 async fn check_expiry(fixture: &StoreFixture) {
     // An item is created at time 0, long before the retention period, unless the row says otherwise.
     for (changes, expires) in [
@@ -84,6 +86,7 @@ async fn check_expiry(fixture: &StoreFixture) {
         // An abandoned restore starts a new retention period.
         (json!({"state": {"restoring": {"at_ms": 0}}}), false),
     ] {
+        // The node reports the entry.
         let item = trash_item(&changes);
         fixture.reset().await;
         fixture.write(vec![item.put().unwrap()]).await;
@@ -92,6 +95,7 @@ async fn check_expiry(fixture: &StoreFixture) {
             .await;
         assert_eq!(is_purged, expires, "{changes}");
 
+        // The leader's pass, on a fresh copy of the item.
         fixture.write(vec![item.put().unwrap()]).await;
         fixture
             .store
@@ -107,6 +111,7 @@ async fn check_expiry(fixture: &StoreFixture) {
     }
 }
 
+/// Deleting the key `LEADER` deposes the leader, so the old item stays.
 async fn check_former_leader_expires_nothing(fixture: &StoreFixture) {
     fixture
         .write(vec![trash_item(&json!({})).put().unwrap(), Op::delete(LEADER)])
@@ -146,7 +151,9 @@ async fn check_purge_order_recipient(fixture: &StoreFixture) {
             .await
     );
 
-    let mut evicted = migration::migration_eviction_record(&vm(&json!({})), 1);
+    // An eviction record tells the node to move its copy of the VM into this item.
+    let evicted_epoch = 1;
+    let mut evicted = migration::migration_eviction_record(&vm(&json!({})), evicted_epoch);
     evicted.trash_item = Some(item.id);
     fixture.put(&keys::evicted(&lost_node(), VM), &evicted).await;
     assert!(
@@ -160,6 +167,8 @@ async fn check_purge_order_recipient(fixture: &StoreFixture) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
     let fixture = StoreFixture::start().await;
+
+    // An unrecorded entry has no item in the store, so its age is taken from the item id in its name.
     let entry = |item: Uuid, reason: &str| format!("{item}.{}.{reason}", VM.as_uuid());
     let expired_id = id_at(now_ms() - RETENTION_MS - 1000);
     let recent_id = id_at(now_ms() - RETENTION_MS + EXPIRY_MARGIN_MS);
@@ -169,9 +178,10 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
     struct Case {
         case: &'static str,
         entry: String,
-        /// The fields of the entry's VM, if it exists.
+        /// The record fields of the VM that the entry's disk belongs to. `None` if that VM does not exist.
         owner: Option<Value>,
         is_purged: bool,
+        /// The number of items that the store creates to record the entry.
         new_items: usize,
     }
     let cases = [
@@ -247,14 +257,16 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
     check_entry_of_unexpired_item_is_kept(&fixture, expired_id).await;
 }
 
+/// If an entry's item exists, the item's creation time counts, not the time in its id. This holds even for an
+/// entry that the item does not list.
 async fn check_entry_of_unexpired_item_is_kept(fixture: &StoreFixture, expired_id: Uuid) {
     fixture.reset().await;
     let item = trash_item(&json!({"id": expired_id, "created_at_ms": now_ms()}));
     fixture.write(vec![item.put().unwrap()]).await;
-    let sibling = format!("{expired_id}.{}.deleted", Uuid::max());
+    let unlisted_entry = format!("{expired_id}.{}.deleted", Uuid::max());
     assert!(
         !fixture
-            .is_purge_ordered(&lost_node(), StorageClass::Local, &[sibling])
+            .is_purge_ordered(&lost_node(), StorageClass::Local, &[unlisted_entry])
             .await,
         "the entry belongs to an item that has not expired"
     );

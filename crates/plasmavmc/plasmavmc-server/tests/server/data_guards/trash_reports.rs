@@ -1,7 +1,7 @@
 //! Tests of when a trash item is kept or removed, and of what is purged along with it.
 //!
-//! An entry is a disk in a node's trash, and an item is the control plane's record of such entries. The
-//! entries in these tests are on the lost node.
+//! An entry is a disk in a node's trash, named `ITEM.DISK.REASON`. An item is the control plane's record of
+//! such entries. The entries in these tests are on `lost_node()`.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -87,8 +87,8 @@ async fn check_reports_that_remove_item(fixture: &StoreFixture, item: &mut Trash
     }
 }
 
-/// An entry that has vanished must not be restored as an empty disk. The reports are sent in order: the
-/// entry of a deletion counts as missing only after it has been listed once.
+/// An entry that has vanished is marked as missing, so that it is not restored as an empty disk. The entry of
+/// a deleted VM counts as missing only after it has been listed once, so each report here builds on the last.
 async fn check_missing_entry(fixture: &StoreFixture, item: &mut TrashRecord) {
     let store = &fixture.store;
     let empty = TrashReport::default();
@@ -105,7 +105,7 @@ async fn check_missing_entry(fixture: &StoreFixture, item: &mut TrashRecord) {
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
         assert_eq!(stored.value.missing_entry().is_some(), is_missing, "{report:?}");
     }
-    // The entry of a failover counts as missing until it is listed.
+    // In contrast, the entry that a failover left behind (`superseded`) counts as missing until it is listed.
     assert!(
         trash_item(&json!({"reason": "superseded"}))
             .missing_entry()
@@ -182,6 +182,7 @@ enum VmOutcome {
     Deleted,
     Restored,
     AdoptedByAnotherProject,
+    /// A node has the VM, but it belongs to no project.
     Orphaned,
     FailedOver,
     /// The cluster was restored, and a node that may have the VM has not reported since.
@@ -215,6 +216,7 @@ async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
         fixture.write(vec![item.put().unwrap()]).await;
         fixture.put_text(&snapshot_key, "{}").await;
 
+        // Starting the purge deletes the snapshot's record only if the VM is certainly gone.
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
         let purge = store
             .set_trash_state_writes(&stored, TrashItemState::Purging)
@@ -227,6 +229,8 @@ async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
             "{outcome:?}"
         );
 
+        // The node gets a purge order unless the VM's fate is unknown. Only the order for a deleted VM names
+        // snapshots to destroy.
         let orders = fixture
             .report_trash(&lost_node(), &report_with_entry(&item.entry(VM.as_uuid())))
             .await;
@@ -243,6 +247,9 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
     let expired_id = id_at(now_ms() - RETENTION_MS - 1000);
     let entry = format!("{expired_id}.{}.replaced", VOLUME.as_uuid());
     let report = report_with_entry(&entry);
+
+    // The volume that the entry belongs to: idle, being deleted into the entry's item, and being restored
+    // from the entry.
     let known_volume = volume(StorageClass::Local);
     let mut deleting = known_volume.clone();
     deleting.volume.trash_item = Some(expired_id.to_string());
@@ -274,7 +281,7 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
         );
     }
 
-    // The entry is added to an existing item only if that belongs to the volume's project.
+    // If the entry's item exists, the volume is added to it only if both belong to the same project.
     for (project, volume_count) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
         fixture.reset().await;
         fixture.put_volume(&known_volume).await;
