@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The console output of a guest on each boot.
 const BOOT_BANNER: &[u8] = b"imitated console\r\n";
 const CONSOLE_BUFFER_BYTES: usize = 4096;
-/// A fake process's pid is this number plus the count of starts so far.
+/// A fake process's pid is this number plus the count of starts so far. A handle compares pids to notice
+/// that its process has been replaced.
 const PID_BASE: u32 = 1_000_000;
 
 #[derive(Debug, Clone)]
@@ -36,12 +37,19 @@ struct FakeMachine {
     spec: MachineSpec,
     pid: u32,
     state: RunState,
+    /// `None` while the process is alive.
     exit_reason: Option<ExitReason>,
     resets: u32,
     /// The machine was reset while paused. Any number of such resets count as one when it resumes.
     reset_pending: bool,
-    /// The size of each open volume.
+    /// The size of each open volume in bytes. It is 0 until the volume is grown.
     disks: BTreeMap<DiskId, u64>,
+}
+
+impl FakeMachine {
+    fn is_alive(&self) -> bool {
+        self.exit_reason.is_none()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -86,7 +94,7 @@ impl FakeHost {
         self.state()
             .machines
             .get(id)
-            .filter(|machine| machine.exit_reason.is_none())
+            .filter(|machine| machine.is_alive())
             .map(|machine| machine.spec.clone())
     }
 
@@ -108,12 +116,10 @@ impl FakeHost {
     /// Returns the volumes that the machine has open.
     #[must_use]
     pub fn disks(&self, id: &MachineId) -> Vec<DiskId> {
-        let state = self.state();
-        let machine = state
-            .machines
-            .get(id)
-            .filter(|machine| machine.exit_reason.is_none());
-        machine.map_or_else(Vec::new, |machine| machine.disks.keys().cloned().collect())
+        match self.state().machines.get(id) {
+            Some(machine) if machine.is_alive() => machine.disks.keys().cloned().collect(),
+            _ => Vec::new(),
+        }
     }
 
     /// Sets whether a reset replaces the process with a new one, as it does with Firecracker.
@@ -233,16 +239,26 @@ impl FakeMachineHandle {
         }
     }
 
-    /// Applies a change to the machine, or fails if it has no guest. `name` describes the action for the
-    /// error.
+    /// Whether another live machine has the volume open. QEMU's file lock would then refuse it.
+    fn is_open_elsewhere(&self, volume: &DiskId) -> bool {
+        let state = self.host.state();
+        state
+            .machines
+            .values()
+            .filter(|machine| machine.is_alive() && machine.spec.id != self.info.id)
+            .any(|machine| machine.disks.contains_key(volume))
+    }
+
+    /// Applies a change to the machine, or fails if it has no guest. `action` completes the error message
+    /// "it cannot ...".
     fn with_guest(
         &self,
-        name: &'static str,
+        action: &'static str,
         change: impl FnOnce(&mut FakeMachine),
     ) -> Result<(), HypervisorError> {
-        self.current_state().require_guest(&self.info.id, name)?;
+        self.current_state().require_guest(&self.info.id, action)?;
         match self.host.state().machines.get_mut(&self.info.id) {
-            Some(machine) if machine.pid == self.info.pid && machine.exit_reason.is_none() => {
+            Some(machine) if machine.pid == self.info.pid && machine.is_alive() => {
                 change(machine);
                 Ok(())
             }
@@ -299,21 +315,17 @@ impl Machine for FakeMachineHandle {
     }
 
     fn reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        let replaces = self.host.state().reset_replaces_process;
-        if replaces
-            && self
-                .current_state()
-                .require_guest(&self.info.id, "be reset")
-                .is_ok()
-        {
+        let replaces_process = self.host.state().reset_replaces_process;
+        let has_guest = self
+            .current_state()
+            .require_guest(&self.info.id, "be reset")
+            .is_ok();
+        if replaces_process && has_guest {
             self.host.replace_process(&self.info.id);
-            let pid = self
-                .host
-                .state()
-                .machines
-                .get(&self.info.id)
-                .map(|machine| machine.pid);
-            self.info.pid = pid.unwrap_or(self.info.pid);
+            // The handle follows the machine to its new process.
+            if let Some(machine) = self.host.state().machines.get(&self.info.id) {
+                self.info.pid = machine.pid;
+            }
             return Box::pin(async { Ok(()) });
         }
         let result = self.with_guest("be reset", |machine| match machine.state {
@@ -325,7 +337,7 @@ impl Machine for FakeMachineHandle {
 
     fn end(&mut self) -> BoxFuture<'_, Result<ExitReason, HypervisorError>> {
         let mut state = self.host.state();
-        let ended = match state.machines.get_mut(&self.info.id) {
+        let exit_reason = match state.machines.get_mut(&self.info.id) {
             Some(machine) if machine.pid == self.info.pid => {
                 let reason = match machine.state {
                     RunState::PoweredOff => ExitReason::PoweredOff,
@@ -334,11 +346,12 @@ impl Machine for FakeMachineHandle {
                     RunState::Running | RunState::Paused(_) => ExitReason::Forced,
                 };
                 machine.state = RunState::Gone;
+                // An exit reason that was recorded earlier is kept.
                 machine.exit_reason.get_or_insert(reason).clone()
             }
             _ => ExitReason::Crashed,
         };
-        Box::pin(async move { Ok(ended) })
+        Box::pin(async move { Ok(exit_reason) })
     }
 
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {
@@ -354,17 +367,7 @@ impl Machine for FakeMachineHandle {
     }
 
     fn plug<'a>(&'a mut self, disk: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
-        let is_open_elsewhere = {
-            let state = self.host.state();
-            let others = state
-                .machines
-                .values()
-                .filter(|machine| machine.exit_reason.is_none() && machine.spec.id != self.info.id);
-            others
-                .into_iter()
-                .any(|machine| machine.disks.contains_key(&disk.id))
-        };
-        let result = if is_open_elsewhere {
+        let result = if self.is_open_elsewhere(&disk.id) {
             Err(HypervisorError::Monitor(
                 "Failed to get \"write\" lock".to_owned(),
             ))
@@ -409,11 +412,13 @@ impl Machine for FakeMachineHandle {
             if !is_open {
                 return Err(HypervisorError::Monitor(format!("volume {id} is not open")));
             }
+            // A fake volume has no data, so an empty image of 1 MiB stands in for the copy.
             crate::kvm::volume_file::create_empty(to, 1 << 20).await
         })
     }
 
     fn poll_copy<'a>(&'a mut self, _: &'a DiskId) -> BoxFuture<'a, Result<bool, HypervisorError>> {
+        // `start_copy` has already completed the copy.
         Box::pin(async { Ok(true) })
     }
 
@@ -429,10 +434,8 @@ impl Machine for FakeMachineHandle {
     fn console_history(&self, max: usize) -> io::Result<Vec<u8>> {
         let boots = self.host.resets(&self.info.id) as usize + 1;
         let history = BOOT_BANNER.repeat(boots);
-        Ok(history
-            .get(history.len().saturating_sub(max)..)
-            .unwrap_or_default()
-            .to_vec())
+        let tail_start = history.len().saturating_sub(max);
+        Ok(history[tail_start..].to_vec())
     }
 
     fn trim_logs(&self) -> io::Result<()> {
@@ -472,11 +475,7 @@ impl Hypervisor for FakeHypervisor {
                 return Err(HypervisorError::io("open", &spec.disk.image)(error));
             }
             let mut state = self.host.state();
-            if state
-                .machines
-                .get(&spec.id)
-                .is_some_and(|machine| machine.exit_reason.is_none())
-            {
+            if state.machines.get(&spec.id).is_some_and(FakeMachine::is_alive) {
                 return Err(HypervisorError::AlreadyRunning(spec.id.to_string()));
             }
             if state.starts_to_fail > 0 {
@@ -487,6 +486,7 @@ impl Hypervisor for FakeHypervisor {
                     message,
                 });
             }
+
             state.starts += 1;
             let pid = PID_BASE + state.starts;
             let machine = FakeMachine {

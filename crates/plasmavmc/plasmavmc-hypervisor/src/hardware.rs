@@ -80,9 +80,9 @@ pub struct Hardware {
     pub firmware: Firmware,
     /// Whether the guest has a TPM 2.0.
     pub tpm: bool,
-    /// Whether the root disk and the NoCloud drive are on SATA.
+    /// Whether the root disk and cloud-init's NoCloud drive are on SATA.
     pub sata: bool,
-    /// Whether the network card is an Intel 82540EM.
+    /// Whether the primary network card is an Intel 82540EM, which QEMU calls `e1000`.
     pub e1000: bool,
     /// Adds a USB tablet, a clock in local time and, if KVM supports them, Hyper-V enlightenments.
     pub windows: bool,
@@ -93,15 +93,17 @@ pub struct Hardware {
     /// The secondary NICs present at startup.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<crate::SecondaryNic>,
-    /// The bus of the root disk. `sata`, the field that older builds read, takes precedence if it is set.
+    /// The bus of the root disk, unless `sata` is set. `sata` remains because older builds know only that
+    /// field.
     pub root_bus: DiskBus,
     /// The buses of the volumes, in order. The last entry applies to all remaining volumes.
     pub volume_buses: Vec<DiskBus>,
-    /// The model of all network cards, unless they are virtio or `e1000`.
+    /// The model of the network cards on PCIe ports. `None` means virtio, unless `e1000` is set.
     pub pcie_nic: Option<PcieNic>,
     /// The host devices passed through to the guest.
     pub devices: Vec<plasmavmc_core::device::Functions>,
-    /// The guest's Ignition configuration. It may contain secrets, so it is not written to the intent record.
+    /// The guest's Ignition configuration. It may contain secrets, so it is left out when the specification
+    /// is written to disk.
     #[serde(skip)]
     pub ignition: Option<String>,
 }
@@ -121,13 +123,14 @@ impl Hardware {
             .unwrap_or_default()
     }
 
-    /// Returns the QEMU device for a NIC on a PCIe port, or `None` for virtio. The 82574L replaces the e1000,
-    /// which is not a PCIe device.
+    /// Returns the QEMU device for a NIC on a PCIe port, or `None` for virtio. The `e1000` is not a PCIe
+    /// device, so a guest that asks for it gets the related `e1000e` on these ports.
     pub(crate) fn emulated_nic(&self) -> Option<&'static str> {
         match self.pcie_nic {
             Some(PcieNic::Vmxnet3) => Some("vmxnet3"),
             Some(PcieNic::E1000e) => Some("e1000e"),
-            None => self.e1000.then_some("e1000e"),
+            None if self.e1000 => Some("e1000e"),
+            None => None,
         }
     }
 

@@ -13,7 +13,10 @@
 //!                            (files)
 //! ```
 //!
-//! The *owner* of a VM is the process that manages it, normally the node agent.
+//! `(files)` is a machine that has a directory but no process.
+//!
+//! The *owner* of a VM is the process that manages it, normally the node agent. A machine's process outlives
+//! its owner, and the next owner *adopts* it with the help of a record in the machine's directory.
 
 use std::path::Path;
 use std::time::Duration;
@@ -60,7 +63,7 @@ impl RunState {
         matches!(self, Self::Paused(why) if why == "suspended")
     }
 
-    /// Fails unless the guest is running or paused.
+    /// Fails unless the guest is running or paused. `action` completes the error message "it cannot ...".
     pub(crate) fn require_guest(&self, id: &MachineId, action: &'static str) -> Result<(), HypervisorError> {
         let state = match self {
             Self::Running | Self::Paused(_) => return Ok(()),
@@ -132,9 +135,9 @@ pub type IncomingMigration = (Box<dyn Machine>, Box<dyn ConsoleStream>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineInfo {
     pub id: MachineId,
-    /// The epoch that the machine was started with.
+    /// The epoch that the machine was started with. It increases each time the VM is placed on a node.
     pub epoch: u64,
-    /// The generation of the specification that the machine was started with.
+    /// The generation, or version number, of the specification that the machine was started with.
     pub generation: u64,
     pub pid: u32,
     /// The wall-clock time of the start.
@@ -236,18 +239,18 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Ok(crate::GuestProbe::default()) })
     }
 
-    /// Returns the file name of the medium in each CD-ROM drive.
+    /// Returns the file name of the medium in each CD-ROM drive, or `None` for an empty drive.
     fn media(&mut self) -> BoxFuture<'_, Result<Vec<Option<String>>, HypervisorError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
-    /// Inserts a medium into a CD-ROM drive (numbered from 0), or ejects the current one.
+    /// Inserts a medium into a CD-ROM drive (numbered from 0). `None` ejects the current medium.
     ///
     /// # Errors
     /// Fails if there is no such drive or the file cannot be opened.
     fn change_medium<'a>(
         &'a mut self,
         _drive: usize,
-        _: Option<&'a Medium>,
+        _medium: Option<&'a Medium>,
     ) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(hot_plug_unsupported()) })
     }
@@ -297,7 +300,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     fn start_copy<'a>(
         &'a mut self,
         _: &'a DiskId,
-        _: &'a Path,
+        _destination: &'a Path,
     ) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(async { Err(hot_plug_unsupported()) })
     }
@@ -353,9 +356,9 @@ pub trait Machine: Send + Sync + fmt::Debug {
     fn resize(&mut self, _: crate::MachineSize) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async { Ok(()) })
     }
-    /// Durably changes [`MachineSpec::movable`]. Returns `false` if the backend can change it only at a
-    /// start.
-    fn set_movable(&mut self, _: bool) -> Result<bool, HypervisorError> {
+    /// Durably changes [`MachineSpec::movable`], which says whether the VM may be restarted on another host.
+    /// Returns `false`, and changes nothing, if the backend can set it only when the machine starts.
+    fn set_movable(&mut self, _movable: bool) -> Result<bool, HypervisorError> {
         Ok(false)
     }
 
@@ -404,9 +407,8 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// Same as [`Machine::end`].
     fn stop(&mut self, grace: Duration) -> BoxFuture<'_, Result<ExitReason, HypervisorError>> {
         Box::pin(async move {
-            if matches!(self.status().await, Ok(RunState::Paused(_)))
-                && let Err(error) = self.resume().await
-            {
+            let is_paused = matches!(self.status().await, Ok(RunState::Paused(_)));
+            if is_paused && let Err(error) = self.resume().await {
                 tracing::warn!(%error, "cannot resume a paused guest; it will be killed");
             }
             if self.press_power_button().await.is_ok() {
@@ -415,8 +417,8 @@ pub trait Machine: Send + Sync + fmt::Debug {
                         self.changed().await;
                     }
                 };
-                // `end` handles both outcomes, and records whether the guest powered off in time.
-                let _in_time = tokio::time::timeout(grace, powered_off).await;
+                // A timeout needs no handling here: `end` records whether the guest has powered off.
+                let _ = tokio::time::timeout(grace, powered_off).await;
             }
             self.end().await
         })
@@ -458,8 +460,8 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn host_devices(&self) -> Vec<plasmavmc_core::device::HostDevice> {
         Vec::new()
     }
-    /// Detects an upgraded hypervisor, and retries a failed KVM probe when that is due. The owner calls this
-    /// periodically.
+    /// Updates what the backend knows about the host. It notices an upgraded hypervisor, and retries a failed
+    /// KVM probe when that is due. The owner calls this periodically.
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -469,7 +471,8 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn start<'a>(&'a self, spec: &'a MachineSpec)
     -> BoxFuture<'a, Result<Box<dyn Machine>, HypervisorError>>;
     /// Starts a detached machine as the target of a migration. The guest never runs by itself: once
-    /// [`Machine::migration_progress`] reports completion, [`Machine::resume`] opens its disks and resumes it.
+    /// [`Machine::migration_progress`] reports completion, [`Machine::resume`] opens its disks and resumes
+    /// it.
     ///
     /// # Errors
     /// Same as [`Hypervisor::start`], and [`HypervisorError::Unsupported`] without

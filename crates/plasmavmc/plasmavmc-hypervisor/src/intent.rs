@@ -14,6 +14,8 @@ use crate::{HypervisorError, MachineSpec, ProcessIdentity};
 
 /// The newest format version of the record. Readers reject a higher one.
 const FORMAT_VERSION: u32 = 2;
+/// The format version of a record with default hardware, which every build can read.
+const DEFAULT_HARDWARE_FORMAT_VERSION: u32 = 1;
 /// The record's file name in the machine's directory.
 pub(crate) const INTENT_FILE: &str = "intent.json";
 
@@ -70,7 +72,7 @@ impl Intent {
             // Non-default hardware needs the newer format, so that an older agent rejects the record instead
             // of restarting the guest with a BIOS and virtio devices.
             format: if spec.hardware.is_default() {
-                1
+                DEFAULT_HARDWARE_FORMAT_VERSION
             } else {
                 FORMAT_VERSION
             },

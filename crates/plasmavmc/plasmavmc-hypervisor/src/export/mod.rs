@@ -1,5 +1,8 @@
 //! Reads a disk in chunks over NBD, from a running QEMU or from `qemu-nbd`. Chunks that are zero or unchanged
 //! are skipped.
+//!
+//! A checkpoint marks the moment of an export. From then on QEMU records writes in a dirty bitmap, so that a
+//! later, incremental export reads only the chunks that have changed.
 
 mod nbd;
 mod offline;
@@ -24,20 +27,22 @@ const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
 const STATUS_WINDOW_BYTES: u32 = 1 << 30;
 /// The timeout for opening the disk or reading one extent, in case the storage hangs.
 const IO_TIMEOUT: Duration = Duration::from_secs(300);
-/// Block status flags of the `base:allocation` and `qemu:dirty-bitmap` contexts, respectively.
+/// The block status flag of the `base:allocation` context for a range that reads as zeros.
 const STATE_ZERO: u32 = 2;
+/// The block status flag of the `qemu:dirty-bitmap` context for a range that has been written.
 const STATE_DIRTY: u32 = 1;
 
 /// Change tracking for an export of a running guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Checkpoints of different series are independent of each other.
+    /// Groups successive checkpoints. Checkpoints of different series are independent of each other.
     pub series: String,
-    /// Changes after this export are tracked under this name.
+    /// The name of the checkpoint that this export creates.
     pub name: String,
     /// Export only the changes since this checkpoint, if they are known.
     pub since: Option<String>,
-    /// The unit of change tracking, and the chunk size of an incremental export: a power of two up to [`CHUNK_BYTES`].
+    /// The unit of change tracking, and the chunk size of an incremental export: a power of two up to
+    /// [`CHUNK_BYTES`].
     pub granularity_bytes: u32,
 }
 
@@ -54,8 +59,10 @@ pub trait LiveExport: Send {
         checkpoint: Option<&'a Checkpoint>,
     ) -> BoxFuture<'a, Result<Vec<DiskReader>, HypervisorError>>;
 
-    /// Cleans up the current export, including one left by an earlier agent. With `complete`, the export's
-    /// checkpoint is kept, and an error means that the data that was read is not valid.
+    /// Cleans up the current export, including an export that an earlier agent process left behind.
+    ///
+    /// `complete` says that the caller has read the disks to their end. The export's checkpoint is then kept,
+    /// and an error means that the data that was read is not valid.
     fn finish(&mut self, complete: bool) -> BoxFuture<'_, Result<(), HypervisorError>>;
 }
 
@@ -108,11 +115,12 @@ impl DiskReader {
         if let Some((name, _)) = bitmap {
             contexts.push(format!("qemu:dirty-bitmap:{name}"));
         }
-        let opened = timeout(IO_TIMEOUT, nbd::Client::open(stream, export, &contexts)).await;
+        let nbd = timeout(IO_TIMEOUT, nbd::Client::open(stream, export, &contexts))
+            .await
+            .map_err(|_| timed_out("opening the disk", IO_TIMEOUT))?
+            .map_err(read_error)?;
         Ok(Self {
-            nbd: opened
-                .map_err(|_| timed_out("opening the disk", IO_TIMEOUT))?
-                .map_err(read_error)?,
+            nbd,
             incremental: bitmap.is_some(),
             chunk_bytes: bitmap.map_or(CHUNK_BYTES, |(_, granularity)| granularity),
             offset: 0,
@@ -144,9 +152,10 @@ impl DiskReader {
 
     /// Returns the states of the chunks in the next `window_bytes` of the disk.
     async fn query_chunk_states(&mut self, window_bytes: u32) -> io::Result<VecDeque<ChunkState>> {
-        // Query twice, because a range that the guest zeroes during a request can be misreported once: QEMU
-        // may check the copy-before-write file before the old data is saved there, and the disk after the
-        // write.
+        // QEMU keeps the point-in-time view by saving old data to a copy-before-write file. To answer a
+        // request, it checks that file first and the disk second. If the guest zeroes a range between the two
+        // checks, the range is wrongly reported as zero. The old data is saved by then, so this happens at
+        // most once for each range, and one of two replies is right.
         let first = self.nbd.block_status(self.offset, window_bytes).await?;
         let second = self.nbd.block_status(self.offset, window_bytes).await?;
         Ok(classify(
@@ -160,34 +169,36 @@ impl DiskReader {
     async fn read_extent(&mut self) -> io::Result<Option<(u64, Extent)>> {
         let offset = self.offset;
         let remaining = self.size_bytes() - self.offset;
-        let chunk = u64::from(self.chunk_bytes);
+        let chunk_bytes = u64::from(self.chunk_bytes);
         let clamp_to_remaining = |limit: u32| u32::try_from(remaining).unwrap_or(limit).min(limit);
         if self.upcoming_chunks.is_empty() && remaining > 0 {
-            self.upcoming_chunks = self
-                .query_chunk_states(clamp_to_remaining(STATUS_WINDOW_BYTES))
-                .await?;
+            let window_bytes = clamp_to_remaining(STATUS_WINDOW_BYTES);
+            self.upcoming_chunks = self.query_chunk_states(window_bytes).await?;
         }
         let Some(state) = self.upcoming_chunks.pop_front() else {
             return Ok(None);
         };
+
         // A run of zero or unchanged chunks becomes one extent.
-        let mut length = chunk;
+        let mut length = chunk_bytes;
         while state != ChunkState::Data && self.upcoming_chunks.front() == Some(&state) {
             self.upcoming_chunks.pop_front();
-            length += chunk;
+            length += chunk_bytes;
         }
         let length = length.min(remaining);
+
         let extent = match state {
             ChunkState::Zero => Extent::Zero(length),
             ChunkState::Unchanged => Extent::Unchanged(length),
-            ChunkState::Data => match self
-                .nbd
-                .read(offset, clamp_to_remaining(self.chunk_bytes))
-                .await?
-            {
-                data if is_zero(&data) => Extent::Zero(length),
-                data => Extent::Data(data),
-            },
+            ChunkState::Data => {
+                let read_bytes = clamp_to_remaining(self.chunk_bytes);
+                let data = self.nbd.read(offset, read_bytes).await?;
+                if is_zero(&data) {
+                    Extent::Zero(length)
+                } else {
+                    Extent::Data(data)
+                }
+            }
         };
         self.offset += length;
         Ok(Some((offset, extent)))
@@ -195,36 +206,40 @@ impl DiskReader {
 }
 
 fn is_zero(data: &[u8]) -> bool {
-    data.chunks(4096).all(|page| [0; 4096].starts_with(page))
+    const ZERO_PAGE: [u8; 4096] = [0; 4096];
+    data.chunks(ZERO_PAGE.len())
+        .all(|page| ZERO_PAGE.starts_with(page))
 }
 
 /// Returns, for each chunk of a window, whether it is fully covered by descriptors whose flags pass `test`.
+/// Without descriptors, no chunk is covered.
 fn fully_covered_chunks(
     descriptors: Option<&Vec<Descriptor>>,
-    window: u64,
-    chunk: u64,
+    window_bytes: u64,
+    chunk_bytes: u64,
     test: fn(u32) -> bool,
 ) -> Vec<bool> {
     let mut descriptors = descriptors.into_iter().flatten();
-    // `end` is the offset up to which descriptors have been consumed, and `failing_end` is the end of the last
-    // one that did not pass. Both carry over from chunk to chunk, because a descriptor can span several.
-    let mut end = 0;
-    let mut failing_end = 0;
-    let is_covered = |index: u64| {
-        let start = index * chunk;
-        let stop = window.min((index + 1) * chunk);
-        while end < stop {
+    // Both offsets carry over from chunk to chunk, because a descriptor can span several chunks.
+    let mut described_end = 0;
+    let mut last_failure_end = 0;
+
+    let mut covered = Vec::new();
+    for index in 0..window_bytes.div_ceil(chunk_bytes) {
+        let chunk_start = index * chunk_bytes;
+        let chunk_end = window_bytes.min(chunk_start + chunk_bytes);
+        while described_end < chunk_end {
             let Some((length, flags)) = descriptors.next() else {
-                return false;
+                break;
             };
-            end += u64::from(*length);
+            described_end += u64::from(*length);
             if !test(*flags) {
-                failing_end = end;
+                last_failure_end = described_end;
             }
         }
-        failing_end <= start
-    };
-    (0..window.div_ceil(chunk)).map(is_covered).collect()
+        covered.push(described_end >= chunk_end && last_failure_end <= chunk_start);
+    }
+    covered
 }
 
 /// Classifies the chunks of a window from two block status replies. A chunk is zero only if both replies say
@@ -234,23 +249,29 @@ fn fully_covered_chunks(
 fn classify(
     first: &[Vec<Descriptor>],
     second: &[Vec<Descriptor>],
-    window: u64,
-    chunk: u64,
+    window_bytes: u64,
+    chunk_bytes: u64,
 ) -> VecDeque<ChunkState> {
-    let zero = |reply: &[Vec<Descriptor>]| {
-        fully_covered_chunks(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0)
+    let zero_chunks = |reply: &[Vec<Descriptor>]| {
+        let allocation = reply.first();
+        fully_covered_chunks(allocation, window_bytes, chunk_bytes, |flags| {
+            flags & STATE_ZERO != 0
+        })
     };
     let dirty_bitmap = first.get(1);
-    let clean = fully_covered_chunks(dirty_bitmap, window, chunk, |flags| flags & STATE_DIRTY == 0);
-    let zero_in_first = zero(first);
-    let zero_in_second = zero(second);
+    let clean = fully_covered_chunks(dirty_bitmap, window_bytes, chunk_bytes, |flags| {
+        flags & STATE_DIRTY == 0
+    });
+    let zero_in_first = zero_chunks(first);
+    let zero_in_second = zero_chunks(second);
+    let is_fine_grained = chunk_bytes < CHUNK_BYTES_U64;
 
     let mut states = VecDeque::with_capacity(clean.len());
     for (index, is_clean) in clean.into_iter().enumerate() {
         let is_zero = zero_in_first[index] && zero_in_second[index];
-        let state = if is_clean && chunk < CHUNK_BYTES_U64 {
-            // A caller that tracks changes at a fine granularity stores only the changes. If clean zero chunks
-            // were reported as zero, it would have to store each of them.
+        let state = if is_clean && is_fine_grained {
+            // A caller that tracks changes at a fine granularity stores only the changes. If clean zero
+            // chunks were reported as zero, it would have to store each of them.
             ChunkState::Unchanged
         } else if is_zero {
             ChunkState::Zero

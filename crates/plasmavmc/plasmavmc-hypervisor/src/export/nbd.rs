@@ -12,6 +12,8 @@ const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 const OPTION_REPLY_MAGIC: u64 = 0x3_e889_0455_65a9;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
+
+// Negotiation: the client's flag and options, and the types of the server's replies to an option.
 const FLAG_FIXED_NEWSTYLE: u32 = 1;
 const OPT_GO: u32 = 7;
 const OPT_STRUCTURED_REPLY: u32 = 8;
@@ -21,6 +23,8 @@ const REP_INFO: u32 = 3;
 const REP_META_CONTEXT: u32 = 4;
 const REP_ERROR_BIT: u32 = 1 << 31;
 const INFO_EXPORT: u16 = 0;
+
+// Transmission: the commands, and the flag and types of the chunks of a structured reply.
 const CMD_READ: u16 = 0;
 const CMD_BLOCK_STATUS: u16 = 7;
 const REPLY_FLAG_DONE: u16 = 1;
@@ -29,6 +33,7 @@ const REPLY_DATA: u16 = 1;
 const REPLY_HOLE: u16 = 2;
 const REPLY_BLOCK_STATUS: u16 = 5;
 const REPLY_ERROR_BIT: u16 = 1 << 15;
+
 const MAX_OPTION_REPLIES: usize = 16;
 /// The largest accepted payload, enough for a million status descriptors.
 const MAX_PAYLOAD_BYTES: u32 = 9 << 20;
@@ -41,7 +46,7 @@ pub(super) struct Client {
     stream: BufReader<UnixStream>,
     pub(super) size_bytes: u64,
     /// The server's ids of the metadata contexts, in the order in which they were requested.
-    contexts: Vec<u32>,
+    context_ids: Vec<u32>,
 }
 
 pub(super) fn protocol_error(detail: &str) -> io::Error {
@@ -62,13 +67,20 @@ fn length_prefixed(bytes: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), bytes].concat()
 }
 
+/// Returns the part of `buffer` for the `length` bytes at the disk offset `offset`, or `None` if they lie
+/// outside of the buffer. `buffer` starts at the disk offset `buffer_offset`.
+fn buffer_part(buffer: &mut [u8], buffer_offset: u64, offset: u64, length: usize) -> Option<&mut [u8]> {
+    let start = usize::try_from(offset.checked_sub(buffer_offset)?).ok()?;
+    buffer.get_mut(start..)?.get_mut(..length)
+}
+
 impl Client {
     /// Opens an export with the given metadata contexts. Fails unless the server supports all of them.
     pub(super) async fn open(stream: UnixStream, export: &str, contexts: &[String]) -> io::Result<Self> {
         let mut client = Self {
             stream: BufReader::new(stream),
             size_bytes: 0,
-            contexts: Vec::new(),
+            context_ids: Vec::new(),
         };
         client.handshake().await?;
         client
@@ -106,8 +118,8 @@ impl Client {
                 .iter()
                 .find(|reply| reply.get(4..) == Some(name.as_bytes()));
             let reply = reply.ok_or_else(|| protocol_error(&format!("no metadata context `{name}`")))?;
-            self.contexts
-                .push(u32::from_be_bytes(take(&mut reply.as_slice())?));
+            let id = u32::from_be_bytes(take(&mut reply.as_slice())?);
+            self.context_ids.push(id);
         }
         Ok(())
     }
@@ -193,7 +205,8 @@ impl Client {
         let _cookie = self.stream.read_u64().await?;
         // The payload of an error starts with an errno.
         if kind & REPLY_ERROR_BIT != 0 {
-            let code = i32::from_be_bytes(take(&mut self.read_payload().await?.as_slice())?);
+            let payload = self.read_payload().await?;
+            let code = i32::from_be_bytes(take(&mut payload.as_slice())?);
             return Err(io::Error::from_raw_os_error(code));
         }
         Ok((kind, flags & REPLY_FLAG_DONE != 0))
@@ -206,25 +219,23 @@ impl Client {
         let mismatch_error = || protocol_error("a reply does not fit the read");
         loop {
             let (kind, done) = self.read_reply_header().await?;
-            // A data chunk is an 8-byte offset followed by the data. A hole is an 8-byte offset and a 4-byte
-            // length; the buffer is already zeroed.
             let payload_bytes = self.stream.read_u32().await? as usize;
-            received_bytes += match (kind, payload_bytes) {
-                (REPLY_NONE, 0) => 0,
+            match (kind, payload_bytes) {
+                (REPLY_NONE, 0) => {}
+                // An 8-byte offset on the disk, followed by the data.
                 (REPLY_DATA, 8..) => {
-                    let relative_offset = self.stream.read_u64().await?.checked_sub(offset);
-                    let target = relative_offset.and_then(|relative_offset| {
-                        let start = usize::try_from(relative_offset).ok()?;
-                        data.get_mut(start..)?.get_mut(..payload_bytes - 8)
-                    });
-                    self.stream.read_exact(target.ok_or_else(mismatch_error)?).await?
+                    let chunk_offset = self.stream.read_u64().await?;
+                    let target = buffer_part(&mut data, offset, chunk_offset, payload_bytes - 8)
+                        .ok_or_else(mismatch_error)?;
+                    received_bytes += self.stream.read_exact(target).await?;
                 }
+                // An 8-byte offset and a 4-byte length. The buffer is already zeroed.
                 (REPLY_HOLE, 12) => {
                     let _hole_offset = self.stream.read_u64().await?;
-                    self.stream.read_u32().await? as usize
+                    received_bytes += self.stream.read_u32().await? as usize;
                 }
                 _ => return Err(mismatch_error()),
-            };
+            }
             if done {
                 if received_bytes != data.len() {
                     return Err(protocol_error("a read was answered incompletely"));
@@ -242,19 +253,21 @@ impl Client {
         length: u32,
     ) -> io::Result<Vec<Vec<Descriptor>>> {
         self.send_request(CMD_BLOCK_STATUS, offset, length).await?;
-        let mut by_context = vec![Vec::new(); self.contexts.len()];
+        let mut by_context = vec![Vec::new(); self.context_ids.len()];
         loop {
             let (kind, done) = self.read_reply_header().await?;
             let payload = self.read_payload().await?;
             if kind == REPLY_BLOCK_STATUS {
+                // The payload is the context's ID, followed by the descriptors.
                 let mut payload = payload.as_slice();
                 let id = u32::from_be_bytes(take(&mut payload)?);
-                let index = self.contexts.iter().position(|context_id| *context_id == id);
-                let descriptors = index.and_then(|index| by_context.get_mut(index));
-                let descriptors = descriptors.ok_or_else(|| protocol_error("unknown metadata context"))?;
+                let Some(index) = self.context_ids.iter().position(|context_id| *context_id == id) else {
+                    return Err(protocol_error("unknown metadata context"));
+                };
                 while !payload.is_empty() {
                     let length = u32::from_be_bytes(take(&mut payload)?);
-                    descriptors.push((length, u32::from_be_bytes(take(&mut payload)?)));
+                    let flags = u32::from_be_bytes(take(&mut payload)?);
+                    by_context[index].push((length, flags));
                 }
             }
             if done {

@@ -13,8 +13,8 @@ use super::DiskReader;
 use crate::HypervisorError;
 use crate::files::remove_file;
 
-/// Passes the listener on stdin to `qemu-nbd` by socket activation. `LISTEN_PID` must be the pid of
-/// `qemu-nbd`, which a shell knows before it calls `exec`.
+/// Passes the listener on stdin to `qemu-nbd` by socket activation, which expects it as descriptor 3.
+/// `LISTEN_PID` must be the pid of `qemu-nbd`. That is the shell's own pid, `$$`, because the shell execs.
 const SOCKET_ACTIVATION_SCRIPT: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
 
 #[derive(Debug)]
@@ -50,6 +50,8 @@ impl DiskReader {
     pub async fn open(mut blockdev: Value, directory: &Path) -> Result<Self, HypervisorError> {
         blockdev["read-only"] = true.into();
         let (listener, stream) = connected_listener(directory)?;
+        // `--pdeathsig` has the kernel kill the server when this process dies. The argument after the script
+        // is the shell's `$0`.
         let child = Command::new("setpriv")
             .args([
                 "--pdeathsig",
@@ -65,19 +67,26 @@ impl DiskReader {
             .stderr(Stdio::piped())
             .spawn();
         let mut server = NbdServer(child.map_err(HypervisorError::io("run", "setpriv"))?);
-        match Self::connect(stream, "", None).await {
-            Ok(reader) => Ok(Self {
-                _server: Some(server),
-                ..reader
-            }),
-            Err(error) => Err(match server.kill_and_read_stderr() {
-                message if message.is_empty() => error,
-                message => HypervisorError::Program {
-                    program: "qemu-nbd",
-                    message,
-                },
-            }),
+
+        let default_export = "";
+        let error = match Self::connect(stream, default_export, None).await {
+            Ok(reader) => {
+                return Ok(Self {
+                    _server: Some(server),
+                    ..reader
+                });
+            }
+            Err(error) => error,
+        };
+        // If the server has printed an error, that explains the failure better than the broken connection.
+        let message = server.kill_and_read_stderr();
+        if message.is_empty() {
+            return Err(error);
         }
+        Err(HypervisorError::Program {
+            program: "qemu-nbd",
+            message,
+        })
     }
 }
 
@@ -86,8 +95,9 @@ impl DiskReader {
 fn connected_listener(directory: &Path) -> Result<(OwnedFd, tokio::net::UnixStream), HypervisorError> {
     static NEXT_SOCKET_ID: AtomicU64 = AtomicU64::new(0);
     let name = format!("nbd-{}.sock", NEXT_SOCKET_ID.fetch_add(1, Ordering::Relaxed));
-    let pair = || -> io::Result<_> {
-        // The path through the descriptor is short enough for a socket address.
+    let listen_and_connect = || -> io::Result<_> {
+        // The directory's own path may be too long for a socket address. The path through a descriptor is
+        // not.
         let handle = std::fs::File::open(directory)?;
         let path = format!(
             "/proc/self/fd/{}/{name}",
@@ -99,7 +109,7 @@ fn connected_listener(directory: &Path) -> Result<(OwnedFd, tokio::net::UnixStre
         Ok((listener.into(), tokio::net::UnixStream::from_std(stream)?))
     };
     remove_file(&directory.join(&name))?;
-    let pair = pair().map_err(HypervisorError::io("listen in", directory));
+    let pair = listen_and_connect().map_err(HypervisorError::io("listen in", directory));
     remove_file(&directory.join(&name))?;
     pair
 }

@@ -18,6 +18,7 @@ impl RbdImage {
     /// Fails if the image is in use or cannot be written.
     pub async fn overwrite(&self, file: &Path) -> Result<(), HypervisorError> {
         let target = self.uri(None)?;
+        // `-n` writes into the existing image, and `-W` allows writes out of order.
         let options = [
             "convert",
             "-q",

@@ -59,8 +59,9 @@ impl Request {
         }
     }
 
+    /// Describes the request for an error message, such as `PUT /actions InstanceStart`.
     fn summary(&self) -> String {
-        let action = self.body.as_ref().and_then(|b| b.get("action_type")?.as_str());
+        let action = self.body.as_ref().and_then(|body| body["action_type"].as_str());
         match action {
             Some(action) => format!("{} {} {action}", self.method, self.path),
             None => format!("{} {}", self.method, self.path),
@@ -104,6 +105,7 @@ async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, Hyperv
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(api_error)?;
+
     let mut message = hyper::Request::builder()
         .method(request.method)
         .uri(request.path)
@@ -112,12 +114,13 @@ async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, Hyperv
     if request.body.is_some() {
         message = message.header("Content-Type", "application/json");
     }
-    let body = request
-        .body
-        .as_ref()
-        .map_or_else(Bytes::new, |b| b.to_string().into());
+    let body = match &request.body {
+        Some(json) => Bytes::from(json.to_string()),
+        None => Bytes::new(),
+    };
     let message = message.body(Full::new(body)).map_err(api_error)?;
-    let response_result = async {
+
+    let read_response = async {
         let response = sender.send_request(message).await.map_err(api_error)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
@@ -125,10 +128,11 @@ async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, Hyperv
             .await;
         Ok((status, body.map_err(api_error)?.to_bytes()))
     };
-    let (status, body) = match select(std::pin::pin!(response_result), std::pin::pin!(connection)).await {
-        Either::Left((response_result, _)) => response_result?,
-        // Firecracker may have responded and closed the connection right away.
-        Either::Right((_, response_result)) => response_result.await?,
+    // hyper does its I/O in `connection`, so that future must be polled while the response is awaited.
+    let (status, body) = match select(std::pin::pin!(read_response), std::pin::pin!(connection)).await {
+        Either::Left((response, _connection)) => response?,
+        // The connection ended first. Firecracker may have responded and closed it right away.
+        Either::Right((_closed, read_response)) => read_response.await?,
     };
     parse_response(request, status, &body)
 }

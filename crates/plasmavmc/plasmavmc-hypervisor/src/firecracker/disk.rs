@@ -1,5 +1,6 @@
 //! Root disks for Firecracker: raw files that are full copies of an image.
 
+use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
 use std::path::Path;
 use std::time::Duration;
@@ -25,29 +26,33 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
         )));
     }
     let temp_path = target.with_extension("part");
-    let options = ["convert", "-q", "-O", "raw", "-f", disk.format.as_str(), "--"];
-    let mut args: Vec<&std::ffi::OsStr> = options.iter().map(|w| w.as_ref()).collect();
-    args.extend([disk.image.as_os_str(), temp_path.as_os_str()]);
-    let copy_result = match disk.base() {
-        Some(_) => qemu_img(&args, COPY_TIMEOUT).await.map(drop),
-        None => fs::write(&temp_path, []).map_err(HypervisorError::io("make", &temp_path)),
-    };
-    let result = match copy_result {
-        Ok(()) => OpenOptions::new()
-            .write(true)
-            .open(&temp_path)
-            .and_then(|file| {
-                file.set_len(size)?;
-                durable::commit(&file, &temp_path, target)
-            })
-            .map_err(HypervisorError::io("make", target)),
-        Err(error) => Err(error),
-    };
+    let mut result = copy_image(disk, &temp_path).await;
+    if result.is_ok() {
+        result = resize_and_commit(&temp_path, size, target).map_err(HypervisorError::io("make", target));
+    }
     if result.is_err() {
         // Do not leave a partial file behind, especially if the disk is full.
         let _ = fs::remove_file(&temp_path);
     }
     result
+}
+
+/// Writes the disk's base image to `path` in raw format. A disk without a base image gets an empty file.
+async fn copy_image(disk: &DiskSpec, path: &Path) -> Result<(), HypervisorError> {
+    let Some(image) = disk.base() else {
+        return fs::write(path, []).map_err(HypervisorError::io("make", path));
+    };
+    let options = ["convert", "-q", "-O", "raw", "-f", disk.format.as_str(), "--"];
+    let mut args = options.map(OsStr::new).to_vec();
+    args.extend([image.as_os_str(), path.as_os_str()]);
+    qemu_img(&args, COPY_TIMEOUT).await.map(drop)
+}
+
+/// Sets the length of the file at `temp_path`, syncs it, and renames it to `target`.
+fn resize_and_commit(temp_path: &Path, size_bytes: u64, target: &Path) -> std::io::Result<()> {
+    let file = OpenOptions::new().write(true).open(temp_path)?;
+    file.set_len(size_bytes)?;
+    durable::commit(&file, temp_path, target)
 }
 
 fn grow(path: &Path, size_bytes: u64) -> std::io::Result<()> {

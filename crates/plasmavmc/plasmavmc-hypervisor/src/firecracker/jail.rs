@@ -37,7 +37,9 @@ impl<'a> Jail<'a> {
     /// before it uses the file name.
     pub(super) fn new(program: &'a Path, machine_dir: &'a Path) -> Self {
         let mut root = machine_dir.join(CHROOT_BASE_DIR);
-        root.extend(program.file_name().into_iter().chain(machine_dir.file_name()));
+        // A machine's directory is named after its ID.
+        root.extend(program.file_name());
+        root.extend(machine_dir.file_name());
         root.push("root");
         Self {
             program,
@@ -58,6 +60,7 @@ impl<'a> Jail<'a> {
     }
 
     fn populate(&self, spec: &mut MachineSpec, boot: &mut DirectBoot) -> io::Result<()> {
+        // The same number serves as the user ID and the group ID.
         let user = Some(machine_user_id(self.machine_dir));
         fs::create_dir_all(&self.root)?;
         File::create(self.machine_dir.join(LOG))?;
@@ -65,13 +68,13 @@ impl<'a> Jail<'a> {
             fs::hard_link(self.machine_dir.join(name), self.root.join(name))?;
             chown(self.root.join(name), user, user)?;
         }
-        // These files are copied rather than linked, because other machines boot from them too.
-        let shared = [
+        // The boot files are copied rather than linked, because other machines boot from them too.
+        let boot_files = [
             ("kernel", Some(&mut boot.kernel)),
             ("initrd", boot.initrd.as_mut()),
             ("seed", spec.seed.as_mut()),
         ];
-        for (name, path) in shared {
+        for (name, path) in boot_files {
             let Some(path) = path else { continue };
             fs::copy(&path, self.root.join(name))?;
             chown(self.root.join(name), user, user)?;

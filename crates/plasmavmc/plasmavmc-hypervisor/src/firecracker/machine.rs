@@ -36,6 +36,8 @@ const LOG_TAIL_BYTES: usize = 4096;
 /// Firecracker's log is truncated once it occupies more than this on disk. Allocated blocks are measured
 /// because the log is not opened for appending: after truncation it regains its apparent length, with a hole.
 const MAX_LOG_BYTES: u64 = 1 << 20;
+/// The unit in which `stat` counts allocated blocks.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Whether the guest shut down cleanly. Firecracker exits together with its guest, so only its log can tell.
 fn exited_cleanly(dir: &Path) -> bool {
@@ -46,8 +48,9 @@ fn exited_cleanly(dir: &Path) -> bool {
 /// Corrects the exit reason of a machine whose exit was not recorded: an apparent crash was a power-off if
 /// the log shows a clean exit.
 pub(super) fn refine_exit_reason(dir: &Path, intent: &Intent, reason: ExitReason) -> ExitReason {
+    let is_recorded = intent.ended.is_some();
     match reason {
-        ExitReason::Crashed if intent.ended.is_none() && exited_cleanly(dir) => ExitReason::PoweredOff,
+        ExitReason::Crashed if !is_recorded && exited_cleanly(dir) => ExitReason::PoweredOff,
         other => other,
     }
 }
@@ -107,19 +110,24 @@ impl FirecrackerMachine {
         }
         let response = match call(&self.dir, &Request::get("/")).await {
             Ok(response) => response,
-            // The request may have failed because the process is exiting.
-            Err(_) if self.process.wait_for_exit(EXIT_TIMEOUT).await => return Ok(self.state_after_exit()),
-            Err(error) => return Err(error),
+            Err(error) => {
+                // The request may have failed because the process is exiting.
+                let has_exited = self.process.wait_for_exit(EXIT_TIMEOUT).await;
+                if has_exited {
+                    return Ok(self.state_after_exit());
+                }
+                return Err(error);
+            }
         };
-        Ok(
-            match response.get("state").and_then(Value::as_str).unwrap_or("unknown") {
-                "Running" => RunState::Running,
-                "Paused" => RunState::Paused("paused".to_owned()),
-                other => RunState::Paused(other.to_owned()),
-            },
-        )
+        let state = response.get("state").and_then(Value::as_str).unwrap_or("unknown");
+        Ok(match state {
+            "Running" => RunState::Running,
+            "Paused" => RunState::Paused("paused".to_owned()),
+            other => RunState::Paused(other.to_owned()),
+        })
     }
 
+    /// Fails unless the guest is running or paused. `action` completes the error message "it cannot ...".
     async fn require_guest(&mut self, action: &'static str) -> Result<(), HypervisorError> {
         let state = self.query_state().await?;
         state.require_guest(&self.info.id, action)
@@ -220,7 +228,7 @@ impl Machine for FirecrackerMachine {
 
     fn trim_logs(&self) -> io::Result<()> {
         let log = self.dir.join(LOG);
-        if fs::metadata(&log).is_ok_and(|m| m.blocks() * 512 > MAX_LOG_BYTES) {
+        if fs::metadata(&log).is_ok_and(|metadata| metadata.blocks() * STAT_BLOCK_BYTES > MAX_LOG_BYTES) {
             OpenOptions::new().write(true).open(&log)?.set_len(0)?;
         }
         serial::trim(&self.dir)

@@ -156,6 +156,7 @@ impl FirecrackerBackend {
         }
     }
 
+    /// Takes over a machine that an earlier owner started, or reports how that machine has ended.
     async fn adopt_machine(&self, id: &MachineId) -> Result<AdoptOutcome, HypervisorError> {
         let (dir, intent) = match self.machine_dirs.find(id)? {
             MachineLookup::Absent => return Ok(AdoptOutcome::Absent),
@@ -174,6 +175,8 @@ impl FirecrackerBackend {
                 });
             }
         };
+
+        // The previous owner may have died before it moved the API socket out of the jail.
         if self.settings.jailer.is_some() {
             Jail::new(&self.settings.program, &dir).move_socket_out()?;
         }
@@ -197,7 +200,7 @@ impl FirecrackerBackend {
             Ok(AdoptOutcome::Running(mut machine)) => {
                 machine.end().await?;
             }
-            Ok(_) => {}
+            Ok(AdoptOutcome::Absent | AdoptOutcome::Ended { .. }) => {}
             Err(error) => {
                 tracing::warn!(%error, machine = %id, "deleting a machine that cannot be adopted");
                 self.machine_dirs.kill_claiming_process(id).await?;
@@ -227,10 +230,11 @@ async fn launch_machine(
     command
         .arg(settings.jailer.as_ref().unwrap_or(&settings.program))
         .args(["--id", spec.id.as_str()]);
-    let jail = settings
-        .jailer
-        .is_some()
-        .then(|| Jail::new(&settings.program, dir));
+    let jail = if settings.jailer.is_some() {
+        Some(Jail::new(&settings.program, dir))
+    } else {
+        None
+    };
     if let Some(jail) = &jail {
         jail.prepare(&mut spec, &mut boot)?;
         command.args(jail.arguments());
@@ -244,6 +248,7 @@ async fn launch_machine(
         .stdout(stdout)
         .stderr(stderr);
 
+    // `launch` spawns the process and then runs the closure, which configures and starts the guest.
     launch(command, NAME, dir, &stderr_path, intent, async |intent| {
         if let Some(jail) = &jail {
             wait_for_socket(&jail.socket()).await?;
@@ -258,20 +263,27 @@ async fn launch_machine(
     .await
 }
 
-/// Returns the machine directory of a Firecracker process that this backend started. Such a process writes
-/// its stderr into a directory named after its `--id`. Its working directory cannot be used, because the
-/// jailer changes it.
+/// Returns the machine directory that a process claims as its own, or `None` if the process is not a
+/// Firecracker that this backend started.
+///
+/// The backend's processes write their stderr into a directory named after their `--id`. The working
+/// directory cannot be used, because the jailer changes it.
 pub(crate) fn claimed_dir(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
-    let option_value = |name: &str| args.get(args.iter().position(|a| a == name)? + 1);
+    let option_value = |name: &str| {
+        let position = args.iter().position(|arg| arg == name)?;
+        args.get(position + 1)
+    };
     if option_value("--api-sock")? != api::SOCKET {
         return None;
     }
-    let dir = std::fs::read_link(format!("/proc/{pid}/fd/2"))
-        .ok()?
-        .parent()?
-        .to_owned();
-    (dir.file_name()? == option_value("--id")?.as_str()).then_some(dir)
+    let stderr_path = std::fs::read_link(format!("/proc/{pid}/fd/2")).ok()?;
+    let dir = stderr_path.parent()?;
+    let id = option_value("--id")?;
+    if dir.file_name()? != id.as_str() {
+        return None;
+    }
+    Some(dir.to_owned())
 }
 
 impl Hypervisor for FirecrackerBackend {

@@ -1,7 +1,7 @@
 //! Builds the API requests that configure and start a Firecracker guest. The functions are pure, so that
 //! tests can inspect and modify the requests.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::api::Request;
 use crate::files::utf8;
@@ -22,7 +22,7 @@ pub(super) fn check(spec: &MachineSpec) -> Result<(), HypervisorError> {
             operation: format!("give a machine {} virtual CPUs; at most {MAX_VCPUS}", spec.vcpus),
         });
     }
-    if let Some(NetBackend::User { .. }) = spec.nic.as_ref().map(|n| &n.backend) {
+    if let Some(NetBackend::User { .. }) = spec.nic.as_ref().map(|nic| &nic.backend) {
         return Err(HypervisorError::Unsupported {
             hypervisor: "firecracker",
             operation: "use the user-mode network; use `kvm`, or a node whose network is `routed`".to_owned(),
@@ -42,12 +42,14 @@ pub fn requests(spec: &MachineSpec, boot: &DirectBoot) -> Result<Vec<Request>, H
         "/machine-config",
         json!({"vcpu_count": spec.vcpus, "mem_size_mib": spec.memory_mib}),
     ));
-    let mut boot_source =
-        json!({"kernel_image_path": utf8(&boot.kernel)?, "boot_args": boot.command_line(spec)});
-    if let (Some(initrd), Value::Object(members)) = (&boot.initrd, &mut boot_source) {
-        members.insert("initrd_path".to_owned(), utf8(initrd)?.into());
+
+    let kernel = utf8(&boot.kernel)?;
+    let mut boot_source = json!({"kernel_image_path": kernel, "boot_args": boot.command_line(spec)});
+    if let Some(initrd) = &boot.initrd {
+        boot_source["initrd_path"] = utf8(initrd)?.into();
     }
     sequence.push(Request::put("/boot-source", boot_source));
+
     // The drive is not marked as the root device, because Firecracker would then append `root=/dev/vda` to
     // the command line, and the root file system may be on a partition. Writeback makes Firecracker honour
     // the guest's flushes.
@@ -56,10 +58,12 @@ pub fn requests(spec: &MachineSpec, boot: &DirectBoot) -> Result<Vec<Request>, H
         json!({"drive_id": "root", "path_on_host": DISK, "is_root_device": false, "is_read_only": false,
                "cache_type": "Writeback"}),
     ));
+    // The seed drive holds the guest's cloud-init settings.
     if let Some(seed) = &spec.seed {
+        let seed = utf8(seed)?;
         sequence.push(Request::put(
             "/drives/seed",
-            json!({"drive_id": "seed", "path_on_host": utf8(seed)?, "is_root_device": false, "is_read_only": true}),
+            json!({"drive_id": "seed", "path_on_host": seed, "is_root_device": false, "is_read_only": true}),
         ));
     }
     if let Some(nic) = &spec.nic

@@ -33,18 +33,22 @@ impl Connection {
     pub(super) async fn open(directory: &Path) -> Result<Self, GuestAgentError> {
         let stream = crate::serial::connect(directory, SOCKET).await?;
         let mut connection = Self(BufReader::with_capacity(BUFFER_BYTES, stream));
-        // A random 31-bit ID, which the guest echoes. It tells our reply from those to earlier connections.
+        // The guest echoes a random 31-bit ID, which tells our reply from those to earlier connections. The
+        // random keys of a new hasher serve as the source of randomness.
         let id = RandomState::new().hash_one(()) >> 33;
         connection.0.write_all(&[DELIMITER]).await?;
         let request = json!({ "execute": "guest-sync-delimited", "arguments": { "id": id } });
         connection.send(&request).await?;
+
+        // Discard stale data until the reply with our ID arrives.
         let mut budget = MAX_STALE_BYTES;
         loop {
             connection.skip_to_delimiter(&mut budget).await?;
             let line = connection.read_line(MAX_SYNC_REPLY_BYTES).await?;
-            // An earlier reply may have been cut short, so that ours follows on the same line.
-            let last = line.rsplit(|byte| *byte == DELIMITER).next().unwrap_or_default();
-            if serde_json::from_slice::<Value>(last).is_ok_and(|reply| reply["return"] == id) {
+            // An earlier reply may have been cut short, so that ours follows on the same line. Only the text
+            // after the line's last delimiter counts.
+            let last_reply = line.rsplit(|byte| *byte == DELIMITER).next().unwrap_or_default();
+            if serde_json::from_slice::<Value>(last_reply).is_ok_and(|reply| reply["return"] == id) {
                 return Ok(connection);
             }
         }
@@ -63,6 +67,7 @@ impl Connection {
         self.0.write_all((request.to_string() + "\n").as_bytes()).await
     }
 
+    /// Returns the buffered input, and waits for some if there is none. The end of the stream is an error.
     async fn fill(&mut self) -> io::Result<&[u8]> {
         match self.0.fill_buf().await? {
             [] => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -75,15 +80,15 @@ impl Connection {
     async fn skip_to_delimiter(&mut self, budget: &mut usize) -> Result<(), GuestAgentError> {
         loop {
             let bytes = self.fill().await?;
-            let end = bytes.iter().position(|byte| *byte == DELIMITER);
-            let count = end.map_or(bytes.len(), |index| index + 1);
+            let delimiter_index = bytes.iter().position(|byte| *byte == DELIMITER);
+            let count = delimiter_index.map_or(bytes.len(), |index| index + 1);
             self.0.consume(count);
             let sync_error = || GuestAgentError::InvalidReply("it does not synchronize".to_owned());
-            // Also charge for the line that the caller reads after each delimiter.
+            // The caller reads a line after each delimiter, so that line is deducted from the budget too.
             *budget = budget
                 .checked_sub(count + MAX_SYNC_REPLY_BYTES)
                 .ok_or_else(sync_error)?;
-            if end.is_some() {
+            if delimiter_index.is_some() {
                 return Ok(());
             }
         }
@@ -94,18 +99,18 @@ impl Connection {
         let mut permit = None;
         loop {
             let bytes = self.fill().await?;
-            let end = bytes.iter().position(|byte| *byte == b'\n');
-            let count = end.map_or(bytes.len(), |index| index + 1);
+            let newline_index = bytes.iter().position(|byte| *byte == b'\n');
+            let count = newline_index.map_or(bytes.len(), |index| index + 1);
             if line.len() + count > max_bytes {
                 let reason = format!("it is longer than {max_bytes} bytes");
                 return Err(GuestAgentError::InvalidReply(reason));
             }
             line.extend_from_slice(&bytes[..count]);
             self.0.consume(count);
-            if end.is_some() {
+            if newline_index.is_some() {
                 return Ok(line);
             }
-            // A reply above the usual limit needs a permit, which is held until the line is complete.
+            // A reply above `MAX_REPLY_BYTES` counts as large. Its permit is held until the line is complete.
             if line.len() > MAX_REPLY_BYTES && permit.is_none() {
                 permit = LARGE_REPLIES.acquire().await.ok();
             }

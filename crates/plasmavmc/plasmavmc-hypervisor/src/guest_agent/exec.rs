@@ -12,9 +12,11 @@ const MAX_STATUS_BYTES: usize = 44 << 20;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Kills process `$1` and its descendants, since the guest agent has no command for that. On Linux, the
-/// script first checks that the process is still the guest agent's child, because the pid may have been
-/// reused.
+/// Kills process `$1` and its descendants, since the guest agent has no command for that.
+///
+/// `tree` stops a process so that it cannot fork, recurses into its children, and then kills it. The last
+/// line guards against a reused pid: on Linux, it does nothing unless the parent of `$1` is the guest agent,
+/// which is also the script's parent, `$PPID`. A guest without `/proc/self/status` skips that check.
 const KILL_SCRIPT: &str = r#"
 tree() { kill -STOP "$1"; for child in $(cat /proc/"$1"/task/*/children); do tree "$child"; done; kill -KILL "$1"; }
 [ -e /proc/self/status ] && ! grep -q "^PPid:.$PPID\$" "/proc/$1/status" || tree "$1"
@@ -108,6 +110,7 @@ impl GuestAgent {
         let result = if self.is_windows().await? {
             self.run("taskkill", &["/F", "/T", "/PID", &pid]).await
         } else {
+            // The argument after the script is the shell's `$0`.
             self.run("sh", &["-c", KILL_SCRIPT, "sh", &pid]).await
         };
         result.map(drop)
@@ -121,7 +124,7 @@ impl GuestAgent {
             args: &args,
             ..ExecSpec::default()
         };
-        let run = async {
+        let run_to_exit = async {
             let pid = self.exec(spec).await?;
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -130,10 +133,11 @@ impl GuestAgent {
                 }
             }
         };
-        let result = tokio::time::timeout(COMMAND_TIMEOUT, run).await;
+        let result = tokio::time::timeout(COMMAND_TIMEOUT, run_to_exit).await;
         result.unwrap_or(Err(GuestAgentError::Timeout))
     }
 
+    /// Whether the guest runs Windows. A guest that refuses to name its OS counts as not Windows.
     pub(super) async fn is_windows(&mut self) -> Result<bool, GuestAgentError> {
         match self.os().await {
             Ok(os) => Ok(os.id == "mswindows"),

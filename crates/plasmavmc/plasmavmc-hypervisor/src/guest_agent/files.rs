@@ -1,6 +1,7 @@
 //! Reading and writing files in the guest.
 //!
-//! Each chunk opens and closes the file, so an abandoned transfer leaks no handle, and any chunk can be repeated.
+//! Each chunk opens and closes the file, so an abandoned transfer leaks no handle, and any chunk can be
+//! repeated.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -36,7 +37,8 @@ impl GuestAgent {
         let read = self
             .call_with_limits::<Reply>("guest-file-read", arguments, COMMAND_TIMEOUT, max_bytes)
             .await;
-        let data = decode_base64(&self.close(handle, read).await?.buf_b64)?;
+        let reply = self.close(handle, read).await?;
+        let data = decode_base64(&reply.buf_b64)?;
         if data.len() > length {
             let reason = "it has more data than was requested";
             return Err(GuestAgentError::InvalidReply(reason.to_owned()));
@@ -59,7 +61,8 @@ impl GuestAgent {
         struct Reply {
             count: usize,
         }
-        if offset == 0 && !self.is_windows().await? {
+        let is_first_chunk = offset == 0;
+        if is_first_chunk && !self.is_windows().await? {
             let mode = format!("{mode:o}");
             let created = self.run("sh", &["-c", CREATE_SCRIPT, "sh", path, &mode]).await?;
             if created.exit_code != Some(0) {
@@ -67,9 +70,8 @@ impl GuestAgent {
                 return Err(GuestAgentError::Rejected(truncate(reason.trim())));
             }
         }
-        let handle = self
-            .open(path, if offset == 0 { "wb" } else { "r+b" }, offset)
-            .await?;
+        let fopen_mode = if is_first_chunk { "wb" } else { "r+b" };
+        let handle = self.open(path, fopen_mode, offset).await?;
         let written = if data.is_empty() {
             Ok(0)
         } else {
@@ -85,9 +87,10 @@ impl GuestAgent {
         Ok(())
     }
 
-    async fn open(&mut self, path: &str, mode: &str, offset: u64) -> Result<i64, GuestAgentError> {
+    /// Opens a file, seeks to `offset`, and returns the guest agent's handle.
+    async fn open(&mut self, path: &str, fopen_mode: &str, offset: u64) -> Result<i64, GuestAgentError> {
         let handle = self
-            .call("guest-file-open", json!({ "path": path, "mode": mode }))
+            .call("guest-file-open", json!({ "path": path, "mode": fopen_mode }))
             .await?;
         if offset > 0 {
             let arguments = json!({ "handle": handle, "offset": offset, "whence": "set" });
@@ -112,6 +115,9 @@ impl GuestAgent {
         let closed = self
             .call::<IgnoredAny>("guest-file-close", json!({ "handle": handle }))
             .await;
-        result.and_then(|value| closed.map(|_| value))
+        // An error of the operation takes precedence over a failure to close.
+        let value = result?;
+        closed?;
+        Ok(value)
     }
 }

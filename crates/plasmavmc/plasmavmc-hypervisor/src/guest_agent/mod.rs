@@ -1,7 +1,10 @@
 //! A client of the QEMU guest agent (`qemu-ga-ref(7)`).
 //!
-//! The guest is untrusted: every command has a timeout, every reply a size limit, and text from the guest is truncated.
-//! All futures are cancel-safe: an interrupted command closes the connection, and the next one resynchronizes.
+//! The guest is untrusted: every command has a timeout, every reply has a size limit, and text from the guest
+//! is truncated.
+//!
+//! All futures are cancel-safe: an interrupted command closes the connection, and the next command reconnects
+//! and resynchronizes.
 
 mod connection;
 mod exec;
@@ -71,6 +74,38 @@ pub struct GuestInterface {
     pub addresses: Vec<(IpAddr, u8)>,
 }
 
+/// An interface as `guest-network-get-interfaces` reports it.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct Interface {
+    name: String,
+    hardware_address: String,
+    ip_addresses: Vec<Address>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Address {
+    ip_address: String,
+    prefix: i64,
+}
+
+impl Address {
+    /// Returns the address and its prefix length, or `None` for a malformed or loopback address. A prefix
+    /// length that is out of range becomes the length of the address.
+    fn parse(&self) -> Option<(IpAddr, u8)> {
+        // Windows appends `%` and the zone to link-local addresses.
+        let without_zone = self.ip_address.split('%').next()?;
+        let ip: IpAddr = without_zone.parse().ok()?;
+        if ip.is_loopback() {
+            return None;
+        }
+        let max_prefix = if ip.is_ipv4() { 32 } else { 128 };
+        let prefix = u8::try_from(self.prefix).unwrap_or(max_prefix);
+        Some((ip, prefix.min(max_prefix)))
+    }
+}
+
 /// A client for the guest agent of one VM. QEMU serves one connection at a time, so each VM must have only
 /// one client.
 #[derive(Debug)]
@@ -117,40 +152,17 @@ impl GuestAgent {
 
     /// Returns the interfaces that have an address other than loopback.
     pub async fn interfaces(&mut self) -> Result<Vec<GuestInterface>, GuestAgentError> {
-        #[derive(Default, Deserialize)]
-        #[serde(default, rename_all = "kebab-case")]
-        struct Interface {
-            name: String,
-            hardware_address: String,
-            ip_addresses: Vec<Address>,
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "kebab-case")]
-        struct Address {
-            ip_address: String,
-            prefix: i64,
-        }
-        let parse = |address: &Address| {
-            // Windows appends the zone to link-local addresses.
-            let ip: IpAddr = address.ip_address.split('%').next()?.parse().ok()?;
-            let bits = if ip.is_ipv4() { 32 } else { 128 };
-            let prefix = u8::try_from(address.prefix).map_or(bits, |prefix| prefix.min(bits));
-            (!ip.is_loopback()).then_some((ip, prefix))
-        };
         let reply: Vec<Interface> = self.call("guest-network-get-interfaces", json!({})).await?;
-        let interfaces = reply.iter().map(|interface| GuestInterface {
-            name: truncate(&interface.name),
-            mac: truncate(&interface.hardware_address),
-            addresses: Vec::from_iter(
-                interface
-                    .ip_addresses
-                    .iter()
-                    .filter_map(parse)
-                    .take(MAX_ADDRESSES),
-            ),
+        let interfaces = reply.iter().map(|interface| {
+            let addresses = interface.ip_addresses.iter().filter_map(Address::parse);
+            GuestInterface {
+                name: truncate(&interface.name),
+                mac: truncate(&interface.hardware_address),
+                addresses: addresses.take(MAX_ADDRESSES).collect(),
+            }
         });
-        let configured = interfaces.filter(|interface| !interface.addresses.is_empty());
-        Ok(configured.take(MAX_INTERFACES).collect())
+        let with_addresses = interfaces.filter(|interface| !interface.addresses.is_empty());
+        Ok(with_addresses.take(MAX_INTERFACES).collect())
     }
 
     /// Flushes and freezes the guest's file systems, and returns how many were frozen.
@@ -169,7 +181,8 @@ impl GuestAgent {
     /// Thaws the file systems if the guest agent froze them, and returns how many were thawed.
     pub async fn thaw(&mut self) -> Result<u32, GuestAgentError> {
         // An unconditional thaw would run the guest's hooks and undo a freeze by the guest's administrator.
-        if self.call::<String>("guest-fsfreeze-status", json!({})).await? != "frozen" {
+        let status: String = self.call("guest-fsfreeze-status", json!({})).await?;
+        if status != "frozen" {
             return Ok(0);
         }
         self.call("guest-fsfreeze-thaw", json!({})).await
@@ -243,6 +256,7 @@ impl GuestAgent {
         max_bytes: usize,
     ) -> Result<Vec<u8>, GuestAgentError> {
         let exchange = async {
+            // The connection is put back only after a complete exchange. An error or a cancellation drops it.
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => Connection::open(&self.directory).await?,

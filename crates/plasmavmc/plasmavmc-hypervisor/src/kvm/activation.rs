@@ -1,7 +1,7 @@
 //! Reactivates the disks of a guest that stays paused after a migration.
 //!
-//! QEMU itself activates disks only when the guest resumes. Until then, any write to the disks or another
-//! migration makes it abort.
+//! A migration leaves the disks inactive, and QEMU itself activates them only when the guest resumes. Until
+//! then, QEMU aborts on any write to the disks and on another migration.
 
 use serde_json::json;
 
@@ -11,10 +11,10 @@ use crate::{HypervisorError, Machine, QmpErrorKind, RunState};
 impl KvmMachine {
     pub(super) async fn activate(&mut self) -> Result<(), HypervisorError> {
         if !self.disks_active && self.is_paused_after_migration().await? {
-            match self
+            let result = self
                 .qmp_command("blockdev-set-active", json!({ "active": true }))
-                .await
-            {
+                .await;
+            match result {
                 Ok(_) => {}
                 Err(error) if error.is_qmp(QmpErrorKind::UnknownCommand) => self.activate_by_export().await?,
                 Err(error) => return Err(error),

@@ -1,6 +1,8 @@
 //! SATA and SCSI controllers, and the ports of disks on them.
 //!
-//! A port is a PCIe root port (`rp4`), a SATA bus (`ide.0`, `sata0.1`), or a SCSI controller and target (`scsi.1`).
+//! A port is the name of the place where a disk is attached: a PCIe root port (`rp4`), a SATA bus (`ide.0`,
+//! `sata0.1`), or a SCSI controller and target (`scsi.1`). `ide` is QEMU's name for the board's own SATA
+//! controller.
 
 use serde_json::{Value, json};
 
@@ -43,26 +45,36 @@ pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
         }
     }
     if hardware.volume_buses.contains(&DiskBus::Sata) {
-        // Place them after the board's controller at 0x1f.2, so that the root disk stays the guest's first
-        // disk.
-        devices.extend(
-            [0, 1].map(|number| format!("ich9-ahci,id=sata{number},bus=pcie.0,addr=0x1f.{}", 4 + number)),
-        );
+        // Two controllers for volumes, at 0x1f.4 and 0x1f.5. They come after the board's controller at
+        // 0x1f.2, so that the root disk stays the guest's first disk.
+        for number in [0, 1] {
+            let function = 4 + number;
+            devices.push(format!(
+                "ich9-ahci,id=sata{number},bus=pcie.0,addr=0x1f.{function}"
+            ));
+        }
     }
     devices
 }
 
 /// Returns the port of disk `number`, where 0 is the root disk. Returns `None` for virtio.
 pub(super) fn port(bus: DiskBus, number: usize) -> Option<String> {
-    if bus != DiskBus::Sata {
-        let scsi = SCSI_CONTROLLERS.iter().find(|scsi| scsi.bus == bus)?;
-        return Some(format!("{}.{number}", scsi.id));
+    match bus {
+        DiskBus::Virtio => None,
+        DiskBus::Scsi | DiskBus::Pvscsi => {
+            let scsi = SCSI_CONTROLLERS.iter().find(|scsi| scsi.bus == bus)?;
+            Some(format!("{}.{number}", scsi.id))
+        }
+        DiskBus::Sata if number == 0 => Some("ide.0".to_owned()),
+        DiskBus::Sata => {
+            let volume_index = number - 1;
+            Some(format!(
+                "sata{}.{}",
+                volume_index / AHCI_PORTS,
+                volume_index % AHCI_PORTS
+            ))
+        }
     }
-    if number == 0 {
-        return Some("ide.0".to_owned());
-    }
-    let index = number - 1;
-    Some(format!("sata{}.{}", index / AHCI_PORTS, index % AHCI_PORTS))
 }
 
 /// Splits a SCSI port into its controller and target. Returns `None` for any other port.
@@ -100,12 +112,11 @@ impl KvmMachine {
         let Some((controller, _)) = scsi_target(&bus) else {
             return Ok(bus);
         };
+        // All disks of a SCSI controller are on its bus 0, so the target must be queried separately.
         let property =
             json!({ "path": format!("/machine/peripheral/{}", device_name(id)), "property": "scsi-id" });
-        Ok(format!(
-            "{controller}.{}",
-            self.qmp_command("qom-get", property).await?
-        ))
+        let target = self.qmp_command("qom-get", property).await?;
+        Ok(format!("{controller}.{target}"))
     }
 
     /// Whether the volume is a SCSI disk of a paused guest, and so must not be unplugged yet. QEMU removes a
@@ -122,13 +133,14 @@ impl KvmMachine {
         Ok(scsi_target(&port).is_some())
     }
 
-    /// Returns a free SCSI target if the next volume is configured for SCSI. QEMU cannot hot-plug SATA, so a
-    /// SATA volume is attached as virtio until the next start.
+    /// Returns a free SCSI port for the volume that is plugged in after those in `plugged`, or `None` if that
+    /// volume is to be attached as virtio. QEMU cannot hot-plug SATA, so a SATA volume is attached as virtio
+    /// until the next start.
     pub(super) async fn free_scsi_port(
         &mut self,
         plugged: &[DiskId],
     ) -> Result<Option<String>, HypervisorError> {
-        // The list of volume buses has no entry for the boot volume.
+        // `plugged` includes the boot volume, but the list of volume buses has no entry for it.
         let index = match self.spec().boot_volume {
             Some(_) => plugged.len().saturating_sub(1),
             None => plugged.len(),
@@ -141,6 +153,7 @@ impl KvmMachine {
         for id in plugged {
             used_ports.push(self.port_of_volume(id).await?);
         }
+        // Number 0 is the root disk. With one candidate more than there are volumes, at least one is free.
         Ok((1..=plugged.len() + 1)
             .filter_map(|number| port(bus, number))
             .find(|port| !used_ports.contains(port)))

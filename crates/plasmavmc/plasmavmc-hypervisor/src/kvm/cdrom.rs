@@ -22,11 +22,12 @@ fn inserted_file_name(blocks: &Value, drive: usize) -> Option<String> {
     let id = device_id(drive);
     let block = blocks.as_array()?.iter().find(|block| block["qdev"] == *id)?;
     let path = block["inserted"]["file"].as_str()?;
-    path.rsplit('/').next().map(str::to_owned)
+    let file_name = path.rsplit('/').next()?;
+    Some(file_name.to_owned())
 }
 
 impl KvmMachine {
-    /// Returns the file name of the medium in each drive.
+    /// Returns the file name of the medium in each drive, or `None` for an empty drive.
     pub(super) async fn inserted_media(&mut self) -> Result<Vec<Option<String>>, HypervisorError> {
         let drives = self.spec().hardware.cdroms.len();
         if drives == 0 {
@@ -49,8 +50,9 @@ impl KvmMachine {
         match medium {
             Some(medium) => {
                 self.grant(&medium.path, Access::Read)?;
+                let path = utf8(&medium.path)?;
                 let change = json!({
-                    "id": id, "filename": utf8(&medium.path)?, "format": medium.format.as_str(),
+                    "id": id, "filename": path, "format": medium.format.as_str(),
                     "read-only-mode": "read-only", "force": true,
                 });
                 self.qmp_command("blockdev-change-medium", change).await?
@@ -69,20 +71,26 @@ impl KvmMachine {
     }
 }
 
-/// Returns the media that a migration target must start with, which are those that the guest has now. A
-/// pending insertion is applied after the migration.
+/// Returns the media that a migration target must start with, which are those that the guest has now.
+///
+/// `inserted` has the file name in each of the source's drives. The path on this host is looked up by that
+/// name in `desired`, the media of the VM's specification. A medium that is desired but not yet inserted is
+/// inserted after the migration.
 pub(super) fn for_incoming(
     desired: &[Option<Medium>],
     inserted: &[Option<String>],
 ) -> Result<Vec<Option<Medium>>, HypervisorError> {
-    let medium = |name: &String| {
-        let matching = desired.iter().flatten().find(|medium| medium.name() == name);
-        let change_in_progress =
-            || HypervisorError::Invalid("a CD-ROM of the guest is being changed; try again".to_owned());
-        matching.cloned().ok_or_else(change_in_progress)
-    };
-    inserted
-        .iter()
-        .map(|name| name.as_ref().map(medium).transpose())
-        .collect()
+    let mut media = Vec::new();
+    for name in inserted {
+        let Some(name) = name else {
+            media.push(None);
+            continue;
+        };
+        let Some(medium) = desired.iter().flatten().find(|medium| medium.name() == name) else {
+            let message = "a CD-ROM of the guest is being changed; try again";
+            return Err(HypervisorError::Invalid(message.to_owned()));
+        };
+        media.push(Some(medium.clone()));
+    }
+    Ok(media)
 }

@@ -19,7 +19,8 @@ use super::volumes::node_name;
 use crate::files::utf8;
 use crate::{DiskId, HypervisorError};
 
-/// The job and its target node are named like the volume's node, with another first letter.
+/// The name of a volume's node starts with `v`. The copy's job and target node have the same name, but with
+/// `j` and `t` as the first letter.
 fn job_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "j", 1)
 }
@@ -32,8 +33,12 @@ impl KvmMachine {
     pub(super) async fn begin_copy(&mut self, id: &DiskId, to: &Path) -> Result<(), HypervisorError> {
         self.require_guest("copy a volume").await?;
         let path = utf8(to)?;
+
+        // End the jobs that would block this one: an earlier copy, and merges of snapshot layers.
         self.clear_job(&job_name(id), &target_name(id)).await?;
         self.cancel_merges().await?;
+
+        // Create the target file, if the host has room for the data.
         let disks = self.open_disks().await?;
         let disk = disks
             .iter()
@@ -43,6 +48,7 @@ impl KvmMachine {
         let data_bytes = self.largest_layer_bytes(&source).await?;
         self.prepare_copy(&job_name(id), to, disk.size_bytes, data_bytes)
             .await?;
+
         let target = json!({
             "driver": "qcow2", "node-name": target_name(id),
             "file": { "driver": "file", "filename": path },

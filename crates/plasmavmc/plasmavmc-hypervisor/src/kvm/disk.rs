@@ -1,5 +1,6 @@
 //! Creates overlays and inspects base images with `qemu-img`.
 
+use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,14 +20,14 @@ const QEMU_IMG_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const MAX_VIRTUAL_BYTES: u64 = 16 << 40;
 
 /// Runs `qemu-img` and returns its standard output.
-pub(crate) async fn qemu_img(args: &[&std::ffi::OsStr], limit: Duration) -> Result<Vec<u8>, HypervisorError> {
+pub(crate) async fn qemu_img(args: &[&OsStr], limit: Duration) -> Result<Vec<u8>, HypervisorError> {
     qemu_img_until(args, limit, std::future::pending()).await
 }
 
-/// Like [`qemu_img`], but fails as soon as `interrupt` completes. It waits for the process to exit before
-/// returning, so that the image locks are free.
+/// Like [`qemu_img`], but fails with the error that `interrupt` yields as soon as it completes. The process
+/// has exited when this returns, so that the image locks are free.
 pub(crate) async fn qemu_img_until(
-    args: &[&std::ffi::OsStr],
+    args: &[&OsStr],
     limit: Duration,
     interrupt: impl Future<Output = HypervisorError>,
 ) -> Result<Vec<u8>, HypervisorError> {
@@ -48,6 +49,7 @@ pub(crate) async fn qemu_img_until(
         })?;
     let stdout = read_all(child.stdout.take());
     let stderr = read_all(child.stderr.take());
+    // If the process exits, this returns its result. In all other cases the process must still be killed.
     let error = tokio::select! {
         result = futures::future::try_join3(child.wait(), stdout, stderr) => match result {
             Ok((status, stdout, _)) if status.success() => return Ok(stdout),
@@ -57,7 +59,8 @@ pub(crate) async fn qemu_img_until(
         () = tokio::time::sleep(limit) => timed_out("qemu-img", limit),
         error = interrupt => error,
     };
-    // A killed process stays alive only if the storage hangs. Its lock then keeps the next user out.
+    // A killed process stays alive only if the storage hangs. Waiting is then given up, which is safe because
+    // the process's lock keeps others from opening the image.
     let _ = timeout(QEMU_IMG_TIMEOUT, child.kill()).await;
     Err(error)
 }
@@ -95,10 +98,12 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
         reason: reason.to_owned(),
     };
     let options = ["info", "--output=json", "-f", format.as_str(), "--"];
-    let mut args: Vec<&std::ffi::OsStr> = options.iter().map(|w| w.as_ref()).collect();
+    let mut args = options.map(OsStr::new).to_vec();
     args.push(image.as_os_str());
-    let info: Value = serde_json::from_slice(&qemu_img(&args, QEMU_IMG_TIMEOUT).await?)
-        .map_err(|_| bad_image("qemu-img cannot describe it"))?;
+    let output = qemu_img(&args, QEMU_IMG_TIMEOUT).await?;
+    let info: Value =
+        serde_json::from_slice(&output).map_err(|_| bad_image("qemu-img cannot describe it"))?;
+
     if info.get("backing-filename").is_some() {
         return Err(bad_image("it names a backing file"));
     }
@@ -120,10 +125,11 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
 
 /// Returns the size of a new disk: the requested size, but at least that of its base image.
 pub(crate) async fn initial_size(disk: &DiskSpec) -> Result<u64, HypervisorError> {
-    match disk.base() {
-        Some(image) => Ok(disk.size_bytes.max(inspect(image, disk.format).await?)),
-        None => Ok(disk.size_bytes),
-    }
+    let Some(image) = disk.base() else {
+        return Ok(disk.size_bytes);
+    };
+    let image_bytes = inspect(image, disk.format).await?;
+    Ok(disk.size_bytes.max(image_bytes))
 }
 
 /// Atomically creates `target` as a qcow2 overlay of the base image, or as an empty disk if there is none.
@@ -141,9 +147,9 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
     let temp_path = target.with_extension("part");
     let size = size.to_string();
     let options = ["create", "-q", "-f", "qcow2"];
-    let mut args: Vec<&std::ffi::OsStr> = options.iter().map(|w| w.as_ref()).collect();
+    let mut args = options.map(OsStr::new).to_vec();
     if let Some(image) = disk.base() {
-        args.extend(["-F", disk.format.as_str(), "-b"].map(std::ffi::OsStr::new));
+        args.extend(["-F", disk.format.as_str(), "-b"].map(OsStr::new));
         args.push(image.as_os_str());
     }
     args.extend([temp_path.as_os_str(), size.as_ref()]);
@@ -179,8 +185,9 @@ mod tests {
         let secret = dir.path().join("secret");
         let image = dir.path().join("evil.qcow2");
         std::fs::write(&secret, vec![7; 65536]).unwrap();
-        let args = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b"];
-        let mut args: Vec<&std::ffi::OsStr> = args.iter().map(|w| w.as_ref()).collect();
+        // Create an image whose backing file is the secret.
+        let options = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b"];
+        let mut args = options.map(OsStr::new).to_vec();
         args.extend([secret.as_os_str(), image.as_os_str()]);
         qemu_img(&args, QEMU_IMG_TIMEOUT).await.unwrap();
         let error = inspect(&image, ImageFormat::Qcow2).await.unwrap_err();
@@ -210,15 +217,13 @@ mod tests {
             size_bytes: 8 << 20,
         };
         ensure_overlay(&disk, &target).await.unwrap();
-        let info: Value = serde_json::from_slice(
-            &qemu_img(
-                &["info".as_ref(), "--output=json".as_ref(), target.as_os_str()],
-                QEMU_IMG_TIMEOUT,
-            )
-            .await
-            .unwrap(),
-        )
-        .unwrap();
+        let args = [
+            OsStr::new("info"),
+            OsStr::new("--output=json"),
+            target.as_os_str(),
+        ];
+        let output = qemu_img(&args, QEMU_IMG_TIMEOUT).await.unwrap();
+        let info: Value = serde_json::from_slice(&output).unwrap();
         assert_eq!(info["virtual-size"], 8 << 20);
         let before = std::fs::metadata(&target).unwrap().modified().unwrap();
         ensure_overlay(&disk, &target).await.unwrap();

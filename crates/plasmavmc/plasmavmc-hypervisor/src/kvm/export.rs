@@ -7,10 +7,14 @@
 //!
 //! The scratch file is unlinked and holds only the old data that the guest overwrites during the export.
 //!
-//! A checkpoint is a dirty bitmap on the disk. It is never cleared, so no failure can lose a change, and it
-//! lasts until the QEMU process exits. The scratch node has a frozen bitmap with the new checkpoint's name.
-//! That bitmap holds the changes to export, and also records which checkpoint to remove after a failure.
-//! Checkpoints are grouped into *series*, so that independent chains of backups do not disturb each other.
+//! A checkpoint is a dirty bitmap on the disk that records all writes since one export. It is never cleared,
+//! so no failure can lose a change, and it lasts until the QEMU process exits. Checkpoints are grouped into
+//! *series*, so that independent chains of backups do not disturb each other.
+//!
+//! An export with a checkpoint creates two bitmaps of the same name. The bitmap on the disk is the new
+//! checkpoint. The bitmap on the scratch node is a frozen copy of the earlier checkpoint, and tells the
+//! reader which ranges have changed. After a failure, its name also shows which checkpoint must be removed
+//! again.
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -39,9 +43,11 @@ struct DiskExport {
     /// The name of the scratch node, and of the export.
     scratch: String,
     /// The name of the bitmap of changed ranges. `None` if the disk is exported in full.
-    changes: Option<String>,
+    changes_bitmap: Option<String>,
 }
 
+/// Returns the names of a block node's checkpoints. Like the next two functions, this takes an entry of the
+/// reply to `query-named-block-nodes`.
 fn checkpoint_bitmaps(node: &Value) -> impl Iterator<Item = &str> {
     let entries = node["dirty-bitmaps"].as_array().into_iter().flatten();
     let names = entries.filter_map(|bitmap| bitmap["name"].as_str());
@@ -72,7 +78,8 @@ impl Checkpoint {
             (1..=64).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
         };
         let mut names = [&self.series, &self.name].into_iter().chain(&self.since);
-        if names.all(is_valid) && self.since.as_ref() != Some(&self.name) {
+        let is_since_itself = self.since.as_ref() == Some(&self.name);
+        if names.all(is_valid) && !is_since_itself {
             return Ok(());
         }
         let rule = "checkpoint names must be distinct and have 1 to 64 letters, digits and hyphens";
@@ -99,24 +106,23 @@ impl LiveExport for KvmMachine {
 }
 
 impl KvmMachine {
+    /// Returns the block node that the guest writes to. `None` stands for a root disk that is not a volume.
     async fn disk_node(&mut self, disk: Option<&DiskId>) -> Result<Value, HypervisorError> {
         let not_attached = || HypervisorError::Busy("a volume is still being attached");
         self.active_node(disk).await?.ok_or_else(not_attached)
     }
 
-    /// Opens an empty scratch file for each disk. `None` stands for a root disk that is not a volume.
+    /// Opens an empty scratch file for each disk.
     async fn add_scratch_nodes(&mut self, disks: &[Option<DiskId>]) -> Result<(), HypervisorError> {
         // Discard whatever an interrupted export has left.
         let complete = false;
         self.clear_export(complete).await?;
+        // Merges of snapshot layers give way to an export, and start again later. Other jobs do not.
         self.cancel_merges().await?;
-        let jobs = self.qmp_command("query-jobs", json!({})).await?;
-        if jobs
-            .as_array()
-            .into_iter()
-            .flatten()
-            .any(|job| job["status"] != "concluded")
-        {
+        let reply = self.qmp_command("query-jobs", json!({})).await?;
+        let mut jobs = reply.as_array().into_iter().flatten();
+        let has_active_job = jobs.any(|job| job["status"] != "concluded");
+        if has_active_job {
             return Err(HypervisorError::Busy("a disk of the VM is being copied"));
         }
 
@@ -142,27 +148,31 @@ impl KvmMachine {
         disks: &[Option<DiskId>],
         checkpoint: Option<&Checkpoint>,
     ) -> Result<Vec<DiskReader>, HypervisorError> {
-        let mut jobs = Vec::new();
+        let mut job_actions = Vec::new();
         let mut bitmap_actions = Vec::new();
         let mut exports = Vec::new();
         for (index, disk) in disks.iter().enumerate() {
             let disk = self.disk_node(disk.as_ref()).await?;
             let scratch = format!("{SCRATCH_PREFIX}{index}");
-            jobs.push(json!({ "type": "blockdev-backup", "data": {
+            // A backup job with `"sync": "none"` copies only the data that the guest is about to overwrite.
+            job_actions.push(json!({ "type": "blockdev-backup", "data": {
                 "job-id": scratch, "device": node_name(&disk), "target": scratch, "sync": "none", "auto-dismiss": false,
             }}));
-            let changes = match checkpoint {
+            let changes_bitmap = match checkpoint {
                 Some(checkpoint) => {
                     self.prepare_checkpoint(&disk, &scratch, checkpoint, &mut bitmap_actions)
                         .await?
                 }
                 None => None,
             };
-            exports.push(DiskExport { scratch, changes });
+            exports.push(DiskExport {
+                scratch,
+                changes_bitmap,
+            });
         }
         // The jobs come first, because they block the guest's writes until the transaction ends.
-        jobs.append(&mut bitmap_actions);
-        self.qmp_command("transaction", json!({ "actions": jobs }))
+        let actions = [job_actions, bitmap_actions].concat();
+        self.qmp_command("transaction", json!({ "actions": actions }))
             .await?;
 
         self.open_export_readers(exports, checkpoint).await
@@ -176,24 +186,27 @@ impl KvmMachine {
     ) -> Result<Vec<DiskReader>, HypervisorError> {
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
-        for DiskExport { scratch, changes } in exports {
+        for DiskExport {
+            scratch,
+            changes_bitmap,
+        } in exports
+        {
             let mut export = json!({ "type": "nbd", "id": scratch, "node-name": scratch });
-            if let Some(changes) = &changes {
-                export["bitmaps"] = json!([changes]);
+            if let Some(name) = &changes_bitmap {
+                export["bitmaps"] = json!([name]);
             }
             self.qmp_command("block-export-add", export).await?;
             let stream = serial::connect(self.dir(), SOCKET).await;
             let stream = stream.map_err(HypervisorError::io("connect to", SOCKET))?;
-            let bitmap = changes
-                .as_deref()
-                .zip(checkpoint.map(|checkpoint| checkpoint.granularity_bytes));
+            let granularity_bytes = checkpoint.map(|checkpoint| checkpoint.granularity_bytes);
+            let bitmap = changes_bitmap.as_deref().zip(granularity_bytes);
             readers.push(DiskReader::connect(stream, &scratch, bitmap).await?);
         }
         Ok(readers)
     }
 
-    /// Removes a disk's outdated checkpoints, and appends the actions that create the new one. Returns the
-    /// name of the scratch node's bitmap if the changes since the earlier checkpoint are known.
+    /// Removes a disk's outdated checkpoints, and appends the actions that create the new checkpoint. Returns
+    /// the name of the scratch node's bitmap of changes, or `None` if the disk must be exported in full.
     async fn prepare_checkpoint(
         &mut self,
         disk: &Value,
@@ -202,29 +215,30 @@ impl KvmMachine {
         actions: &mut Vec<Value>,
     ) -> Result<Option<String>, HypervisorError> {
         checkpoint.validate()?;
-        let node = node_name(disk);
+        let disk_name = node_name(disk);
         let new_bitmap = checkpoint.bitmap_name(&checkpoint.name, disk);
-        let since = checkpoint
+        // The disk no longer has the earlier checkpoint if QEMU has restarted or the disk was resized.
+        let earlier_bitmap = checkpoint
             .since
             .as_ref()
-            .map(|since| checkpoint.bitmap_name(since, disk));
-        // The earlier checkpoint is gone if QEMU has restarted or the disk was resized.
-        let since = since.filter(|since| checkpoint_bitmaps(disk).any(|name| name == since));
+            .map(|since| checkpoint.bitmap_name(since, disk))
+            .filter(|bitmap| checkpoint_bitmaps(disk).any(|name| name == bitmap));
 
-        self.remove_outdated_checkpoints(disk, checkpoint, since.as_deref())
+        self.remove_outdated_checkpoints(disk, checkpoint, earlier_bitmap.as_deref())
             .await?;
 
         // The disk's bitmap records writes from now on. The scratch node's bitmap stays frozen.
-        for (node, disabled) in [(node, false), (scratch, true)] {
+        for (node, disabled) in [(disk_name, false), (scratch, true)] {
             actions.push(json!({ "type": "block-dirty-bitmap-add", "data": {
                 "node": node, "name": new_bitmap, "granularity": checkpoint.granularity_bytes, "disabled": disabled,
             }}));
         }
-        let Some(since) = since else {
+        let Some(earlier_bitmap) = earlier_bitmap else {
             return Ok(None);
         };
+        // Copy the changes since the earlier checkpoint into the frozen bitmap.
         actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": {
-            "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": node, "name": since }],
+            "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": disk_name, "name": earlier_bitmap }],
         }}));
         Ok(Some(new_bitmap))
     }
@@ -233,18 +247,17 @@ impl KvmMachine {
         &mut self,
         disk: &Value,
         checkpoint: &Checkpoint,
-        since: Option<&str>,
+        earlier_bitmap: Option<&str>,
     ) -> Result<(), HypervisorError> {
         let node = node_name(disk);
         let prefix = checkpoint.series_prefix();
         let (same_series, other_series): (Vec<_>, Vec<_>) =
             checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
-        // Of this series, keep only `since`. Of other series, keep the newest, which QEMU lists first.
-        for name in same_series
-            .into_iter()
-            .chain(other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS))
-        {
-            if Some(name) != since {
+        // Of this series, keep only `earlier_bitmap`. Of other series, keep the newest checkpoints, which
+        // QEMU lists first.
+        let oldest_of_others = other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS);
+        for name in same_series.into_iter().chain(oldest_of_others) {
+            if Some(name) != earlier_bitmap {
                 self.qmp_command("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
                     .await?;
             }
@@ -260,9 +273,9 @@ impl KvmMachine {
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten();
-        let (scratches, disks): (Vec<_>, Vec<_>) =
+        let (scratches, other_nodes): (Vec<_>, Vec<_>) =
             nodes.partition(|node| node_name(node).starts_with(SCRATCH_PREFIX));
-        if disks.iter().any(|node| node_name(node) == LEGACY_BACKUP) {
+        if other_nodes.iter().any(|node| node_name(node) == LEGACY_BACKUP) {
             self.clear_job(LEGACY_BACKUP, LEGACY_BACKUP).await?;
             remove_file(&self.dir().join(LEGACY_BACKUP_FILE))?;
         }
@@ -275,29 +288,30 @@ impl KvmMachine {
         // nodes below fails too.
         let _ = self.qmp_command("nbd-server-stop", json!({})).await;
 
-        let new_checkpoints: Vec<&str> = scratches
-            .iter()
-            .flat_map(|node| checkpoint_bitmaps(node))
-            .collect();
+        // An incomplete export must not leave its checkpoints, which are named like the scratch nodes'
+        // bitmaps.
         if !complete {
-            for disk in disks {
-                for name in checkpoint_bitmaps(disk).filter(|name| new_checkpoints.contains(name)) {
-                    let bitmap = json!({ "node": node_name(disk), "name": name });
+            let new_checkpoints: Vec<&str> = scratches
+                .iter()
+                .flat_map(|node| checkpoint_bitmaps(node))
+                .collect();
+            for node in other_nodes {
+                for name in checkpoint_bitmaps(node).filter(|name| new_checkpoints.contains(name)) {
+                    let bitmap = json!({ "node": node_name(node), "name": name });
                     self.qmp_command("block-dirty-bitmap-remove", bitmap).await?;
                 }
             }
         }
 
         // A job that is no longer running may have let the guest overwrite data before it was exported.
-        let mut intact = true;
+        let mut all_jobs_running = true;
         for name in scratches.iter().map(|node| node_name(node)) {
-            intact &= self
-                .query_job(name)
-                .await?
-                .is_some_and(|job| job["status"] == "running");
+            let job = self.query_job(name).await?;
+            all_jobs_running &= job.is_some_and(|job| job["status"] == "running");
+            // The job and its target node have the same name.
             self.clear_job(name, name).await?;
         }
-        if complete && !intact {
+        if complete && !all_jobs_running {
             let message = "copy-before-write ended early, so the export is inconsistent";
             return Err(HypervisorError::Monitor(message.to_owned()));
         }

@@ -46,20 +46,37 @@ fn which(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// Returns the firmware descriptors, most preferred first.
+/// Returns the descriptor directory under QEMU's own prefix. It matters if QEMU is not installed under
+/// `/usr`, as on NixOS.
+fn bundled_descriptor_directory() -> Option<PathBuf> {
+    let qemu = which(default_program())?.canonicalize().ok()?;
+    Some(qemu.parent()?.join("../share/qemu/firmware"))
+}
+
+/// Returns the firmware descriptors, most preferred first, which is the order of their file names. Whatever
+/// cannot be read or parsed is skipped.
 fn descriptors() -> Vec<Value> {
-    // If QEMU is not installed under `/usr`, as on NixOS, its firmware is under its own prefix.
-    let bundled_dir = which(default_program())
-        .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
-    let directories = bundled_dir
+    let directories = bundled_descriptor_directory()
         .into_iter()
         .chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
-    let files: BTreeMap<_, _> = directories
-        .flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten())
-        .map(|entry| (entry.file_name(), entry.path()))
-        .collect();
-    let read = |path: &PathBuf| serde_json::from_slice(&fs::read(path).ok()?).ok();
-    files.values().filter_map(read).collect()
+    let mut paths_by_name = BTreeMap::new();
+    for directory in directories {
+        let Ok(entries) = fs::read_dir(directory) else {
+            continue;
+        };
+        for entry in entries.flatten() {
+            paths_by_name.insert(entry.file_name(), entry.path());
+        }
+    }
+    paths_by_name
+        .values()
+        .filter_map(|path| read_descriptor(path))
+        .collect()
+}
+
+fn read_descriptor(path: &Path) -> Option<Value> {
+    let bytes = fs::read(path).ok()?;
+    serde_json::from_slice(&bytes).ok()
 }
 
 /// Returns the code and variable template that a descriptor names, if it describes this kind of firmware and
@@ -76,22 +93,26 @@ fn flash_of(descriptor: &Value, firmware: Firmware) -> Option<Flash> {
     };
     let is_q35 =
         |target: &Value| target["architecture"] == "x86_64" && list_contains(&target["machines"], "pc-q35-*");
-    if !is_right_kind
-        || !list_contains(&descriptor["interface-types"], "uefi")
-        || !descriptor["targets"].as_array()?.iter().any(is_q35)
-    {
+    let is_uefi = list_contains(&descriptor["interface-types"], "uefi");
+    let supports_q35 = descriptor["targets"].as_array()?.iter().any(is_q35);
+    if !is_right_kind || !is_uefi || !supports_q35 {
         return None;
     }
-    let file = |name: &str| {
-        let file = Some(&descriptor["mapping"][name]).filter(|file| file["format"] == "raw")?;
+
+    let installed_raw_file = |name: &str| {
+        let file = &descriptor["mapping"][name];
+        if file["format"] != "raw" {
+            return None;
+        }
         Path::new(file["filename"].as_str()?).canonicalize().ok()
     };
     Some(Flash {
-        code: file("executable")?,
-        variables: file("nvram-template")?,
+        code: installed_raw_file("executable")?,
+        variables: installed_raw_file("nvram-template")?,
     })
 }
 
+/// Returns the file name of a VM's variable store, or `None` for a BIOS.
 const fn store_name(firmware: Firmware) -> Option<&'static str> {
     match firmware {
         Firmware::Bios => None,
@@ -106,14 +127,16 @@ pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<
     let Some(name) = store_name(firmware) else {
         return Ok(None);
     };
-    let variables = vm_directory.join(name);
+    let store = vm_directory.join(name);
     let size = |path: &Path| fs::metadata(path).ok().map(|file| file.len());
-    let existing_size = size(&variables);
-    // OVMF is built in several sizes, and each reads only a store of its own layout.
+    let existing_size = size(&store);
+    let is_first_use = existing_size.is_none();
+    // OVMF is built in several sizes, and each build reads only a store of its own layout. An existing store
+    // therefore needs the build whose template has the same size.
     let installed = descriptors()
         .iter()
         .filter_map(|descriptor| flash_of(descriptor, firmware))
-        .find(|flash| existing_size.is_none() || existing_size == size(&flash.variables));
+        .find(|flash| is_first_use || existing_size == size(&flash.variables));
     let installed = installed.ok_or_else(|| HypervisorError::Unsupported {
         hypervisor: "this node",
         operation: match existing_size {
@@ -124,14 +147,14 @@ pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<
             ),
         },
     })?;
-    if existing_size.is_none() {
-        let template = &installed.variables;
-        let template = fs::read(template).map_err(HypervisorError::io("read", template))?;
+    if is_first_use {
+        let template_path = &installed.variables;
+        let template = fs::read(template_path).map_err(HypervisorError::io("read", template_path))?;
         state_files::write(vm_directory, name, &template)?;
     }
     Ok(Some(Flash {
         code: installed.code,
-        variables,
+        variables: store,
     }))
 }
 

@@ -42,8 +42,8 @@ impl KvmMachine {
             .cloned())
     }
 
-    /// Creates the empty file that `job` will copy a disk into. Fails if there is not enough free space for
-    /// `data_bytes`.
+    /// Creates the empty file that `job` will copy a disk into. `size_bytes` is the disk's virtual size.
+    /// Fails if there is not enough free space for `data_bytes`, the estimated amount of data on the disk.
     pub(super) async fn prepare_copy(
         &mut self,
         job: &str,
@@ -54,6 +54,7 @@ impl KvmMachine {
         remove_file(file)?;
         let reserve = Reserve::new(file);
         reserve.check(data_bytes)?;
+        // The job's target takes memory in QEMU, so the cgroup's limits must be up to date.
         self.refresh_limits().await?;
         volume_file::create_empty(file, size_bytes).await?;
         self.reserves.insert(job.to_owned(), reserve);
@@ -101,18 +102,22 @@ impl KvmMachine {
     pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
         let job_missing = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
         let job_info = self.query_job(job).await?.ok_or_else(job_missing)?;
-        // The reserve has the path of the copy, which is still needed after `clear_job` has forgotten it.
+        // The reserve holds the path of the copy. Take it now, because `clear_job` forgets the reserve.
         let reserve = self.reserves.get(job).cloned();
-        let outcome = match job_info["error"].as_str() {
-            Some(reason) => Err(HypervisorError::Monitor(format!("the copy failed: {reason}"))),
-            None if job_info["status"] == "concluded" => Ok(true),
-            None => match self.check_reserve(job) {
-                Err(error) => Err(error),
-                Ok(()) => return Ok(false),
-            },
+        let outcome = if let Some(reason) = job_info["error"].as_str() {
+            Err(HypervisorError::Monitor(format!("the copy failed: {reason}")))
+        } else if job_info["status"] == "concluded" {
+            Ok(true)
+        } else if let Err(no_space) = self.check_reserve(job) {
+            Err(no_space)
+        } else {
+            // The job is still running, and may continue.
+            return Ok(false);
         };
         self.clear_job(job, target).await?;
-        if let (Err(_), Some(reserve)) = (&outcome, reserve) {
+        if outcome.is_err()
+            && let Some(reserve) = reserve
+        {
             remove_file(reserve.path())?;
         }
         outcome

@@ -1,5 +1,7 @@
 //! Sets up a QEMU process's profile, cgroup and file access, at startup and while it runs. The *profile* is
 //! the set of options that were chosen for the process, such as its CPU model and optional devices.
+//!
+//! The *intent record* is the file that describes a VM's latest start, and how that run has ended.
 
 use std::path::Path;
 
@@ -22,17 +24,20 @@ use crate::{
 /// The file that keeps QEMU's stderr from its last crash.
 const CRASH_LOG: &str = "qemu-crash.log";
 
-/// Multiplies the memory allowed per disk if QEMU was started without small caches for its snapshot layers.
-/// Each of up to 48 layers can then have a 32 MiB cache, which QEMU cannot shrink while it runs.
+/// How many disks each disk counts as in the memory limit, if QEMU was started without small caches for its
+/// snapshot layers. Each of up to 48 layers can then have a 32 MiB cache, which QEMU cannot shrink while it
+/// runs.
 const UNBOUNDED_CACHES_FACTOR: usize = 11;
 
 /// Saves the stderr of a crashed process, which the next process would overwrite.
 pub(super) fn save_crash_log(dir: &Path) -> Result<(), HypervisorError> {
     let log = dir.join(STDERR_FILE);
     let crash_log = dir.join(CRASH_LOG);
-    if log.exists()
-        && Intent::read(dir)?.is_some_and(|last_intent| last_intent.ended == Some(ExitReason::Crashed))
-    {
+    if !log.exists() {
+        return Ok(());
+    }
+    let last_exit = Intent::read(dir)?.and_then(|last_intent| last_intent.ended);
+    if last_exit == Some(ExitReason::Crashed) {
         durable::rename_volatile(&log, &crash_log).map_err(HypervisorError::io("write", &crash_log))?;
         tracing::warn!(log = %crash_log.display(), "restarting a guest that crashed");
     }
@@ -55,11 +60,13 @@ impl KvmBackend {
                 machine_type: Some(source.board.clone()),
                 ..source.profile.clone()
             },
+            // An ordinary boot.
             Board::Q35(None) => {
                 if let Some(bits) = host.address_bits {
                     address_space::fit(spec, bits)?;
                 }
-                // Keep the machine type of the last start, so that a QEMU upgrade does not change the hardware.
+                // Keep the machine type of the last start, so that a QEMU upgrade does not change the
+                // hardware.
                 let pinned_machine_type =
                     Intent::read(dir)?.and_then(|last_intent| last_intent.profile.guest.machine_type);
                 GuestProfile::for_boot(spec, pinned_machine_type, &host)
@@ -89,7 +96,7 @@ impl KvmMachine {
         utf8(path).map(str::to_owned)
     }
 
-    /// Revokes QEMU's access to a volume that it has closed.
+    /// Revokes QEMU's access to a volume that it has closed. Only a confined QEMU has a sandbox.
     pub(super) fn revoke_volume(&self, id: &DiskId) -> Result<(), HypervisorError> {
         if !self.profile().confined {
             return Ok(());
@@ -102,8 +109,8 @@ impl KvmMachine {
         sandbox::grant_running(self.dir(), self.profile(), self.pid(), grants)
     }
 
-    /// Applies the same tuning and file grants to disks that are added at run time as to those on the command
-    /// line.
+    /// Adjusts the monitor command `name` before it is sent. Disks that are added at run time thereby get the
+    /// same tuning and file grants as those on the command line.
     pub(super) fn prepare_command(&self, name: &str, arguments: &mut Value) -> Result<(), HypervisorError> {
         match name {
             "device_add" => self.profile().tune_device(arguments),
@@ -119,15 +126,16 @@ impl KvmMachine {
     /// Adjusts the guest's cgroup limits to the given size and its open disks. Call it before the guest
     /// grows.
     pub(super) async fn set_limits(&mut self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
-        let mut disks = self.query_volumes().await?.nodes.len();
+        // The memory limit has an allowance for the caches of each disk.
+        let mut disk_count = self.query_volumes().await?.nodes.len();
         if self.has_root_overlay() {
-            disks += 1;
+            disk_count += 1;
         }
         if !self.profile().bounded_caches {
-            disks *= UNBOUNDED_CACHES_FACTOR;
+            disk_count *= UNBOUNDED_CACHES_FACTOR;
         }
         if let Some(cgroup) = &self.profile().cgroup {
-            cgroup.set_limits(vcpus, memory_mib, disks)?;
+            cgroup.set_limits(vcpus, memory_mib, disk_count)?;
         }
         Ok(())
     }
@@ -141,6 +149,7 @@ impl KvmMachine {
     /// Queries the platform from QEMU, because the intent record of a guest started by an older build lacks
     /// the details. Returns `None` for a microvm.
     pub(super) async fn query_platform(&mut self) -> Result<Option<RunningPlatform>, HypervisorError> {
+        // The reply is a class name such as `pc-q35-7.2-machine`.
         let class = self
             .qmp_command("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;

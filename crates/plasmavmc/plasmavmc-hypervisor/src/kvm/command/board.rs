@@ -17,6 +17,7 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     }
 }
 
+/// `incoming` describes the source machine if this QEMU is the target of a migration.
 fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
     let name = launch.profile.guest.machine_type.as_deref().unwrap_or("q35");
     launch.add(&["-machine", &format!("{name},vmport=off")]);
@@ -26,7 +27,7 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
     // migration.
     launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
     launch.add(&["-global", "ICH9-LPC.disable_s4=1"]);
-    // In rescue mode, the usual root disk moves to an extra port.
+    // In rescue mode, a rescue image boots from the first port, and the root disk moves to an extra port.
     let port_count = if launch.spec.rescue.is_some() {
         ROOT_PORTS + 1
     } else {
@@ -39,10 +40,12 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
         );
         launch.add(&["-device", &device]);
     }
+    // The target of a migration gets a screen only if its source has one.
     if incoming.is_none_or(|source| source.screen) {
         launch.add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
     }
     if incoming.is_some() {
+        // Wait for the migration's data, and stay paused once it has arrived.
         launch.add(&["-incoming", "defer", "-S"]);
     }
 }
@@ -68,15 +71,18 @@ fn add_microvm(launch: &mut Launch<'_>, boot: &DirectBoot) -> Result<(), Hypervi
 fn host_tsc_khz() -> Result<u64, HypervisorError> {
     let text =
         std::fs::read_to_string("/proc/cpuinfo").map_err(HypervisorError::io("read", "/proc/cpuinfo"))?;
-    let value = text
+    let bogomips = text
         .lines()
-        .find_map(|line| line.strip_prefix("bogomips")?.split_once(':'));
-    let hundredths = value.and_then(|(_, value)| value.trim().replace('.', "").parse::<u64>().ok());
-    // A hundredth of a bogomips is 10 kHz, halved.
-    hundredths
-        .map(|value| value * 5)
-        .ok_or_else(|| HypervisorError::Unsupported {
+        .find_map(|line| line.strip_prefix("bogomips")?.split_once(':'))
+        .map(|(_, value)| value.trim());
+    // The value has two decimals, as in `4800.00`, so removing the point gives hundredths.
+    let hundredths = bogomips.and_then(|value| value.replace('.', "").parse::<u64>().ok());
+    let Some(hundredths) = hundredths else {
+        return Err(HypervisorError::Unsupported {
             hypervisor: "microvm",
             operation: "run without KVM on this processor; use `kvm`".to_owned(),
-        })
+        });
+    };
+    // One bogomips stands for 500 kHz, so a hundredth stands for 5 kHz.
+    Ok(hundredths * 5)
 }

@@ -40,17 +40,20 @@ impl Board<'_> {
 
 /// A QEMU command line and the host files that it refers to.
 ///
-/// Sockets are named relative to QEMU's working directory, because the path of a Unix socket has at most 107 bytes.
+/// Sockets are named relative to QEMU's working directory, because the path of a Unix socket has at most 107
+/// bytes.
 #[derive(Debug)]
 pub(in crate::kvm) struct Launch<'a> {
     pub(in crate::kvm) spec: &'a MachineSpec,
     pub(in crate::kvm) accelerator: AcceleratorKind,
     pub(in crate::kvm) vm_dir: &'a Path,
     pub(in crate::kvm) board: Board<'a>,
+    /// The options that the specification leaves open, such as the CPU model and I/O tuning.
     pub(in crate::kvm) profile: Profile,
     pub(in crate::kvm) args: Vec<String>,
     /// The host files that QEMU's sandbox must expose.
     pub(in crate::kvm) grants: Vec<Grant>,
+    /// The open files that QEMU inherits and that the arguments refer to by descriptor number.
     pub(in crate::kvm) inherited: Vec<OwnedFd>,
     /// How much memory QEMU may lock, if PCI passthrough needs that.
     pub(in crate::kvm) locked_bytes: Option<u64>,
@@ -76,7 +79,7 @@ impl Launch<'_> {
         self.add(&["-blockdev", &node.to_string()]);
     }
 
-    /// Adds a disk's device. QEMU creates the devices that are given as JSON after all others.
+    /// Adds a device as JSON. QEMU creates such devices after all those that are given as option strings.
     pub(super) fn device(&mut self, mut device: Value) {
         self.profile.tune_device(&mut device);
         self.add(&["-device", &device.to_string()]);

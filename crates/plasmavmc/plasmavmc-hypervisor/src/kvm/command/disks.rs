@@ -12,17 +12,20 @@ use crate::{DiskSpec, HypervisorError};
 
 /// The first root port for volumes. Ports 0 to 3 hold the root disk, the seed disk, the NIC and the RNG.
 pub(super) const FIRST_VOLUME_PORT: usize = 4;
+/// The root disk's port in rescue mode. The board adds it after the usual ports.
+const RESCUED_ROOT_PORT: usize = ROOT_PORTS;
 
-/// Adds the root disk. In rescue mode, the rescue disk boots from port 0 and the root disk moves to an extra
-/// port.
+/// Adds the root disk, which is a volume or else an overlay over an image. In rescue mode, a rescue disk
+/// boots from port 0 and the root disk moves to an extra port.
 pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let spec = launch.spec;
     let board = launch.board;
-    let port = board.bus(if spec.rescue.is_some() {
-        ROOT_PORTS
+    let port_number = if spec.rescue.is_some() {
+        RESCUED_ROOT_PORT
     } else {
         BOOT_DISK_PORT
-    });
+    };
+    let port = board.bus(port_number);
     let (node, mut device) = match &spec.boot_volume {
         Some(volume) => (
             volumes::blockdev(volume, launch.vm_dir)?,
@@ -52,8 +55,8 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let mut all_volumes = launch.spec.boot_volume.iter().chain(&launch.spec.volumes);
     if all_volumes.any(|volume| volume.rbd.is_some()) {
-        // Start paused. The agent resumes the guest after confirming that no newer holder has claimed one of
-        // its RBD images in the meantime.
+        // Start paused. Another node may have claimed an RBD image while QEMU was starting. The agent checks
+        // that, and only then resumes the guest.
         launch.add(&["-S"]);
     }
     for (index, volume) in launch.spec.volumes.iter().enumerate() {
@@ -61,9 +64,13 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
         let port = match launch.board {
             // In an incoming migration, the volume keeps the port that it has on the source.
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
-            // On SATA and SCSI, disk 0 is the root disk. A virtio disk gets a PCIe port instead.
-            board => buses::port(launch.spec.hardware.volume_bus(index), index + 1)
-                .unwrap_or_else(|| board.bus(FIRST_VOLUME_PORT + index)),
+            board => {
+                let bus = launch.spec.hardware.volume_bus(index);
+                // On SATA and SCSI, disk 0 is the root disk.
+                let sata_or_scsi_port = buses::port(bus, index + 1);
+                // A virtio disk gets a PCIe port instead.
+                sata_or_scsi_port.unwrap_or_else(|| board.bus(FIRST_VOLUME_PORT + index))
+            }
         };
         launch.device(volumes::device(volume, &port));
     }

@@ -1,6 +1,7 @@
 //! UEFI, the TPM, CD-ROM drives, and the devices of guests without virtio drivers.
 //!
-//! The board's SATA controller has the root disk on port 0, CD-ROM drives on ports 1 and 2, and the NoCloud drive on port 3.
+//! The board's SATA controller, which QEMU calls `ide`, has the root disk on port 0, CD-ROM drives on ports 1
+//! and 2, and cloud-init's NoCloud drive (the *seed*) on port 3.
 
 use std::path::Path;
 
@@ -31,22 +32,38 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     add_cdroms(launch)
 }
 
-fn file_node(name: &str, path: &Path, format: &str, read_only: bool) -> Result<Value, HypervisorError> {
+/// How QEMU opens a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenMode {
+    ReadOnly,
+    ReadWrite,
+}
+
+fn file_node(name: &str, path: &Path, format: &str, mode: OpenMode) -> Result<Value, HypervisorError> {
+    let path = utf8(path)?;
+    let read_only = mode == OpenMode::ReadOnly;
     Ok(json!({
         "driver": format, "node-name": name, "read-only": read_only,
-        "file": { "driver": "file", "filename": utf8(path)? },
+        "file": { "driver": "file", "filename": path },
     }))
 }
 
 fn add_firmware(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let kind = launch.spec.hardware.firmware;
     let Some(flash) = firmware::prepare(kind, launch.vm_dir)? else {
+        // A BIOS needs no flash files.
         return Ok(());
     };
-    launch.blockdev(&file_node("uefi-code", &flash.code, "raw", true)?);
-    launch.blockdev(&file_node("uefi-vars", &flash.variables, "raw", false)?);
+    launch.blockdev(&file_node("uefi-code", &flash.code, "raw", OpenMode::ReadOnly)?);
+    launch.blockdev(&file_node(
+        "uefi-vars",
+        &flash.variables,
+        "raw",
+        OpenMode::ReadWrite,
+    )?);
     launch.add(&["-machine", "pflash0=uefi-code,pflash1=uefi-vars"]);
     if kind == Firmware::SecureBoot {
+        // Only code in System Management Mode may write the flash, so the guest cannot replace the keys.
         launch.add(&["-machine", "smm=on"]);
         launch.add(&["-global", "driver=cfi.pflash01,property=secure,value=on"]);
     }
@@ -69,7 +86,8 @@ fn add_cdroms(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         let mut device = json!({ "driver": "ide-cd", "id": cdrom::device_id(drive), "bus": bus });
         if let Some(medium) = medium {
             let node = cdrom::node_name(drive);
-            launch.blockdev(&file_node(&node, &medium.path, medium.format.as_str(), true)?);
+            let format = medium.format.as_str();
+            launch.blockdev(&file_node(&node, &medium.path, format, OpenMode::ReadOnly)?);
             device["drive"] = node.into();
         }
         if let Some(first_index) = hardware.boot_index(BootDevice::Cdrom) {
@@ -87,7 +105,8 @@ pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
     } else {
         hardware.root_bus
     };
-    if let Some(port) = buses::port(bus, 0) {
+    let root_disk_number = 0;
+    if let Some(port) = buses::port(bus, root_disk_number) {
         device = buses::attach_to_port(device, &port);
     }
     if let Some(index) = hardware.boot_index(BootDevice::Disk) {
@@ -96,7 +115,8 @@ pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
     device
 }
 
-/// The 82540EM is a conventional PCI device, so it is on the root bus and not behind a PCIe port.
+/// Returns the `-device` value of an e1000 NIC. The card is a conventional PCI device, so it is on the root
+/// bus and not behind a PCIe port.
 pub(super) fn e1000(mac: &str) -> String {
     format!("e1000,netdev=net0,mac={mac},bus=pcie.0,addr=0x1c,romfile=")
 }

@@ -1,8 +1,9 @@
 //! Builds the QEMU command line, with one module for each kind of device.
 //!
-//! The target of a live migration must create the same devices at the same PCI addresses as the source. QEMU assigns
-//! free slots in command-line order, so a new device on `pcie.0` needs a fixed `addr` (0x14 to 0x1e are free) and must
-//! be left out for an incoming guest that was started without it.
+//! The target of a live migration must create the same devices at the same PCI addresses as the source. QEMU
+//! assigns free slots in command-line order, so a new kind of device on `pcie.0` needs a fixed `addr`: an
+//! unused slot from 0x14 to 0x1e. The device must be left out for an incoming guest that was started without
+//! it.
 
 mod board;
 mod builder;
@@ -71,10 +72,11 @@ impl<'a> Launch<'a> {
         let spec = self.spec;
         self.add(&["-name", &format!("guest={},debug-threads=on", escape(&spec.name))]);
         let uuid = spec.uuid.as_deref().unwrap_or_else(|| spec.id.as_str());
-        // A machine ID need not be a UUID.
+        // The fallback, the machine's ID, need not be a UUID. The guest then gets none.
         if uuid.len() == UUID_CHARS {
             self.add(&["-uuid", uuid]);
         }
+        // cloud-init reads the URL of its settings, the seed, from the SMBIOS serial number.
         if let Some(source) = spec.seed_source() {
             self.add(&["-smbios", &format!("type=1,serial={}", escape(&source))]);
         }
@@ -153,18 +155,16 @@ mod tests {
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
         assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
         assert!(args.contains(&"type=1,serial=ds=nocloud;dsmode=net;s=http://192.0.2.1/a,,b/".to_owned()));
-        assert!(args.iter().any(|a| a == "tcg,tb-size=128,thread=single"));
-        assert_eq!(
-            args.iter().filter(|a| a.starts_with("pcie-root-port")).count(),
-            16
-        );
+        assert!(args.iter().any(|arg| arg == "tcg,tb-size=128,thread=single"));
+        let root_ports = args.iter().filter(|arg| arg.starts_with("pcie-root-port"));
+        assert_eq!(root_ports.count(), 16);
 
         // Counts the seed drives that are CD-ROMs, and those that are virtio disks.
         let seed_devices = |spec: &MachineSpec, board| {
             let args = arguments(spec, AcceleratorKind::Kvm, board);
             let count = |driver| {
                 args.iter()
-                    .filter(|a| a.contains(driver) && a.contains("seed"))
+                    .filter(|arg| arg.contains(driver) && arg.contains("seed"))
                     .count()
             };
             (count("scsi-cd"), count("virtio-blk-pci"))
@@ -174,11 +174,14 @@ mod tests {
             initrd: None,
             args: String::new(),
         };
+        // Without a seed file there is no drive.
         assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 0));
+        // With both a seed file and a seed URL, q35 gets a CD-ROM. A microvm always gets a virtio disk.
         let mut spec = spec;
         spec.seed = Some("/seed.iso".into());
         assert_eq!(seed_devices(&spec, Board::Q35(None)), (1, 0));
         assert_eq!(seed_devices(&spec, Board::Microvm(&boot)), (0, 1));
+        // Without the URL, q35 gets a virtio disk too.
         spec.seed_url = None;
         assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 1));
     }

@@ -17,7 +17,7 @@ impl Launch<'_> {
     ) -> Result<(), HypervisorError> {
         self.locked_bytes = locked_bytes(self.spec, devices);
         let mut next_port = 0;
-        let mut has_usb = false;
+        let mut has_usb_controller = false;
         for device in devices {
             match device {
                 PreparedDevice::Pci(functions) => {
@@ -25,9 +25,9 @@ impl Launch<'_> {
                     next_port += 1;
                 }
                 PreparedDevice::Usb(node) => {
-                    // All USB devices share one controller.
-                    if !has_usb {
-                        has_usb = true;
+                    // All USB devices share one controller, with 15 USB 2 ports and 15 USB 3 ports.
+                    if !has_usb_controller {
+                        has_usb_controller = true;
                         self.add(&[
                             "-device",
                             "qemu-xhci,id=host-usb,bus=pcie.0,addr=0x17,p2=15,p3=15",
@@ -41,10 +41,15 @@ impl Launch<'_> {
         Ok(())
     }
 
-    /// Adds the functions of one PCI device. They share a slot behind a root port, as GPU drivers expect.
+    /// Adds the functions of one PCI device, each given as its host address and IOMMU group. They share a
+    /// slot behind a root port, as GPU drivers expect.
     fn add_pci(&mut self, port: usize, functions: &[(String, u32)]) -> Result<(), HypervisorError> {
         let chassis = FIRST_CHASSIS + port;
-        self.add(&["-device", &format!("pcie-root-port,id=host{port},bus=pcie.0,addr=0x1b.{port},multifunction=on,hotplug=off,chassis={chassis}")]);
+        let root_port = format!(
+            "pcie-root-port,id=host{port},bus=pcie.0,addr=0x1b.{port},multifunction=on,hotplug=off,\
+             chassis={chassis}"
+        );
+        self.add(&["-device", &root_port]);
         self.grant_file(Path::new("/dev/vfio/vfio"), Access::Device)?;
         for (number, (address, group)) in functions.iter().enumerate() {
             self.grant_file(Path::new(&format!("/dev/vfio/{group}")), Access::Device)?;

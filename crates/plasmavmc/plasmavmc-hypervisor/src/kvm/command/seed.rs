@@ -15,9 +15,10 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let spec = launch.spec;
     let board = launch.board;
     let Some(seed) = &spec.seed else { return Ok(()) };
+    let path = utf8(seed)?;
     launch.blockdev(&json!({
         "driver": "raw", "node-name": "seed", "read-only": true,
-        "file": { "driver": "file", "filename": utf8(seed)? },
+        "file": { "driver": "file", "filename": path },
     }));
     if spec.hardware.sata {
         launch.add(&["-device", super::hardware::SEED_DEVICE]);
@@ -44,9 +45,11 @@ pub(super) fn add_ignition(launch: &mut Launch<'_>) -> Result<(), HypervisorErro
     let Some(config) = &launch.spec.hardware.ignition else {
         return Ok(());
     };
+    // The configuration may contain secrets, so it goes into a file that exists only in memory.
     let write_memfd = || -> io::Result<File> {
         let mut file = File::from(memfd_create(c"ignition", MFdFlags::MFD_CLOEXEC)?);
-        file.write_all(config.as_bytes()).map(|()| file)
+        file.write_all(config.as_bytes())?;
+        Ok(file)
     };
     let file = write_memfd().map_err(HypervisorError::io(
         "write the Ignition configuration of",

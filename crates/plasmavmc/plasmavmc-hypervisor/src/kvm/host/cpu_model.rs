@@ -24,15 +24,16 @@ const LEVELS: [(&str, &str); 5] = [
 
 /// Returns the psABI levels that the host supports, given the named models that it can run and its CPU flags.
 pub(super) fn levels(models: &[String], flags: &[String]) -> impl Iterator<Item = String> {
-    let has_base = models.iter().any(|model| model == "qemu64");
+    let has_qemu64 = models.iter().any(|model| model == "qemu64");
     let has_flag = |flag: &str| flags.iter().any(|host_flag| host_flag == flag);
     let supported = LEVELS
         .iter()
-        .take_while(move |(_, added)| has_base && added.split_whitespace().all(has_flag));
+        .take_while(move |(_, added)| has_qemu64 && added.split_whitespace().all(has_flag));
     supported.map(|(name, _)| (*name).to_owned())
 }
 
-/// The value of `-cpu`. With `enforce`, QEMU fails instead of leaving out a flag that the host lacks.
+/// Returns the value of `-cpu`. The model defaults to `host`. With `enforce`, QEMU fails instead of leaving
+/// out a flag that the host lacks.
 pub(crate) fn option(model: Option<&str>, accelerator: AcceleratorKind) -> String {
     let model = model.unwrap_or(HOST);
     if model == HOST {
@@ -42,15 +43,16 @@ pub(crate) fn option(model: Option<&str>, accelerator: AcceleratorKind) -> Strin
         };
     }
     let Some(level) = LEVELS.iter().position(|(name, _)| *name == model) else {
+        // The model is one of QEMU's named models.
         return format!("{model},enforce=on");
     };
-    let flags = LEVELS
-        .iter()
-        .take(level + 1)
-        .flat_map(|(_, added)| added.split_whitespace());
-    flags.fold("qemu64,enforce=on".to_owned(), |option, flag| {
-        format!("{option},{flag}=on")
-    })
+    let mut value = "qemu64,enforce=on".to_owned();
+    for (_, added) in &LEVELS[..=level] {
+        for flag in added.split_whitespace() {
+            value += &format!(",{flag}=on");
+        }
+    }
+    value
 }
 
 #[cfg(test)]
@@ -59,22 +61,27 @@ mod tests {
 
     #[test]
     fn a_level_needs_every_level_below_it() {
+        // Without `qemu64`, there is not even the first level.
         assert_eq!(levels(&["kvm32".to_owned()], &[]).count(), 0);
         let base = ["qemu64".to_owned()];
-        let highest_level =
-            |flags: &str| levels(&base, &flags.split(' ').map(str::to_owned).collect::<Vec<_>>()).last();
+        let highest_level = |flags: &str| {
+            let flags: Vec<String> = flags.split(' ').map(str::to_owned).collect();
+            levels(&base, &flags).last()
+        };
         let v2 = "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3";
         let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt";
         assert_eq!(highest_level("cx16").unwrap(), "x86-64-v1");
+        // The flags of v3 do not count while those of v2-AES are missing.
         assert_eq!(highest_level(&format!("{v2} {v3}")).unwrap(), "x86-64-v2");
         assert_eq!(
             highest_level(&format!("{v2} {v3} aes pclmulqdq")).unwrap(),
             "x86-64-v3"
         );
-        let v3 = option(Some("x86-64-v3"), AcceleratorKind::Kvm);
+
+        let cpu = option(Some("x86-64-v3"), AcceleratorKind::Kvm);
         assert!(
-            v3.contains(",sse4.2=on") && v3.contains(",avx2=on") && !v3.contains("avx512"),
-            "{v3}"
+            cpu.contains(",sse4.2=on") && cpu.contains(",avx2=on") && !cpu.contains("avx512"),
+            "{cpu}"
         );
     }
 }

@@ -41,6 +41,7 @@ enum ProbeError {
 /// A probe result is valid for one QEMU binary (path and modification time) and one accelerator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct CacheKey {
+    /// `None` if QEMU cannot be found.
     binary: Option<(PathBuf, SystemTime)>,
     accelerator: AcceleratorKind,
 }
@@ -56,11 +57,8 @@ pub(super) struct HostProbe {
 
 impl HostProbe {
     pub(super) fn new(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
-        if let Some(unknown) = settings
-            .disable
-            .iter()
-            .find(|name| !OPTIONAL_FEATURES.contains(&name.as_str()))
-        {
+        let is_unknown = |name: &&String| !OPTIONAL_FEATURES.contains(&name.as_str());
+        if let Some(unknown) = settings.disable.iter().find(is_unknown) {
             return Err(HypervisorError::Invalid(format!(
                 "settings of hypervisor `kvm`: `disable` names the unknown feature `{unknown}`; use {}",
                 OPTIONAL_FEATURES.join(", ")
@@ -82,13 +80,18 @@ impl HostProbe {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Returns the path and the modification time of the QEMU binary.
+    fn binary_identity(&self) -> Option<(PathBuf, SystemTime)> {
+        let path = find_program(&self.settings.program).ok()?;
+        let modified = fs::metadata(&path).ok()?.modified().ok()?;
+        Some((path, modified))
+    }
+
     /// Returns the host's capabilities. Probes again unless a conclusive result is cached for this QEMU
     /// binary and accelerator.
     pub(super) async fn current(&self, accelerator: &Accelerator) -> Arc<HostInfo> {
-        let program = find_program(&self.settings.program).ok();
-        let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
         let key = CacheKey {
-            binary,
+            binary: self.binary_identity(),
             accelerator: accelerator.kind,
         };
         let previous = self.cached();
@@ -98,9 +101,11 @@ impl HostProbe {
         {
             return info.clone();
         }
+
         let info = Arc::new(self.probe(accelerator).await);
         // Warn only when the result changes, because an inconclusive probe is repeated.
-        if previous.is_none_or(|(_, previous)| previous != info) {
+        let has_changed = previous.is_none_or(|(_, previous_info)| previous_info != info);
+        if has_changed {
             for HostFeature { name, missing } in &info.features {
                 if let Some(reason) = missing {
                     tracing::warn!(feature = name, reason, "guests run without a host feature");
@@ -135,22 +140,26 @@ impl HostProbe {
         }
     }
 
+    /// Checks every feature. Each check is a `Result<(), String>`, whose error says why the feature is
+    /// missing.
     async fn probe(&self, accelerator: &Accelerator) -> HostInfo {
         let kind = accelerator.kind;
-        // If QEMU does not run in the sandbox, query it without one.
-        let (confinement, qemu) = match self.query_confined(kind).await {
-            Ok(supported) => (Ok(()), Ok(supported)),
-            Err(reason) => (
-                Err(reason),
-                query::run(Command::new(&self.settings.program), kind).await,
-            ),
+        let mut confinement_check = Ok(());
+        let query_result = match self.query_confined(kind).await {
+            Ok(capabilities) => Ok(capabilities),
+            // QEMU does not run in the sandbox, so query it without one.
+            Err(error) => {
+                confinement_check = Err(error);
+                query::run(Command::new(&self.settings.program), kind).await
+            }
         };
-        let inconclusive = matches!(confinement, Err(ProbeError::Inconclusive(_)));
-        let qemu_check = qemu
-            .as_ref()
-            .map(drop)
-            .map_err(|reason| format!("cannot run `{}`: {reason}", self.settings.program));
-        let QemuCapabilities { mut info, devices } = qemu.unwrap_or_default();
+        let inconclusive = matches!(confinement_check, Err(ProbeError::Inconclusive(_)));
+        let qemu_check = match &query_result {
+            Ok(_) => Ok(()),
+            Err(reason) => Err(format!("cannot run `{}`: {reason}", self.settings.program)),
+        };
+        // If QEMU does not run at all, it has no capabilities.
+        let QemuCapabilities { mut info, devices } = query_result.unwrap_or_default();
 
         let check_device = |name: &str| {
             if devices.iter().any(|device_name| device_name == name) {
@@ -164,16 +173,14 @@ impl HostProbe {
             AcceleratorKind::Tcg => Err(reason.to_owned()),
         };
 
-        // Each feature, with the reason why it is missing as the error.
         let checks = [
             (QEMU, qemu_check.clone()),
             (KVM, require_kvm(&accelerator.reason)),
-            (CONFINEMENT, confinement.map_err(|reason| reason.to_string())),
-            // This check changes the host, so it must not even run if the feature is disabled.
             (
-                CGROUP,
-                self.unless_disabled(CGROUP, || Cgroups::new(&self.settings).enable(&self.root)),
+                CONFINEMENT,
+                confinement_check.map_err(|reason| reason.to_string()),
             ),
+            (CGROUP, self.enable_cgroups()),
             (
                 VHOST_NET,
                 require_kvm("it needs KVM").and_then(|()| check_can_open("/dev/vhost-net")),
@@ -189,9 +196,10 @@ impl HostProbe {
             (PVPANIC, check_device("pvpanic")),
         ];
 
+        // A feature that the operator has disabled is missing for that reason, whatever its check says.
         let features = checks.map(|(name, check)| HostFeature {
             name,
-            missing: self.unless_disabled(name, || check).err(),
+            missing: self.check_enabled(name).and(check).err(),
         });
         info.features = features.into();
         info.inconclusive = inconclusive;
@@ -210,23 +218,25 @@ impl HostProbe {
             Ok(bits) => info.address_bits = Some(bits),
             Err(reason) => tracing::warn!(reason, "cannot probe the CPU's address bits; retrying"),
         }
-        let missing = match self.check_enabled(HYPER_V) {
-            Ok(()) => hyper_v::probe(program).await.err(),
-            Err(disabled) => Some(ProbeError::Unsupported(disabled)),
+        let hyper_v_check = match self.check_enabled(HYPER_V) {
+            Ok(()) => hyper_v::probe(program).await,
+            Err(disabled) => Err(ProbeError::Unsupported(disabled)),
         };
-        info.inconclusive |= matches!(missing, Some(ProbeError::Inconclusive(_)));
+        info.inconclusive |= matches!(hyper_v_check, Err(ProbeError::Inconclusive(_)));
         info.features.push(HostFeature {
             name: HYPER_V,
-            missing: missing.map(|error| error.to_string()),
+            missing: hyper_v_check.err().map(|error| error.to_string()),
         });
     }
 
-    /// Runs `check`, or fails without running it if the operator has disabled the feature.
-    fn unless_disabled(&self, name: &str, check: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-        self.check_enabled(name)?;
-        check()
+    /// Sets up cgroups for guests. Unlike the other checks, this changes the host, so it must not even run if
+    /// the feature is disabled.
+    fn enable_cgroups(&self) -> Result<(), String> {
+        self.check_enabled(CGROUP)?;
+        Cgroups::new(&self.settings).enable(&self.root)
     }
 
+    /// Fails if the operator has disabled the feature.
     fn check_enabled(&self, name: &str) -> Result<(), String> {
         if self.settings.disable.iter().any(|disabled| disabled == name) {
             return Err("disabled in the agent's configuration".to_owned());
@@ -256,8 +266,8 @@ impl HostProbe {
             Err(error) if error.raw_os_error() == Some(nix::libc::EINVAL) => {
                 Err("the file system of the data directory does not support O_DIRECT".to_owned())
             }
-            // Other errors, such as missing O_TMPFILE support, are inconclusive. Each disk is checked again
-            // when it is opened.
+            // Other errors, such as missing O_TMPFILE support, say nothing about O_DIRECT, so the feature
+            // counts as present. Each disk is checked again when it is opened.
             _ => Ok(()),
         }
     }
@@ -265,8 +275,8 @@ impl HostProbe {
 
 /// Checks that this QEMU can export a disk that uses an iothread.
 ///
-/// Before 9.0, QEMU closes an NBD client in the disk's iothread. Since the fix for CVE-2024-7409 that fails
-/// an assertion, so every backup of a running guest would crash the guest.
+/// Before 9.0, QEMU closes an NBD client in the disk's iothread. With the fix for CVE-2024-7409, doing so
+/// fails an assertion. Backups read disks over NBD, so every backup of a running guest would crash the guest.
 fn check_iothread_export(qemu_version: &str) -> Result<(), String> {
     if is_qemu_9_or_later(qemu_version) {
         return Ok(());

@@ -33,7 +33,8 @@ pub(super) struct QemuCapabilities {
 pub(super) async fn run(mut qemu: Command, accelerator: AcceleratorKind) -> Result<QemuCapabilities, String> {
     qemu.args(["-machine", "none", "-accel", accelerator.as_str()]);
     let (child, monitor) = spawn(qemu)?;
-    finish(child, query_capabilities(monitor, accelerator).await).await
+    let result = query_capabilities(monitor, accelerator).await;
+    stop_qemu(child, result).await
 }
 
 /// Creates a KVM vCPU of the model `host` and returns its physical address bits. The error is QEMU's last
@@ -43,16 +44,16 @@ pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u
     qemu.args(["-machine", "q35", "-accel", "kvm", "-cpu", cpu_model::HOST, "-S"])
         .args(arguments);
     let (child, monitor) = spawn(qemu)?;
-    finish(child, query_address_bits(monitor).await).await
+    let result = query_address_bits(monitor).await;
+    stop_qemu(child, result).await
 }
 
 async fn query_address_bits(stream: tokio::net::UnixStream) -> Result<u32, HypervisorError> {
     let mut qmp = Qmp::negotiate(stream, QUERY_TIMEOUT).await?;
     let cpus = qmp.execute("query-cpus-fast", json!({}), QUERY_TIMEOUT).await?;
-    address_bits(
-        qmp.execute("qom-get", cpu_property(&cpus, "phys-bits"), QUERY_TIMEOUT)
-            .await?,
-    )
+    let arguments = cpu_property(&cpus, "phys-bits");
+    let property = qmp.execute("qom-get", arguments, QUERY_TIMEOUT).await?;
+    address_bits(property)
 }
 
 /// The arguments of `qom-get` for a property of the first CPU in the result of `query-cpus-fast`.
@@ -66,16 +67,17 @@ pub(crate) fn address_bits(property: Value) -> Result<u32, HypervisorError> {
         .map_err(|error| HypervisorError::Monitor(format!("invalid `phys-bits`: {error}")))
 }
 
-/// Starts QEMU and returns the process and its QMP socket.
+/// Returns two connected sockets: this process's end, and QEMU's end.
+fn socket_pair() -> std::io::Result<(tokio::net::UnixStream, OwnedFd)> {
+    let (parent_end, child_end) = UnixStream::pair()?;
+    parent_end.set_nonblocking(true)?;
+    let parent_end = tokio::net::UnixStream::from_std(parent_end)?;
+    Ok((parent_end, OwnedFd::from(child_end)))
+}
+
+/// Starts QEMU and returns the process and its QMP socket. QEMU gets the other end as its standard input.
 fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
-    let sockets = UnixStream::pair().and_then(|(parent_end, child_end)| {
-        parent_end.set_nonblocking(true)?;
-        Ok((
-            tokio::net::UnixStream::from_std(parent_end)?,
-            OwnedFd::from(child_end),
-        ))
-    });
-    let (parent_end, child_end) = sockets.map_err(|error| error.to_string())?;
+    let (parent_end, child_end) = socket_pair().map_err(|error| error.to_string())?;
     qemu.args(["-nodefaults", "-no-user-config", "-display", "none"])
         .args([
             "-chardev",
@@ -87,29 +89,33 @@ fn spawn(mut qemu: Command) -> Result<(Child, tokio::net::UnixStream), String> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
-    // Without a monitor QEMU would wait forever, so it must not outlive this process.
+    // QEMU does not exit when its monitor is closed, so the kernel must kill it if this process dies.
     // SAFETY: `prctl` is async-signal-safe and touches no memory of this process.
     #[expect(unsafe_code, reason = "a hook between fork and exec")]
     unsafe {
         qemu.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::SIGKILL)?));
     }
-    Ok((qemu.spawn().map_err(|error| error.to_string())?, parent_end))
+    let child = qemu.spawn().map_err(|error| error.to_string())?;
+    Ok((child, parent_end))
 }
 
-/// Kills QEMU. If `result` is an error, replaces it with QEMU's last line on stderr that is not a warning.
-async fn finish<T>(mut child: Child, result: Result<T, HypervisorError>) -> Result<T, String> {
-    // It may have exited already; either way it is reaped.
+/// Kills QEMU and passes on the `result` of the query. An error is replaced with QEMU's last line on stderr
+/// that is not a warning, if there is such a line.
+async fn stop_qemu<T>(mut child: Child, result: Result<T, HypervisorError>) -> Result<T, String> {
+    // QEMU may have exited already; either way it is reaped.
     let _ = child.kill().await;
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
     let mut messages = String::new();
-    if let (Err(_), Some(mut stderr)) = (&result, child.stderr.take()) {
+    if let Some(mut stderr) = child.stderr.take() {
         let _ = timeout(QUERY_TIMEOUT, stderr.read_to_string(&mut messages)).await;
     }
-    result.map_err(|error| {
-        messages
-            .lines()
-            .rfind(|line| !line.contains("warning:"))
-            .map_or_else(|| error.to_string(), str::to_owned)
-    })
+    match messages.lines().rfind(|line| !line.contains("warning:")) {
+        Some(line) => Err(line.to_owned()),
+        None => Err(error.to_string()),
+    }
 }
 
 async fn query_capabilities(
@@ -122,8 +128,7 @@ async fn query_capabilities(
     let models = qmp
         .execute("query-cpu-definitions", json!({}), QUERY_TIMEOUT)
         .await?;
-    let is_kvm = accelerator == AcceleratorKind::Kvm;
-    // Under KVM, `max` is `host`.
+    // The model `max` has every flag that the accelerator supports. Under KVM, it is the same as `host`.
     let max_model = json!({ "type": "static", "model": { "name": "max" } });
     let cpu = qmp
         .execute("query-cpu-model-expansion", max_model, QUERY_TIMEOUT)
@@ -145,7 +150,7 @@ async fn query_capabilities(
         cpu_models,
         ..HostInfo::default()
     };
-    if is_kvm {
+    if accelerator == AcceleratorKind::Kvm {
         info.cpu_vendor = cpu["model"]["props"]["vendor"]
             .as_str()
             .unwrap_or_default()
@@ -182,14 +187,13 @@ pub(crate) fn version_text(version: &Value) -> String {
     format!("{}.{}.{}", qemu["major"], qemu["minor"], qemu["micro"])
 }
 
+/// Returns the `name` of each entry of a JSON array that passes `predicate`.
 fn names(list: &Value, predicate: fn(&Value) -> bool) -> Vec<String> {
-    let matching = list
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|entry| predicate(entry));
-    matching
-        .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+    let entries = list.as_array().into_iter().flatten();
+    entries
+        .filter(|entry| predicate(entry))
+        .filter_map(|entry| entry["name"].as_str())
+        .map(str::to_owned)
         .collect()
 }
 
@@ -199,7 +203,7 @@ fn named_models(definitions: &Value) -> Vec<String> {
         let is_runnable = model["unavailable-features"]
             .as_array()
             .is_some_and(Vec::is_empty);
-        // `base` is static and has no flags at all.
+        // The only static model is `base`, which has no flags at all.
         is_runnable && model["migration-safe"] == true && model["static"] == false
     });
     models.sort();
@@ -210,16 +214,17 @@ fn named_models(definitions: &Value) -> Vec<String> {
 fn machine_types(machines: &Value) -> Vec<String> {
     let mut types = names(machines, |_| true);
     types.retain(|name| name.starts_with(Q35_PREFIX));
-    types.sort_by_cached_key(|name| {
-        let numbers = name
-            .trim_start_matches(Q35_PREFIX)
-            .trim_start_matches("rhel")
-            .split('.');
-        numbers
-            .map(|number| number.parse().ok())
-            .collect::<Vec<Option<u32>>>()
-    });
+    types.sort_by_cached_key(|name| version_numbers(name));
     types
+}
+
+/// Returns the parts of a machine type's version, such as 9 and 2 for `pc-q35-9.2`. A part that is not a
+/// number is `None`.
+fn version_numbers(machine_type: &str) -> Vec<Option<u32>> {
+    let version = machine_type
+        .trim_start_matches(Q35_PREFIX)
+        .trim_start_matches("rhel");
+    version.split('.').map(|part| part.parse().ok()).collect()
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! Commits the active layer of a running guest into its parent.
 //!
 //! A disk is a chain of qcow2 files (*layers*), of which the guest writes only the top, *active* one. QEMU's
-//! `block-commit` job copies that layer down into its parent. As in QEMU, the block node of the active layer is
-//! called `top` here, and that of the parent `base`. The arrows show the job's states:
+//! `block-commit` job copies that layer down into its parent. As in QEMU, the block node of the active layer
+//! is called `top` here, and that of the parent `base`. The arrows show the job's states:
 //!
 //! ```text
-//!   copy, and mirror new writes ──ready──> job-complete ──pending──> rename the parent over the active layer ──> job-finalize
+//!   copy, and mirror new writes ──ready──> job-complete ──pending──> rename the parent over the active layer
+//!                                                                    ──> job-finalize
 //! ```
 //!
 //! Until the rename, the active layer hides the partly written parent. While the job is pending, both layers
@@ -50,11 +51,12 @@ impl ActiveCommit {
 impl KvmMachine {
     /// Prepares the parent's node to become the active node.
     ///
-    /// A disk's active node is found by its name: the disk's name plus the highest counter (see [`graph`]). The
-    /// parent's node needs such a name to be found once `top` is gone. If it has a name that QEMU generated,
-    /// it is replaced by a node whose counter is one less than that of `top`.
+    /// A disk's active node is found by its name: the disk's name plus the highest counter (see [`graph`]).
+    /// The parent's node needs such a name too, so that it is found once `top` is gone. A parent that was
+    /// already frozen when QEMU started has a generated name instead. Its node is then replaced by a node
+    /// whose counter is one less than that of `top`.
     ///
-    /// Returns `None` if no such name is left, because the counter of `top` is zero.
+    /// Returns `None` if that name does not exist, because the counter of `top` is zero.
     pub(super) async fn prepare_active_commit(
         &mut self,
         disk: &LayeredDisk,
@@ -64,17 +66,20 @@ impl KvmMachine {
     ) -> Result<Option<ActiveCommit>, HypervisorError> {
         let disk_name = disk_name(disk.volume.as_ref());
         let mut base_node = base.name.clone();
-        if !graph::is_node_of(&base_node, &disk_name) {
+        let has_generated_name = !graph::is_node_of(&base_node, &disk_name);
+        if has_generated_name {
             let Some(name) = graph::previous_name(&top.name, &disk_name) else {
                 return Ok(None);
             };
-            // A node cannot be renamed, so the layer is opened again. A node left by an earlier merge may
-            // still have the name.
+            // A node cannot be renamed, so the layer is opened again under the new name. A node left by an
+            // earlier merge may still have that name, and must be closed first.
             self.close_unused_nodes(disk).await?;
+            // QEMU opens layers through an alias: a symbolic link that follows the file through renames.
             let parent_alias = alias::ensure(&disk.path(parent))?;
             let mut node = graph::active_node(&name, &parent_alias, json!(base.backing))?;
             self.profile().tune_blockdev(&mut node);
-            // The old node still has the file open. The job makes the new node writable when it starts.
+            // Open the new node read-only, because the old node still has the file open. The job makes the
+            // new node writable when it starts.
             node["read-only"] = true.into();
             self.qmp_command("blockdev-add", node).await?;
 
@@ -94,7 +99,8 @@ impl KvmMachine {
     /// Completes a job that is ready, waits until it is pending, and renames the parent over the active
     /// layer.
     ///
-    /// Also returns `Ok` if the job fails by itself. The caller detects that from the unchanged chain.
+    /// Also returns `Ok` if the job fails by itself. The caller tells the two cases apart with
+    /// [`ActiveCommit::is_renamed`].
     pub(super) async fn complete_active_commit(
         &mut self,
         disk: &LayeredDisk,
@@ -112,11 +118,9 @@ impl KvmMachine {
             .await?;
         }
         let top = self.query_node(&commit.top_node).await?.unwrap_or_default();
-        self.qmp_command(
-            "transaction",
-            json!({ "actions": bitmap_copy_actions(&top, &commit.base_node) }),
-        )
-        .await?;
+        let actions = bitmap_copy_actions(&top, &commit.base_node);
+        self.qmp_command("transaction", json!({ "actions": actions }))
+            .await?;
 
         self.qmp_command("job-complete", json!({ "id": JOB })).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
@@ -126,14 +130,16 @@ impl KvmMachine {
                 Some("pending") => {
                     return rename_into_place(&disk.path(&commit.parent), &disk.active);
                 }
-                // A job that ends without becoming pending has failed. The parent may be incomplete, so it
-                // must not be renamed.
+                // The job has ended, or is gone, without becoming pending, so it has failed. The parent may
+                // be incomplete and must not be renamed.
                 Some("concluded") | None => return Ok(()),
-                _ if Instant::now() > deadline => {
-                    return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
+                // The job is still copying. Give up at the deadline, or if the host runs low on disk space.
+                Some(_) => {
+                    if Instant::now() > deadline {
+                        return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
+                    }
+                    self.check_reserve(JOB)?;
                 }
-                // The job is still copying. Give up if the host runs low on disk space.
-                _ => self.check_reserve(JOB)?,
             }
             sleep(JOB_POLL_INTERVAL).await;
         }
@@ -146,20 +152,20 @@ impl KvmMachine {
         disk: &LayeredDisk,
         commit: &ActiveCommit,
     ) -> Result<(), HypervisorError> {
-        if self
-            .query_job(JOB)
-            .await?
-            .is_some_and(|job| job["status"] == "pending")
-        {
+        let job = self.query_job(JOB).await?;
+        let is_pending = job.is_some_and(|job| job["status"] == "pending");
+        if is_pending {
             // The process that renamed the file may have died before it synced.
             disk.sync()?;
-            // QEMU reopens the file through a symbolic link (its alias), which must point to the new name.
+            // QEMU reopens the file through its alias, which must point to the new name.
             disk.repair_aliases()?;
             self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
         }
+
         if let Some(job) = self.query_job(JOB).await? {
             if let Value::String(reason) = &job["error"] {
-                // Kill QEMU, because the guest would keep writing to an unlinked file.
+                // The guest still uses `top`, whose file the rename has unlinked. Its writes would be lost,
+                // so QEMU is killed.
                 self.end().await?;
                 return Err(HypervisorError::Monitor(format!(
                     "cannot switch to the merged layer: {reason}"
@@ -167,10 +173,12 @@ impl KvmMachine {
             }
             self.qmp_command("job-dismiss", json!({ "id": JOB })).await?;
         }
+
         if self.query_node(&commit.top_node).await?.is_some() {
             self.qmp_command("blockdev-del", json!({ "node-name": commit.top_node }))
                 .await?;
         }
+
         // The parent's node may still have the options of a frozen layer, such as its small cache.
         let chain = self.chain_nodes(&commit.base_node).await?;
         match chain.first() {

@@ -1,7 +1,7 @@
-//! The names by which QEMU opens layers.
+//! The names by which QEMU opens layers, the qcow2 files of a disk.
 //!
-//! QEMU reopens a file by name whenever it becomes read-only or writable, and layers are renamed while it runs. So it is given
-//! `inode-N`, a symbolic link that follows the inode through renames.
+//! QEMU reopens a file by name whenever it becomes read-only or writable, but layers are renamed while QEMU
+//! runs. QEMU is therefore given an *alias*, `inode-N`: a symbolic link that is repointed after each rename.
 
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ pub(super) const PREFIX: &str = "inode-";
 /// Returns the alias of a file, creating or repointing the symbolic link if necessary.
 pub(super) fn ensure(file: &Path) -> Result<PathBuf, HypervisorError> {
     let create = || -> io::Result<PathBuf> {
-        let alias = file.with_file_name(format!("{PREFIX}{}", fs::metadata(file)?.ino()));
+        let inode = fs::metadata(file)?.ino();
+        let alias = file.with_file_name(format!("{PREFIX}{inode}"));
         let target = Path::new(file.file_name().unwrap_or_default());
         if fs::read_link(&alias).is_ok_and(|current| current == target) {
             return Ok(alias);
@@ -25,7 +26,8 @@ pub(super) fn ensure(file: &Path) -> Result<PathBuf, HypervisorError> {
         // Remove a temporary link that a crash may have left.
         let _ = fs::remove_file(&part);
         symlink(target, &part)?;
-        durable::rename_volatile(&part, &alias).map(|()| alias)
+        durable::rename_volatile(&part, &alias)?;
+        Ok(alias)
     };
     create().map_err(HypervisorError::io("link to", file))
 }

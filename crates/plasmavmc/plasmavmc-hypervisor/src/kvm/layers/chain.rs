@@ -1,4 +1,6 @@
 //! Reads a layer's backing chain from the qcow2 headers, and measures its files.
+//!
+//! A *layer* is one qcow2 file of a disk. The guest writes the top, *active* layer; the others are *frozen*.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -58,10 +60,9 @@ impl Chain {
 }
 
 pub(super) fn allocated_bytes(path: &Path) -> Result<u64, HypervisorError> {
-    Ok(fs::metadata(path)
-        .map_err(HypervisorError::io("read", path))?
-        .blocks()
-        * 512)
+    const STAT_BLOCK_BYTES: u64 = 512;
+    let metadata = fs::metadata(path).map_err(HypervisorError::io("read", path))?;
+    Ok(metadata.blocks() * STAT_BLOCK_BYTES)
 }
 
 /// Returns the allocated size of a disk's largest layer. Layers may overlap, so this is a low estimate of the

@@ -1,5 +1,5 @@
 //! Computes the space that a merge needs by comparing the cluster tables of two layers (see QEMU's
-//! `docs/interop/qcow2`).
+//! `docs/interop/qcow2`). The layers are qcow2 files: a child, and the parent that backs it.
 //!
 //! The tables are read one at a time to limit memory use. `qemu-img map` is not used because its output is
 //! unbounded.
@@ -12,10 +12,14 @@ use std::path::Path;
 use super::header::CLUSTER_BYTES;
 use crate::kvm::disk::MAX_VIRTUAL_BYTES;
 
-const L2_ENTRIES: u64 = CLUSTER_BYTES / 8;
+const ENTRY_BYTES: u64 = 8;
+const L2_ENTRIES: u64 = CLUSTER_BYTES / ENTRY_BYTES;
 const MAX_L2_TABLES: u64 = MAX_VIRTUAL_BYTES / CLUSTER_BYTES / L2_ENTRIES;
+/// The bits of an L1 or L2 entry that hold an offset in the file.
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
+/// The flag of an L2 entry for a cluster of zeros.
 const READS_AS_ZEROS: u64 = 1;
+/// The L2 entry of a cluster that is read from the backing file.
 const UNALLOCATED: u64 = 0;
 
 /// How much each layer grows if the other is merged into it.
@@ -30,22 +34,22 @@ struct ClusterTables {
     l1: Vec<u64>,
 }
 
+/// Reads `count` big-endian 64-bit words.
 fn read_entries(file: &File, offset: u64, count: u64) -> io::Result<Vec<u64>> {
-    let mut bytes = vec![0; usize::try_from(count * 8).map_err(io::Error::other)?];
+    let length = usize::try_from(count * ENTRY_BYTES).map_err(io::Error::other)?;
+    let mut bytes = vec![0; length];
     file.read_exact_at(&mut bytes, offset)?;
-    Ok(bytes
-        .as_chunks()
-        .0
-        .iter()
-        .map(|entry| u64::from_be_bytes(*entry))
-        .collect())
+    let (words, _remainder) = bytes.as_chunks::<8>();
+    Ok(words.iter().map(|word| u64::from_be_bytes(*word)).collect())
 }
 
 impl ClusterTables {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        // The header is read as 64-bit words. Both 32-bit fields are the low half of their word.
-        let header = read_entries(&file, 0, 6)?;
+        // The start of the header is read as 64-bit words. `cluster_bits` (at byte 20) and `l1_size` (at byte
+        // 36) have 32 bits, and are the low half of their word.
+        let header_words = 6;
+        let header = read_entries(&file, 0, header_words)?;
         let cluster_bits = header[2] & 0xffff_ffff;
         let l1_size = header[4] & 0xffff_ffff;
         let l1_offset = header[5];

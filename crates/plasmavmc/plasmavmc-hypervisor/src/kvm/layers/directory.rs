@@ -1,9 +1,10 @@
 //! File operations on a layered disk: a chain of qcow2 files, of which the guest writes only the top,
-//! *active* layer. The others are *frozen*, and a *pin* marks one that a snapshot needs.
+//! *active* layer. The others are *frozen*, and a *pin* is a file that marks a layer which a snapshot needs.
 //!
 //! QEMU opens each layer through an *alias*: a symbolic link that follows the file through renames.
 //!
-//! The caller must have exclusive use of the disk: it is the VM's task, and it has claimed the volume.
+//! The caller must have exclusive use of the disk. That is, the caller is the task that manages the VM, and
+//! that task has claimed the disk if it is a volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -71,13 +72,11 @@ impl LayeredDisk {
         if layers.is_empty() {
             return Ok(tree);
         }
-        let read_parent = |path: &Path| match Header::read(path)?.backing {
-            Backing::Layer(name) => Ok::<_, HypervisorError>(Some(name)),
-            Backing::None | Backing::Image { .. } => Ok(None),
-        };
         let mut pinned = BTreeSet::new();
         for snapshot in self.snapshots()? {
-            pinned.extend(self.read_pin(&snapshot)?.map(|pin| pin.layer));
+            if let Some(pin) = self.read_pin(&snapshot)? {
+                pinned.insert(pin.layer);
+            }
         }
         tree.head = read_parent(&self.active)?;
         for name in layers {
@@ -85,39 +84,36 @@ impl LayeredDisk {
             // Read the header before the link count, because opening the file makes NFS refresh its cached
             // attributes.
             let parent_layer = read_parent(&path)?;
-            let links = fs::metadata(&path)
-                .map_err(HypervisorError::io("read", &path))?
-                .nlink();
+            let metadata = fs::metadata(&path).map_err(HypervisorError::io("read", &path))?;
             let layer = FrozenLayer {
                 parent: parent_layer,
                 pinned: pinned.contains(&name),
-                shared: links > 1,
+                // A linked clone of this disk has hard links to the layers that it shares.
+                shared: metadata.nlink() > 1,
             };
             tree.frozen.insert(name, layer);
         }
         Ok(tree)
     }
 
+    fn frozen_paths(&self) -> Result<Vec<PathBuf>, HypervisorError> {
+        Ok(self.layers()?.iter().map(|layer| self.path(layer)).collect())
+    }
+
     /// Points each alias at the current name of its inode, and removes the aliases of deleted files.
     pub fn repair_aliases(&self) -> Result<(), HypervisorError> {
+        // An interrupted snapshot can leave a frozen layer's name as a second hard link to the active layer.
+        // The active layer comes last, so that its name wins.
+        let mut paths = self.frozen_paths()?;
+        paths.push(self.active.clone());
         let mut file_by_alias = BTreeMap::new();
-        // The active layer comes last, so that its name wins over a second hard link left by an interrupted
-        // snapshot.
-        for path in self
-            .layers()?
-            .iter()
-            .map(|layer| self.path(layer))
-            .chain([self.active.clone()])
-        {
-            let inode = fs::metadata(&path)
-                .map_err(HypervisorError::io("read", &path))?
-                .ino();
-            file_by_alias.insert(format!("{}{inode}", alias::PREFIX), path);
+        for path in paths {
+            let metadata = fs::metadata(&path).map_err(HypervisorError::io("read", &path))?;
+            file_by_alias.insert(format!("{}{}", alias::PREFIX, metadata.ino()), path);
         }
-        for name in list_names(self.dir())?
-            .iter()
-            .filter(|name| name.starts_with(alias::PREFIX))
-        {
+
+        let names = list_names(self.dir())?;
+        for name in names.iter().filter(|name| name.starts_with(alias::PREFIX)) {
             match file_by_alias.get(name) {
                 Some(file) => {
                     alias::ensure(file)?;
@@ -166,11 +162,11 @@ impl LayeredDisk {
     /// # Errors
     /// Fails if another process has the disk open, or on an I/O error.
     pub async fn freeze(&self) -> Result<LayerName, HypervisorError> {
-        self.expect_closed().await?;
+        self.check_not_in_use().await?;
         self.flush().await?;
         let layer = self.next_layer(MAX_DEPTH)?;
-        self.rotate(&layer, Header::read(&self.active)?.size_bytes)
-            .await?;
+        let size_bytes = Header::read(&self.active)?.size_bytes;
+        self.rotate(&layer, size_bytes).await?;
         Ok(layer)
     }
 
@@ -179,8 +175,9 @@ impl LayeredDisk {
         flush(&self.active).await
     }
 
-    /// Fails if another process has the disk open for writing, which `qemu-img` detects by the image lock.
-    async fn expect_closed(&self) -> Result<(), HypervisorError> {
+    /// Fails if another process has the disk open for writing. The size is queried only to run `qemu-img`,
+    /// which fails if the image is locked.
+    async fn check_not_in_use(&self) -> Result<(), HypervisorError> {
         volume_file::size(&self.active).await.map(drop)
     }
 
@@ -201,23 +198,10 @@ impl LayeredDisk {
         let size = size_bytes.to_string();
         remove_file(&part)?;
         // With `-u`, `qemu-img` does not open the parent, which a running QEMU may have locked.
-        let options = [
-            "create",
-            "-q",
-            "-u",
-            "-f",
-            "qcow2",
-            "-F",
-            "qcow2",
-            "-b",
-            parent.as_str(),
-        ]
-        .map(OsStr::new);
-        let result = qemu_img(
-            &[&options[..], &[part.as_os_str(), size.as_ref()]].concat(),
-            HEADER_TIMEOUT,
-        )
-        .await;
+        let mut args = ["create", "-q", "-u", "-f", "qcow2"].map(OsStr::new).to_vec();
+        args.extend(["-F", "qcow2", "-b", parent.as_str()].map(OsStr::new));
+        args.extend([part.as_os_str(), OsStr::new(&size)]);
+        let result = qemu_img(&args, HEADER_TIMEOUT).await;
         let result = result.and_then(|_| rename_into_place(&part, &self.active));
         if result.is_err() {
             // Ignore a cleanup failure so that the original error is reported.
@@ -232,9 +216,10 @@ impl LayeredDisk {
     /// Fails if another process has the disk open or the layer is missing.
     pub async fn roll_back(&self, layer: &LayerName) -> Result<(), HypervisorError> {
         let snapshot_bytes = Chain::read(&self.path(layer))?.size_bytes;
-        // A damaged active layer must not prevent a rollback, because it may be the reason for one.
+        // A damaged active layer must not prevent a rollback, because it may be the reason for the rollback.
+        // An unreadable size therefore counts as 0, and only a lock makes the check below fail.
         let current_bytes = Header::read(&self.active).map_or(0, |header| header.size_bytes);
-        if let Err(error) = self.expect_closed().await
+        if let Err(error) = self.check_not_in_use().await
             && matches!(error, HypervisorError::ImageLocked { .. })
         {
             return Err(error);
@@ -244,7 +229,8 @@ impl LayeredDisk {
         self.repair_aliases()
     }
 
-    /// Makes this disk, which no guest has used, a linked clone of a layer of `source` on the same file system.
+    /// Makes this disk, which no guest has used, a linked clone of a layer of `source` on the same file
+    /// system.
     ///
     /// # Errors
     /// Fails if a layer is missing or cannot be linked.
@@ -296,21 +282,19 @@ impl LayeredDisk {
         };
         match &plan.direction {
             Direction::Stream(onto) => {
-                // Use `writethrough`, because `qemu-img` rewrites the header without flushing the copied data
-                // first.
+                // A stream copies the parent's data up into the child. `qemu-img` then rewrites the header
+                // without flushing that data first, so the cache mode must be `writethrough`.
                 let args = rebase_args(&child, onto, &["-t", "writethrough"]);
                 qemu_img_until(&args, MERGE_TIMEOUT, interrupt).await.map(drop)
             }
             Direction::Commit(parent) => {
-                // `-d` leaves the child intact, so the child hides a partly written parent. `writeback` is
-                // needed because the default cache mode never syncs.
-                let options = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
-                qemu_img_until(
-                    &[&options[..], &[child.as_os_str()]].concat(),
-                    MERGE_TIMEOUT,
-                    interrupt,
-                )
-                .await?;
+                // A commit copies the child's data down into the parent. `-d` leaves the child intact, so the
+                // child hides a partly written parent. `writeback` is needed because the default cache mode
+                // never syncs.
+                let options = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"];
+                let mut args = options.map(OsStr::new).to_vec();
+                args.push(child.as_os_str());
+                qemu_img_until(&args, MERGE_TIMEOUT, interrupt).await?;
                 rename_into_place(&self.path(parent), &child)?;
                 self.repair_aliases()
             }
@@ -336,8 +320,8 @@ impl LayeredDisk {
         Ok(Header::read(&lowest)?.backing)
     }
 
-    /// The frozen layers and the snapshots' files, relative to [`Self::dir`]: what must be copied, besides the active layer,
-    /// to move the disk to another node.
+    /// Returns the frozen layers and the snapshots' files, relative to [`Self::dir`]. To move the disk to
+    /// another node, these must be copied in addition to the active layer.
     ///
     /// # Errors
     /// Fails if a directory cannot be listed.
@@ -345,11 +329,8 @@ impl LayeredDisk {
         let mut files: Vec<PathBuf> = self.layers()?.iter().map(|name| name.as_str().into()).collect();
         for snapshot in self.snapshots()? {
             let dir = Path::new(SNAPSHOTS).join(snapshot.as_str());
-            files.extend(
-                list_names(&self.snapshot_dir(&snapshot))?
-                    .iter()
-                    .map(|name| dir.join(name)),
-            );
+            let names = list_names(&self.snapshot_dir(&snapshot))?;
+            files.extend(names.iter().map(|name| dir.join(name)));
         }
         Ok(files)
     }
@@ -360,15 +341,12 @@ impl LayeredDisk {
     /// # Errors
     /// Fails if a layer is damaged or cannot be written.
     pub async fn absorb_image(&self) -> Result<(), HypervisorError> {
-        let mut paths: Vec<_> = self.layers()?.iter().map(|layer| self.path(layer)).collect();
+        let mut paths = self.frozen_paths()?;
         paths.push(self.active.clone());
         for path in paths {
             if matches!(Header::read(&path)?.backing, Backing::Image { .. }) {
-                qemu_img(
-                    &rebase_args(&path, &Backing::None, &["-t", "writeback"]),
-                    MERGE_TIMEOUT,
-                )
-                .await?;
+                let args = rebase_args(&path, &Backing::None, &["-t", "writeback"]);
+                qemu_img(&args, MERGE_TIMEOUT).await?;
                 flush(&path).await?;
             }
         }
@@ -384,7 +362,7 @@ impl LayeredDisk {
             path: image.to_owned(),
             format,
         };
-        let mut paths: Vec<_> = self.layers()?.iter().map(|layer| self.path(layer)).collect();
+        let mut paths = self.frozen_paths()?;
         if self.active.exists() {
             paths.push(self.active.clone());
         }
@@ -392,14 +370,19 @@ impl LayeredDisk {
             let backing = Header::read(&path)?.backing;
             if matches!(backing, Backing::Image { .. }) && backing != local_image {
                 // Both images have the same contents, so `-u` changes only the header.
-                qemu_img(
-                    &rebase_args(&path, &local_image, &["-u", "-t", "writeback"]),
-                    HEADER_TIMEOUT,
-                )
-                .await?;
+                let args = rebase_args(&path, &local_image, &["-u", "-t", "writeback"]);
+                qemu_img(&args, HEADER_TIMEOUT).await?;
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the layer that backs the layer at `path`, or `None` if that is the lowest layer.
+fn read_parent(path: &Path) -> Result<Option<LayerName>, HypervisorError> {
+    match Header::read(path)?.backing {
+        Backing::Layer(name) => Ok(Some(name)),
+        Backing::None | Backing::Image { .. } => Ok(None),
     }
 }
 
@@ -412,6 +395,7 @@ async fn flush(path: &Path) -> Result<(), HypervisorError> {
         .map_err(HypervisorError::io("sync", path))
 }
 
+/// Returns the arguments for `qemu-img` that make `onto` the backing file of `layer`.
 fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -> Vec<&'a OsStr> {
     let mut args: Vec<&OsStr> = ["rebase", "-q", "-f", "qcow2"]
         .iter()
@@ -419,12 +403,11 @@ fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -
         .map(|arg| OsStr::new(*arg))
         .collect();
     match onto.file_and_format() {
-        Some((file, format)) => args.extend([
-            "-F".as_ref(),
-            format.as_str().as_ref(),
-            "-b".as_ref(),
-            file.as_os_str(),
-        ]),
+        Some((file, format)) => {
+            args.extend(["-F", format.as_str(), "-b"].map(OsStr::new));
+            args.push(file.as_os_str());
+        }
+        // An empty name means no backing file.
         None => args.extend(["-b", ""].map(OsStr::new)),
     }
     args.push(layer.as_os_str());

@@ -1,6 +1,10 @@
 //! The block graph that QEMU is given for a disk, and the names of its nodes.
 //!
-//! At start the active layer's node has the disk's own name. Each snapshot puts a node on top whose name adds a counter.
+//! A disk is a chain of qcow2 files (*layers*). The guest writes the top, *active* layer; the others are
+//! *frozen*. QEMU opens each layer through an *alias*, a symbolic link that follows the file through renames.
+//!
+//! At start, the active layer's node has the disk's own name, such as `root`. Each snapshot puts a node on
+//! top whose name adds a hexadecimal counter, such as `root0001`.
 
 use std::path::Path;
 
@@ -12,7 +16,8 @@ use crate::{HypervisorError, ImageFormat};
 
 /// A node name has at most 31 characters, of which a volume's name takes 27.
 const COUNTER_DIGITS: usize = 4;
-/// The L2 cache of a frozen layer or image. QEMU's default, which the active layer keeps, grows with the disk up to 32 MiB.
+/// The L2 cache of a frozen layer or image. The active layer keeps QEMU's default, which grows with the disk
+/// up to 32 MiB.
 const FROZEN_CACHE_BYTES: u64 = 1 << 20;
 /// Upper bound on QEMU's metadata caches for one disk: 32 MiB each for the active layer and for the target of
 /// a backup or merge, plus 2 MiB per frozen layer for its L2 cache, L1 table and refcounts.
@@ -42,18 +47,17 @@ pub fn blockdev(
         return active_node(name, active, Value::Null);
     }
     let chain = Chain::read(active)?;
-    let mut backing = match (&chain.image, image) {
-        (None, _) => Value::Null,
-        (Some(_), Some((path, format))) => node(path, format, LayerRole::Frozen, Value::Null)?,
-        (Some(_), None) => return Err(header::damaged(active, "it names an unexpected backing file")),
-    };
+    // The graph is built from the bottom up. `Value::Null` means that a node has no backing file.
+    let mut backing = Value::Null;
+    if chain.image.is_some() {
+        let Some((path, format)) = image else {
+            return Err(header::damaged(active, "it names an unexpected backing file"));
+        };
+        backing = node(path, format, LayerRole::Frozen, Value::Null)?;
+    }
     for layer in chain.frozen.iter().rev() {
-        backing = node(
-            &alias::ensure(&active.with_file_name(layer.as_str()))?,
-            ImageFormat::Qcow2,
-            LayerRole::Frozen,
-            backing,
-        )?;
+        let layer_alias = alias::ensure(&active.with_file_name(layer.as_str()))?;
+        backing = node(&layer_alias, ImageFormat::Qcow2, LayerRole::Frozen, backing)?;
     }
     active_node(name, &alias::ensure(active)?, backing)
 }
@@ -73,7 +77,8 @@ fn options(format: ImageFormat, role: LayerRole) -> Value {
     let read_only = role == LayerRole::Frozen;
     let mut node = json!({
         "driver": format.as_str(), "read-only": read_only,
-        // QEMU's commit job writes trimmed ranges as plain zeroes; without detection a merge would allocate them.
+        // QEMU's commit job writes trimmed ranges as plain zeroes. Without detection, a merge would allocate
+        // them.
         "discard": "unmap", "detect-zeroes": "unmap",
     });
     if read_only && format == ImageFormat::Qcow2 {
@@ -84,10 +89,10 @@ fn options(format: ImageFormat, role: LayerRole) -> Value {
 
 fn node(path: &Path, format: ImageFormat, role: LayerRole, backing: Value) -> Result<Value, HypervisorError> {
     let mut node = options(format, role);
+    let path = utf8(path)?;
     // `auto-read-only` keeps the file read-only while this QEMU has it open but must not write: before and
     // after a migration.
-    node["file"] =
-        json!({ "driver": "file", "filename": utf8(path)?, "locking": "on", "auto-read-only": true });
+    node["file"] = json!({ "driver": "file", "filename": path, "locking": "on", "auto-read-only": true });
     if format == ImageFormat::Qcow2 {
         node["backing"] = backing;
     }
@@ -111,16 +116,19 @@ pub(super) fn is_node_of(node: &str, disk: &str) -> bool {
 
 /// The name of the node that goes on top of `node`.
 pub(super) fn next_name(node: &str, disk: &str) -> Result<String, HypervisorError> {
-    let next = counter(node, disk).and_then(|counter| counter.checked_add(1));
-    next.map(|next| format!("{disk}{next:04x}")).ok_or_else(|| {
-        HypervisorError::Invalid("the VM has had 65535 snapshots since it started; restart it".to_owned())
-    })
+    let Some(next) = counter(node, disk).and_then(|counter| counter.checked_add(1)) else {
+        let message = "the VM has had 65535 snapshots since it started; restart it";
+        return Err(HypervisorError::Invalid(message.to_owned()));
+    };
+    Ok(format!("{disk}{next:04x}"))
 }
 
 /// Returns the node name whose counter is one less than that of `node`, or `None` if the counter is zero.
 pub(super) fn previous_name(node: &str, disk: &str) -> Option<String> {
-    Some(match counter(node, disk)?.checked_sub(1)? {
-        0 => disk.to_owned(),
-        previous => format!("{disk}{previous:04x}"),
-    })
+    match counter(node, disk)? {
+        0 => None,
+        // The counter 0 is not written out.
+        1 => Some(disk.to_owned()),
+        current => Some(format!("{disk}{:04x}", current - 1)),
+    }
 }

@@ -1,4 +1,5 @@
-//! Reads the size and backing file from a qcow2 header (see QEMU's `docs/interop/qcow2`).
+//! Reads the size and backing file from the header of a layer, which is one qcow2 file of a disk (see QEMU's
+//! `docs/interop/qcow2`).
 //!
 //! `qemu-img` cannot be used for this, because the image lock blocks it while a guest has the file open.
 
@@ -13,6 +14,7 @@ use crate::{HypervisorError, ImageFormat};
 pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
 const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
 const END_OF_EXTENSIONS: u64 = 0;
+/// The incompatible feature bit of an image whose data is in another file. Such an image is rejected.
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 const V2_HEADER_BYTES: u64 = 72;
 
@@ -88,7 +90,11 @@ fn parse(bytes: &[u8]) -> Option<Header> {
     }
     let header_bytes = match be32(bytes, VERSION_AT)? {
         2 => V2_HEADER_BYTES,
-        3 if be64(bytes, INCOMPATIBLE_FEATURES_AT)? & EXTERNAL_DATA_FILE == 0 => {
+        3 => {
+            let has_data_file = be64(bytes, INCOMPATIBLE_FEATURES_AT)? & EXTERNAL_DATA_FILE != 0;
+            if has_data_file {
+                return None;
+            }
             be32(bytes, HEADER_LENGTH_AT)?
         }
         _ => return None,
@@ -116,8 +122,8 @@ fn parse(bytes: &[u8]) -> Option<Header> {
     Some(Header { size_bytes, backing })
 }
 
-/// Finds the backing file's format in the extensions that start at `offset`. Each extension has a 4-byte type,
-/// a 4-byte length, and data that is padded to 8 bytes.
+/// Finds the backing file's format in the extensions that start at `offset`. Each extension has a 4-byte
+/// type, a 4-byte length, and data that is padded to 8 bytes.
 fn backing_format(bytes: &[u8], mut offset: u64) -> Option<ImageFormat> {
     let name = loop {
         let length = be32(bytes, offset + 4)?;
@@ -142,11 +148,12 @@ mod tests {
     /// file's name follows at byte 128.
     fn header(backing: &str) -> Vec<u8> {
         let mut bytes = vec![0; 128];
-        bytes[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-        bytes[15] = 128;
-        bytes[19] = u8::try_from(backing.len()).unwrap();
-        bytes[103] = 104;
-        bytes[104..115].copy_from_slice(b"\xe2\x79\x2a\xca\0\0\0\x03raw");
+        // The fields are big-endian, so a small value goes into the last byte of its field.
+        bytes[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03"); // magic number and version
+        bytes[15] = 128; // offset of the backing file's name
+        bytes[19] = u8::try_from(backing.len()).unwrap(); // length of that name
+        bytes[103] = 104; // header length
+        bytes[104..115].copy_from_slice(b"\xe2\x79\x2a\xca\0\0\0\x03raw"); // extension: type, length, data
         bytes.extend(backing.as_bytes());
         bytes
     }
@@ -163,6 +170,8 @@ mod tests {
         for other in ["../layer-0a.qcow2", "layer-/x.qcow2", "disk.qcow2", "json:{}"] {
             assert_eq!(backing(other), None, "{other}");
         }
+
+        // A truncated header is rejected, wherever it ends.
         let bytes = header("/images/a");
         assert!((0..bytes.len()).all(|length| parse(&bytes[..length]).is_none()));
     }
@@ -188,10 +197,13 @@ mod tests {
         let top = dir.path().join("disk.qcow2");
         let layer = dir.path().join("layer-0a.qcow2");
         let read = || crate::kvm::layers::Chain::read(&top);
+        // The top names a layer that is missing.
         std::fs::write(&top, header("layer-0a.qcow2")).unwrap();
         assert!(matches!(read(), Err(HypervisorError::Io { .. })));
+        // The layer names itself.
         std::fs::write(&layer, header("layer-0a.qcow2")).unwrap();
         assert!(matches!(read(), Err(HypervisorError::BadImage { .. })));
+        // The chain is whole: the top, the layer and the image.
         std::fs::write(&layer, header("/images/a")).unwrap();
         assert_eq!(read().unwrap().file_count(), 3);
     }

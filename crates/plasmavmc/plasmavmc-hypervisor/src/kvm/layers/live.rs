@@ -1,8 +1,9 @@
-//! Snapshots a running guest's disks. The *active* layer of each, which the guest writes, is *frozen* and gets
-//! a new, empty layer on top.
+//! Snapshots a running guest's disks. A disk is a chain of qcow2 files (*layers*), of which the guest writes
+//! the top, *active* one. A snapshot *freezes* that layer and puts a new, empty layer on top.
 //!
 //! ```text
-//!   write snapshot.json ─> rename each active layer, create an empty one ─> one QMP transaction ─> remove snapshot.json
+//!   write snapshot.json ─> rename each active layer, create an empty one ─> one QMP transaction
+//!                       ─> remove snapshot.json
 //! ```
 //!
 //! The files change first. Until the transaction, QEMU keeps writing to the renamed layer. That layer backs
@@ -53,7 +54,7 @@ impl LiveLayers for KvmMachine {
 
     fn reconcile_layers(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            self.finish_freeze().await?;
+            self.resolve_pending_freezes().await?;
             self.cancel_merges().await
         })
     }
@@ -69,7 +70,8 @@ struct PendingFreeze {
     node: String,
 }
 
-/// Returns the name of a disk's first block node. Each snapshot adds a node with this name plus a counter.
+/// Returns the name of a disk's first block node; `None` selects the root disk. Each snapshot adds a node
+/// with this name plus a counter.
 pub(in crate::kvm) fn disk_name(volume: Option<&DiskId>) -> String {
     volume.map_or_else(|| ROOT.to_owned(), node_name)
 }
@@ -123,7 +125,8 @@ impl KvmMachine {
     ) -> Result<Vec<LayerName>, HypervisorError> {
         let result = self.freeze_layers(disks, max_depth).await;
         // This runs after a failure too, to undo the renames.
-        self.finish_freeze().await.and(result)
+        self.resolve_pending_freezes().await?;
+        result
     }
 
     async fn freeze_layers(
@@ -131,8 +134,9 @@ impl KvmMachine {
         disks: &[LayeredDisk],
         max_depth: usize,
     ) -> Result<Vec<LayerName>, HypervisorError> {
+        // Choose the new names, and record them before any file changes.
         let mut freezes = Vec::new();
-        let mut nodes = Vec::new();
+        let mut old_nodes = Vec::new();
         for disk in disks {
             let volume = disk.volume.as_ref();
             let node = self.active_node(volume).await?.ok_or_else(no_such_disk)?;
@@ -142,27 +146,33 @@ impl KvmMachine {
                 layer: disk.next_layer(max_depth)?,
                 node: graph::next_name(name_of(&node), &disk_name(volume))?,
             });
-            nodes.push(node);
+            old_nodes.push(node);
         }
-
         self.write_record(RECORD_FILE, &freezes)?;
 
         // Rename each active layer, and open the new, empty one in QEMU.
         let mut actions = Vec::new();
-        let mut bitmaps = Vec::new();
-        for (freeze, node) in freezes.iter().zip(&nodes) {
-            let size_bytes = node["image"]["virtual-size"].as_u64().ok_or_else(no_such_disk)?;
+        let mut bitmap_actions = Vec::new();
+        for (freeze, old_node) in freezes.iter().zip(&old_nodes) {
+            let size_bytes = old_node["image"]["virtual-size"]
+                .as_u64()
+                .ok_or_else(no_such_disk)?;
             freeze.disk.rotate(&freeze.layer, size_bytes).await?;
+
+            // The new node is opened without a backing node. The transaction puts the old node below it.
             let no_backing = Value::Null;
-            let overlay = graph::active_node(&freeze.node, &alias::ensure(&freeze.disk.active)?, no_backing)?;
+            let active_alias = alias::ensure(&freeze.disk.active)?;
+            let overlay = graph::active_node(&freeze.node, &active_alias, no_backing)?;
             self.qmp_command("blockdev-add", overlay).await?;
-            actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": freeze.node } }));
-            bitmaps.extend(bitmap_copy_actions(node, &freeze.node));
+
+            let snapshot = json!({ "node": name_of(old_node), "overlay": freeze.node });
+            actions.push(json!({ "type": "blockdev-snapshot", "data": snapshot }));
+            bitmap_actions.extend(bitmap_copy_actions(old_node, &freeze.node));
         }
 
         // The bitmap actions come after the snapshot actions, which block guest writes until the transaction
         // ends.
-        actions.extend(bitmaps);
+        actions.extend(bitmap_actions);
         self.qmp_command("transaction", json!({ "actions": actions }))
             .await?;
         Ok(freezes.into_iter().map(|freeze| freeze.layer).collect())
@@ -170,24 +180,25 @@ impl KvmMachine {
 
     /// Resolves the recorded snapshot: keeps the renames of disks that QEMU has switched to the new layer,
     /// and undoes the others.
-    async fn finish_freeze(&mut self) -> Result<(), HypervisorError> {
+    async fn resolve_pending_freezes(&mut self) -> Result<(), HypervisorError> {
         let freezes: Vec<PendingFreeze> = self.read_record(RECORD_FILE)?.unwrap_or_default();
         for PendingFreeze { disk, layer, node } in freezes {
-            match self.query_node(&node).await? {
-                // Only the transaction gives the new node a backing file.
-                Some(overlay) if overlay["backing_file"].is_string() => {
-                    self.freeze_parent(&node).await?;
-                    self.grant(&disk.path(&layer), Access::Read)?;
-                    continue;
-                }
-                Some(_) => {
+            let overlay = self.query_node(&node).await?;
+            // Only the transaction gives the new node a backing file.
+            let has_switched = overlay
+                .as_ref()
+                .is_some_and(|overlay| overlay["backing_file"].is_string());
+            if has_switched {
+                // The old layer is frozen now, so QEMU only needs to read it.
+                self.freeze_parent(&node).await?;
+                self.grant(&disk.path(&layer), Access::Read)?;
+            } else {
+                if overlay.is_some() {
                     self.qmp_command("blockdev-del", json!({ "node-name": node }))
                         .await?;
                 }
-                None => {}
+                restore_active_name(&disk, &layer)?;
             }
-
-            restore_active_name(&disk, &layer)?;
         }
         remove_file(&self.dir().join(RECORD_FILE))
     }
@@ -205,22 +216,28 @@ impl KvmMachine {
     /// Reads a record. Returns `None` if it does not exist or was written for another QEMU process.
     pub(super) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, HypervisorError> {
         let path = self.dir().join(name);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(HypervisorError::io("read", path)(error)),
+        };
+        let (pid, started_at_unix_ms, record) = serde_json::from_slice::<(u32, i64, T)>(&bytes)
+            .map_err(io::Error::from)
+            .map_err(HypervisorError::io("read", path))?;
         let info = crate::Machine::info(self);
-        match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<(u32, i64, T)>(&bytes)?)) {
-            Ok((pid, started_at_ms, record)) => {
-                Ok((pid == info.pid && started_at_ms == info.started_at_unix_ms).then_some(record))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(HypervisorError::io("read", path)(error)),
+        if pid != info.pid || started_at_unix_ms != info.started_at_unix_ms {
+            return Ok(None);
         }
+        Ok(Some(record))
     }
 }
 
 /// Undoes the rename of the active layer to `layer`, for a disk where QEMU still writes to that file.
 fn restore_active_name(disk: &LayeredDisk, layer: &LayerName) -> Result<(), HypervisorError> {
-    if Chain::read(&disk.active)?.frozen.first() == Some(layer) {
-        // The guest flushes this file itself, and syncing it here could be slow or fail. Only the
-        // rename must be durable before the guest's next flush, so only the directory is synced.
+    let is_renamed = Chain::read(&disk.active)?.frozen.first() == Some(layer);
+    if is_renamed {
+        // The file is not synced: the guest flushes it itself, and a sync could be slow or fail. The rename
+        // must be durable before the guest's next flush, so the directory is synced.
         durable::rename_volatile(&disk.path(layer), &disk.active)
             .map_err(HypervisorError::io("restore", &disk.active))?;
         disk.sync()?;
@@ -237,10 +254,8 @@ fn no_such_disk() -> HypervisorError {
 /// Checks that QEMU opened the node through its alias, a symbolic link that follows the file through renames.
 /// A QEMU that used the layer's own name would reopen the wrong file after a rename.
 pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
-    if node["file"]
-        .as_str()
-        .is_some_and(|file| file.contains(&format!("/{}", alias::PREFIX)))
-    {
+    let file = node["file"].as_str().unwrap_or_default();
+    if file.contains(&format!("/{}", alias::PREFIX)) {
         return Ok(());
     }
     Err(HypervisorError::Unsupported {
@@ -260,7 +275,8 @@ pub(super) fn bitmap_copy_actions(node: &Value, successor: &str) -> Vec<Value> {
             "node": successor, "name": name, "granularity": bitmap["granularity"],
             "persistent": bitmap["persistent"], "disabled": bitmap["recording"] == false,
         });
-        let merge = json!({ "node": successor, "target": name, "bitmaps": [{ "node": name_of(node), "name": name }] });
+        let source = json!({ "node": name_of(node), "name": name });
+        let merge = json!({ "node": successor, "target": name, "bitmaps": [source] });
         [
             json!({ "type": "block-dirty-bitmap-add", "data": add }),
             json!({ "type": "block-dirty-bitmap-merge", "data": merge }),
