@@ -1,5 +1,5 @@
-//! The PlasmaVMC server. It serves the REST API for VMs, images and nodes and the hub that node agents
-//! connect to, and it runs the scheduler and the background reconcilers.
+//! The PlasmaVMC server. It serves the REST API for VMs, images and nodes, and the hub, which is the endpoint
+//! that node agents connect to. It also runs the scheduler and the background reconcilers.
 //!
 //! It does not know how a guest is run (the agent does that), how permissions are stored (Aegis), or how DNS
 //! queries are answered (FlashDNS). The only host state that it manages is the image directory.
@@ -16,11 +16,12 @@
 //!
 //! Invariants:
 //!
-//! - No request reaches the store without a permission check, because `plasmavmc_vms::App` returns the store
-//!   to a handler only after one.
+//! - No request reaches the store without a permission check. A handler can get the store only from the
+//!   methods of `plasmavmc_vms::App` that check a permission.
 //! - Every change is one transaction, guarded by the revisions that its decision was based on.
 //! - Any number of replicas may run.
-//! - A deleted VM's resources are freed only when its node reports it as gone in the VM's current epoch.
+//! - A deleted VM's resources are freed only when its node reports it as gone in the VM's current epoch. The
+//!   epoch counts the VM's placements on a node, so a report from an earlier placement frees nothing.
 
 mod background;
 mod health;

@@ -1,4 +1,7 @@
 //! Builds the server's components from its configuration and starts serving.
+//!
+//! Chainfire is the cluster's key-value store, and Aegis is its identity service. The hub is the server's
+//! endpoint for node agents.
 
 use std::path::PathBuf;
 
@@ -63,7 +66,7 @@ pub struct ServerParts {
     pub config: PlasmaConfig,
     /// Fail points at which tests interrupt the server.
     pub fail_points: FailPoints,
-    /// The address at which other hosts reach this one.
+    /// The address at which other hosts reach this one, if one is configured.
     pub address: Option<std::net::IpAddr>,
     /// The URL of Aegis on this host. If `None`, the public URL from `config` is used.
     pub local_aegis_url: Option<String>,
@@ -90,6 +93,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             authorizer,
             config: config.plasmavmc,
             address: config.service.address,
+            // The process renews its certificate at Aegis, so this setting holds the URL of Aegis.
             local_aegis_url: config.service.renew_certificate_at,
             fail_points,
         };
@@ -113,6 +117,7 @@ pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Resu
         address,
         local_aegis_url,
     } = parts;
+
     let endpoints = Endpoints {
         identity: identity.clone(),
         aegis_url: local_aegis_url.unwrap_or_else(|| config.aegis_url.clone()),
@@ -120,12 +125,16 @@ pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Resu
     };
     let store = Store::new(chainfire.clone(), fail_points, tasks.clone())
         .with_release_stopped_vms(config.release_stopped_vms);
-    let repositories = Repositories::new(config.seal_key_file.clone(), &data_dir, identity.incarnation());
+    // The incarnation identifies the restore that created this cluster, if there was one.
+    let incarnation = identity.incarnation();
+    let repositories = Repositories::new(config.seal_key_file.clone(), &data_dir, incarnation);
 
     // After a cluster restore, the records must be adapted before any agent can connect.
     Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
         .await
         .map_err(RunError::Restore)?;
+
+    // Build the components that agents use: the images and the hub.
     let images = ImageFiles::open(&data_dir, config.image_limits())
         .await
         .map_err(|source| RunError::Images {
@@ -149,6 +158,9 @@ pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Resu
     );
     let health = Health::new(&name);
     health.register(|registry| hub.metrics().register(registry));
+
+    // Build the state that handlers and background tasks share. `Backups` wraps `App`, and adds the backup
+    // repositories.
     let nodes = NodeCache::new(config.policy());
     let app = App::new(
         store,
@@ -161,9 +173,14 @@ pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Resu
     );
     let app = plasmavmc_backups::Backups::new(app, repositories);
     crate::background::spawn(&app, &image_replicator);
-    let extra_routes = hub.routes().merge(hearth_service::health::router(health.clone()));
-    let extra_routes = extra_routes.merge(iam_client::projects::service::router(app.clone()));
-    let extra_routes = extra_routes.merge(crate::health::router(app.clone()));
+
+    // Besides the REST API, the listener serves the agents, the health probes, the project calls of Aegis,
+    // and the health report for the monitor.
+    let extra_routes = hub
+        .routes()
+        .merge(hearth_service::health::router(health.clone()))
+        .merge(iam_client::projects::service::router(app.clone()))
+        .merge(crate::health::router(app.clone()));
     let router = http::router(app, &chainfire, extra_routes);
     health.set_ready();
     tracing::info!(address = %listener.local_addr(), "PlasmaVMC is listening");

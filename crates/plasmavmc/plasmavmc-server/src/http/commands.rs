@@ -1,7 +1,8 @@
 //! Tracks the commands started in guests, and kills a command when its caller loses access.
 //!
-//! Tracked commands are not polled, because polling would consume their results in the guest. A watch can
-//! therefore outlive its command, which is harmless: killing a command that has ended does nothing.
+//! Each tracked command has a watch: a task that waits for the caller's access to be revoked. A watch does
+//! not poll its command, because polling would consume the result in the guest. A watch can therefore outlive
+//! its command, which is harmless: killing a command that has ended does nothing.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -50,6 +51,7 @@ impl CommandTracker {
     ) {
         let vm = guest.vm_id();
         let (cancel_sender, cancelled) = oneshot::channel();
+        // The guest may have reused the process ID of an earlier command that is still watched.
         self.unwatch(vm, pid);
         self.with_watches(vm, |watches| {
             if watches.len() == MAX_WATCHES_PER_VM {
@@ -57,12 +59,12 @@ impl CommandTracker {
             }
             watches.push_back((pid, cancel_sender));
         });
-        let kill = async {
+        let kill_when_revoked = async {
             access.revoked().await;
             guest.kill(app, pid).await;
         };
         tokio::select! {
-            _ = tokio::time::timeout(timeout, kill) => self.unwatch(vm, pid),
+            _ = tokio::time::timeout(timeout, kill_when_revoked) => self.unwatch(vm, pid),
             _ = cancelled => {}
             () = app.tasks().stopping() => {}
         }

@@ -1,5 +1,9 @@
 //! Handlers for `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`. Each relays a WebSocket to
 //! the VM's node.
+//!
+//! The relay runs through the hub, the server's endpoint for node agents. A node is connected to the hub of
+//! only one server, so the other servers redirect the client there. Each handler holds an [`OpenStream`],
+//! which is a permit for one stream and reports when the caller's access is revoked.
 
 use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
@@ -46,7 +50,8 @@ pub(super) async fn open(
 ) -> Result<Response, ApiError> {
     let scope = app.authorize_in_project(&ctx, CONSOLE_PERMISSION, &project)?;
     let vm = find_running_vm(&scope, &vm).await?.record.value;
-    connect(&app, &vm, None, &uri, upgrade, stream).await
+    let serial_console = None;
+    connect(&app, &vm, serial_console, &uri, upgrade, stream).await
 }
 
 /// Open VNC display
@@ -104,18 +109,13 @@ pub(super) async fn backup(
 ) -> Result<Response, ApiError> {
     let scope = app.authorize_in_project(&ctx, "vmc.vm.backup", &project)?;
     let vm = find_running_vm(&scope, &vm).await?.record.value;
-    let volume_id_of = |name: String| {
-        let volume = vm.volumes.iter().find(|volume| volume.name.as_str() == name);
-        volume.map(|volume| volume.id.to_string()).ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::NotFound,
-                format!("VM `{}` has no volume `{name}`", vm.name),
-            )
-        })
+    let volume_id = match query.volume {
+        Some(name) => attached_volume_id(&vm, &name)?,
+        // An empty id selects the root disk.
+        None => String::new(),
     };
     let backup = Backup {
-        // An empty id selects the root disk.
-        volume_id: query.volume.map(volume_id_of).transpose()?.unwrap_or_default(),
+        volume_id,
         name: query.name,
         since: query.since,
     };
@@ -123,6 +123,8 @@ pub(super) async fn backup(
     if let Some(redirect) = redirect_to_node_server(&app, &vm, &uri).await? {
         return Ok(redirect);
     }
+
+    // Record the download as a job, so that it is listed as an operation and can be cancelled.
     let mut job = new_job(
         &scope.project,
         ctx.actor().name(),
@@ -130,26 +132,33 @@ pub(super) async fn backup(
     );
     job.vm = Some(vm.id);
     let transfer = Transfer::begin(&app, job, &vm.name).await?;
-    let peer = transfer
-        .run(Box::pin(
-            app.hub().open_console(&vm, Some(Tunnel::Backup(backup))),
-        ))
-        .await?;
+    let open_tunnel = Box::pin(app.hub().open_console(&vm, Some(Tunnel::Backup(backup))));
+    let peer = transfer.run(open_tunnel).await?;
     Ok(upgrade.on_upgrade(move |socket| send_backup(transfer, socket, peer, stream)))
+}
+
+fn attached_volume_id(vm: &VmRecord, name: &str) -> Result<String, ApiError> {
+    match vm.volumes.iter().find(|volume| volume.name.as_str() == name) {
+        Some(volume) => Ok(volume.id.to_string()),
+        None => Err(ApiError::new(
+            ErrorKind::NotFound,
+            format!("VM `{}` has no volume `{name}`", vm.name),
+        )),
+    }
 }
 
 /// Relays the backup to the client. The transfer succeeds only if the announced number of bytes was sent.
 async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, stream: OpenStream) {
     let app = &transfer.job.app;
-    let mut length = None;
+    let mut announced_bytes = None;
     let mut sent_bytes = 0;
 
-    // The first message from the node holds the file's length.
-    let mut count_bytes = |data: &[u8]| match length {
-        None => length = data.try_into().ok().map(u64::from_be_bytes),
+    // The first message from the node announces the file's length. The later messages carry the file.
+    let mut count_bytes = |data: &[u8]| match announced_bytes {
+        None => announced_bytes = data.try_into().ok().map(u64::from_be_bytes),
         Some(_) => sent_bytes += data.len() as u64,
     };
-    let cancelled = async {
+    let stop_reason = async {
         tokio::select! {
             error = transfer.cancelled() => error.message,
             error = stream.revoked() => error.message,
@@ -158,13 +167,13 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
     let error = proxy_console(
         socket,
         peer,
-        cancelled,
+        stop_reason,
         app.metrics().clone(),
         app.tasks().clone(),
         &mut count_bytes,
     )
     .await;
-    let outcome = if length == Some(sent_bytes) {
+    let outcome = if announced_bytes == Some(sent_bytes) {
         Ok(format!("sent {}", rounded_size(sent_bytes)))
     } else {
         Err(error.unwrap_or_else(|| "the connection was closed".to_owned()))

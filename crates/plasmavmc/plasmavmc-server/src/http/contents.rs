@@ -1,4 +1,7 @@
 //! Handlers that transfer disk contents: volume upload and download, and creating an image from a VM.
+//!
+//! With `sparse`, a body is in Hearth's sparse encoding, which leaves out zeros. Its length therefore differs
+//! from the size of the disk.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
@@ -43,24 +46,27 @@ pub(super) async fn upload(
     body: Body,
 ) -> Result<Response, ApiError> {
     let scope = app.authorize_in_project(&ctx, "vmc.volume.upload", &project)?;
-    // Reject an upload whose declared length is too large before reading its body.
+
+    // Reject an upload whose declared length is too large before reading its body. If the volume cannot be
+    // found, `contents::upload` reports that.
     if !query.sparse
         && let Ok(stored) = find_volume(&scope, &volume).await
     {
-        // An image file can be larger than the disk that it contains, so it may be as large as the image
-        // limit.
-        let max_file_bytes = if query.raw {
-            0
+        let volume_bytes = stored.value.volume.size_bytes;
+        let limit = if query.raw {
+            volume_bytes
         } else {
-            app.config().max_image_bytes
+            // The body may be an image file, which can be larger than the disk that it contains.
+            volume_bytes.max(app.config().max_image_bytes)
         };
-        let limit = stored.value.volume.size_bytes.max(max_file_bytes);
-        if body.size_hint().lower() > limit {
-            let size = body.size_hint().lower().div_ceil(1 << 20);
-            let hint = format!("grow the volume first: `hearth volume resize {volume} {size}MiB`");
+        let declared_bytes = body.size_hint().lower();
+        if declared_bytes > limit {
+            let size_mib = declared_bytes.div_ceil(1 << 20);
+            let hint = format!("grow the volume first: `hearth volume resize {volume} {size_mib}MiB`");
             return Ok(hearth_api::too_large(limit, &hint));
         }
     }
+
     let mut body = body.into_data_stream();
     let outcome = contents::upload(&app, &ctx, &project, &volume, &query, &key, &mut body).await;
     Ok(Json(outcome?).into_response())

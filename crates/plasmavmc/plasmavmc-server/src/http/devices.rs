@@ -1,4 +1,6 @@
 //! Handlers for `/v1/device-mappings`, and for listing the mappings that a project may use.
+//!
+//! A device mapping offers PCI or USB devices of the nodes to VMs under one name.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -15,6 +17,7 @@ use utoipa_axum::router::OpenApiRouter;
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
 
+/// `Backups` is the state of the whole server. The handlers extract their [`App`] from it.
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(create, list))
@@ -56,9 +59,8 @@ async fn list(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<DeviceMapping>>, ApiError> {
-    Ok(page_of(&page, device_mappings::list(&app, &ctx).await?, |item| {
-        item.name.clone()
-    }))
+    let mappings = device_mappings::list(&app, &ctx).await?;
+    Ok(page_of(&page, mappings, |item| item.name.clone()))
 }
 
 /// Lists the device mappings that a project may use.

@@ -57,6 +57,7 @@ const ADDED_FIELDS: [(&str, &str, &str, &str); 6] = [
     ),
 ];
 
+/// Edits the document that utoipa has generated. Assigning to a missing JSON member creates that member.
 pub(super) fn complete(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
     add_vm_details(schemas);
@@ -67,6 +68,8 @@ pub(super) fn complete(document: &mut Value) {
     for (schema, field, keywords) in constraints() {
         merge(&mut schemas[schema]["properties"][field], keywords);
     }
+
+    // Every list is paginated, even if the client's struct for the list has no page token.
     for (name, schema) in entries(schemas) {
         if name.ends_with("List") && schema["properties"].get("next_page_token").is_none() {
             schema["properties"]["next_page_token"] = json!({
@@ -75,19 +78,23 @@ pub(super) fn complete(document: &mut Value) {
             });
         }
     }
-    let operations = entries(&mut document["paths"]).flat_map(|(_, item)| entries(item));
-    for (_, operation) in operations {
-        let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
-        parameters.into_iter().flatten().for_each(constrain_parameter);
+
+    // `paths` maps each path to its operations, by HTTP method.
+    let operations = entries(&mut document["paths"]).flat_map(|(_path, methods)| entries(methods));
+    for (_method, operation) in operations {
+        if let Some(parameters) = operation.get_mut("parameters").and_then(Value::as_array_mut) {
+            parameters.iter_mut().for_each(constrain_parameter);
+        }
         if let Some(content) = operation.pointer_mut("/requestBody/content") {
             complete_body(content);
         }
     }
 }
 
-/// Adds the fields of [`VmDetails`] to the `Vm` schema, and its `settings` and `description` to `VmCreate` as
-/// well.
+/// Adds the fields of [`VmDetails`] to the `Vm` schema. Two of them, `settings` and `description`, are also
+/// added to `VmCreate`.
 fn add_vm_details(schemas: &mut Value) {
+    // Add the schemas that those fields refer to.
     let mut referenced = Vec::new();
     VmDetails::schemas(&mut referenced);
     for (name, schema) in referenced {
@@ -95,6 +102,7 @@ fn add_vm_details(schemas: &mut Value) {
             schemas[name] = json!(schema);
         }
     }
+
     let extra_fields = own_properties(json!(VmDetails::schema()));
     schemas["VmCreate"]["properties"]["settings"] = extra_fields["settings"].clone();
     schemas["VmCreate"]["properties"]["description"] = extra_fields["description"].clone();
@@ -109,13 +117,18 @@ fn add_network_details(schemas: &mut Value) {
     merge(&mut schemas["Network"]["properties"], extra_fields);
 }
 
-/// Returns the JSON Schema keywords to merge into each field, as `(schema, field, keywords)`.
+/// Returns the JSON Schema keywords to merge into each field, as `(schema, field, keywords)`. An entry with a
+/// `type` defines a field that the client's struct lacks.
 fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     let limits = Limits::default();
     let name = || json!({"pattern": NAME_PATTERN, "minLength": 1, "maxLength": 63});
     let range = |minimum: u64, maximum: u64| json!({"minimum": minimum, "maximum": maximum});
-    let mebibytes = |minimum, maximum| json!({"minimum": minimum, "maximum": maximum, "multipleOf": MIB});
+    let whole_mib_range =
+        |minimum, maximum| json!({"minimum": minimum, "maximum": maximum, "multipleOf": MIB});
     let at_most = |items: usize| json!({"maxItems": items});
+    // An IPv4 subnet with a prefix length from 16 to 29.
+    let subnet = json!({"pattern": r"^([0-9]{1,3}\.){3}[0-9]{1,3}/(1[6-9]|2[0-9])$"});
+
     let user_data = json!({
         "type": "string",
         "description": "A user data file in Base64, instead of `user_data`. It may be UTF-8 or UTF-16, and may be \
@@ -134,6 +147,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         "description": "Further NICs. An entry with index 0 configures the primary NIC.",
     });
     let pool = |description: &str| json!({"type": ["string", "null"], "pattern": NAME_PATTERN, "description": description});
+
     vec![
         ("VmCreate", "name", name()),
         (
@@ -151,7 +165,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         (
             "VmCreate",
             "memory_bytes",
-            mebibytes(limits.min_memory_bytes, limits.max_memory_bytes),
+            whole_mib_range(limits.min_memory_bytes, limits.max_memory_bytes),
         ),
         ("VmCreate", "disk_bytes", range(0, limits.max_disk_bytes)),
         ("VmCreate", "ssh_keys", at_most(limits.max_ssh_keys)),
@@ -167,29 +181,29 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         (
             "VmUpdate",
             "memory_bytes",
-            mebibytes(limits.min_memory_bytes, limits.max_memory_bytes),
+            whole_mib_range(limits.min_memory_bytes, limits.max_memory_bytes),
         ),
-        ("VmUpdate", "disk_bytes", mebibytes(MIB, limits.max_disk_bytes)),
+        (
+            "VmUpdate",
+            "disk_bytes",
+            whole_mib_range(MIB, limits.max_disk_bytes),
+        ),
         ("VmUpdate", "ssh_keys", at_most(limits.max_ssh_keys)),
         ("VmReboot", "timeout_s", range(1, MAX_STOP_TIMEOUT_S.into())),
         ("VmStop", "timeout_s", range(1, MAX_STOP_TIMEOUT_S.into())),
         ("VmMigrate", "to", name()),
         ("VmSecurityGroups", "groups", at_most(MAX_SECURITY_GROUPS)),
         ("VolumeCreate", "name", name()),
-        ("VolumeCreate", "size_bytes", mebibytes(0, MAX_VOLUME_BYTES)),
+        ("VolumeCreate", "size_bytes", whole_mib_range(0, MAX_VOLUME_BYTES)),
         ("VolumeAttach", "vm", name()),
         (
             "VolumeResize",
             "size_bytes",
-            mebibytes(MIN_VOLUME_BYTES, MAX_VOLUME_BYTES),
+            whole_mib_range(MIN_VOLUME_BYTES, MAX_VOLUME_BYTES),
         ),
         ("GroupCreate", "name", name()),
         ("NetworkCreate", "name", name()),
-        (
-            "NetworkCreate",
-            "subnet",
-            json!({"pattern": r"^([0-9]{1,3}\.){3}[0-9]{1,3}/(1[6-9]|2[0-9])$"}),
-        ),
+        ("NetworkCreate", "subnet", subnet),
         ("SecurityGroupCreate", "name", name()),
         ("SecurityGroupCreate", "rules", at_most(MAX_RULES)),
         ("TrashRestore", "name", name()),
@@ -198,8 +212,8 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
-/// Returns the fields that a struct adds to the one that it flattens. utoipa describes such a struct as
-/// `allOf: [flattened, own]`.
+/// Takes the schema of a struct that has a `#[serde(flatten)]` field, and returns the struct's other fields.
+/// utoipa describes such a struct as `allOf: [flattened fields, own fields]`.
 fn own_properties(mut schema: Value) -> Value {
     schema["allOf"][1]["properties"].take()
 }
@@ -207,6 +221,7 @@ fn own_properties(mut schema: Value) -> Value {
 fn constrain_parameter(parameter: &mut Value) {
     let pattern = match (parameter["in"].as_str(), parameter["name"].as_str()) {
         (Some("path"), Some("project" | "vm" | "volume" | "group" | "network" | "node")) => NAME_PATTERN,
+        // Only the paths of images have a parameter called `name`.
         (Some("path"), Some("name")) => IMAGE_NAME_PATTERN,
         (Some("query"), Some("sha256")) => "^[0-9a-fA-F]{64}$",
         _ => return,
@@ -214,22 +229,22 @@ fn constrain_parameter(parameter: &mut Value) {
     parameter["schema"]["pattern"] = pattern.into();
 }
 
+/// Corrects the schemas of a request body. `content` maps each media type to its description.
 fn complete_body(content: &mut Value) {
     if let Some(upload) = content.get_mut("application/octet-stream") {
         upload["schema"] = json!({"type": "string", "format": "binary"});
     }
-    // An optional body may be omitted, but it may not be `null`. In a JSON pointer, `~1` stands for `/`.
+    // utoipa describes an optional body as `oneOf` the body and `null`. The body may be omitted, but it may
+    // not be `null`, so only the other variant is kept. In a JSON pointer, `~1` stands for `/`.
     if let Some(schema) = content.pointer_mut("/application~1json/schema")
-        && let Some(body) = schema["oneOf"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|variant| variant["type"] != "null")
+        && let Some(variants) = schema["oneOf"].as_array()
+        && let Some(body) = variants.iter().find(|variant| variant["type"] != "null")
     {
         *schema = body.clone();
     }
 }
 
+/// Iterates over the members of a JSON object. Any other value has none.
 fn entries(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
     object.as_object_mut().into_iter().flatten()
 }

@@ -11,7 +11,8 @@ use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 
 /// The operations that support a dry run. An operation may be listed only if it changes nothing outside
-/// Chainfire: it must not call an agent or write to an image or a backup repository.
+/// Chainfire, the cluster's key-value store: it must not call an agent or write to an image or a backup
+/// repository.
 pub(super) const OPERATIONS: &[&str] = &[
     "create_vm",
     "get_vm",
@@ -101,6 +102,8 @@ pub(super) async fn run(
     caller: Parts,
     Json(run): Json<DryRun>,
 ) -> Result<Json<DryRunResult>, ApiError> {
+    // The runner sends each request through a second copy of the API's routes. `Backups` is the state of the
+    // whole server.
     static RUNNER: LazyLock<DryRunner<Backups>> = LazyLock::new(|| super::api().into_dry_runner());
     RUNNER.run(&app, &ctx, &caller, run).await.map(Json)
 }

@@ -35,15 +35,17 @@ pub(super) async fn follow(
 ) -> Result<Sse<impl Stream<Item = Result<sse::Event, axum::Error>> + use<>>, ApiError> {
     let last_event_id = headers.get(LAST_EVENT_ID_HEADER).and_then(|id| id.to_str().ok());
     let events = event::follow(&app, &ctx, &project, last_event_id.or(query.after.as_deref())).await?;
-    let events = events.map(|notification| {
-        let notification = notification.map_err(axum::Error::new)?;
-        let mut event = sse::Event::default();
-        if let Some(position) = notification.position {
-            event = event.id(position.to_string());
+    let events = events.map(|item| {
+        let item = item.map_err(axum::Error::new)?;
+        let mut message = sse::Event::default();
+        // The position becomes the event id, from which a client resumes the stream.
+        if let Some(position) = item.position {
+            message = message.id(position.to_string());
         }
-        match notification.event {
-            Some(payload) => event.json_data(payload),
-            None => Ok(event),
+        match item.event {
+            Some(event) => message.json_data(event),
+            // An item without an event only tells the client its position.
+            None => Ok(message),
         }
     });
     Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL)))

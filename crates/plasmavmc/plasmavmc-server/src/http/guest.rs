@@ -22,7 +22,7 @@ use serde::Deserialize;
 
 use super::commands::CommandTracker;
 
-const DEFAULT_MODE: u32 = 0o644;
+const DEFAULT_FILE_MODE: u32 = 0o644;
 /// An upload that sends nothing for this long is abandoned.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -58,33 +58,33 @@ pub(super) async fn start_exec(
     Path((project, vm)): Path<(String, String)>,
     stream: OpenStream,
     Extension(commands): Extension<CommandTracker>,
-    Json(exec): Json<ExecCreate>,
+    Json(request): Json<ExecCreate>,
 ) -> Result<(StatusCode, Json<Exec>), ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    let timeout = Duration::from_secs(exec.timeout_s.unwrap_or(DEFAULT_EXEC_TIMEOUT_S).into());
+    let timeout = Duration::from_secs(request.timeout_s.unwrap_or(DEFAULT_EXEC_TIMEOUT_S).into());
+    // Release the caller's stream permit, and keep only the means to learn that its access is revoked.
     let access = stream.into_access();
     let task_app = app.clone();
     let (response_sender, response) = tokio::sync::oneshot::channel();
 
-    // Start the command in a separate task, so that it is watched even if the client disconnects and this
-    // handler is dropped.
+    // The tracker watches a running command, and kills it if the caller loses access. Start the command in a
+    // separate task, so that it is watched even if the client disconnects and this handler is dropped.
     app.tasks().spawn("guest command", Kind::Background, async move {
-        let exec = guest.start(&ctx, exec).await;
-        let running_pid = exec
-            .as_ref()
-            .ok()
-            .filter(|exec| exec.state == ExecState::Running)
-            .map(|exec| exec.pid);
-        let _ = response_sender.send(exec);
+        let start_result = guest.start(&ctx, request).await;
+        let running_pid = match &start_result {
+            Ok(exec) if exec.state == ExecState::Running => Some(exec.pid),
+            _ => None,
+        };
+        let _ = response_sender.send(start_result);
         if let Some(pid) = running_pid {
             commands.watch(&task_app, guest, pid, timeout, access).await;
         }
         Ok(())
     });
-    let exec = response
+    let start_result = response
         .await
         .map_err(|error| ApiError::internal("starting the command", error))?;
-    Ok((StatusCode::ACCEPTED, Json(exec?)))
+    Ok((StatusCode::ACCEPTED, Json(start_result?)))
 }
 
 #[derive(Default, Deserialize, utoipa::IntoParams)]
@@ -173,22 +173,26 @@ pub(super) async fn read_file(
     // Read the first chunk before the response starts, so that a missing file results in an error status.
     let first_chunk = guest.read(&path, 0).await?;
 
-    // A short chunk is the last one.
-    let next_offset =
-        |offset: u64, chunk: &[u8]| (chunk.len() == FILE_CHUNK_BYTES).then(|| offset + chunk.len() as u64);
+    // Read the other chunks as the client consumes the response. The state of the stream holds the offset of
+    // the next chunk, or `None` after the last chunk.
     let rest = stream::try_unfold(
-        (guest, path, next_offset(0, &first_chunk)),
-        move |(guest, path, offset)| async move {
+        (guest, path, offset_after(0, &first_chunk)),
+        |(guest, path, offset)| async move {
             let Some(offset) = offset else { return Ok(None) };
             let chunk = guest.read(&path, offset).await?;
-            let offset = next_offset(offset, &chunk);
-            Ok::<_, ApiError>(Some((chunk, (guest, path, offset))))
+            let next_offset = offset_after(offset, &chunk);
+            Ok::<_, ApiError>(Some((chunk, (guest, path, next_offset))))
         },
     );
     let chunks = stream::iter([Ok(first_chunk)]).chain(rest);
     let chunks = chunks.inspect_err(|error| tracing::info!(%error, "reading a file in a guest failed"));
     let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
     Ok((content_type, Body::from_stream(chunks)).into_response())
+}
+
+/// Returns the offset that follows `chunk`, or `None` if `chunk` is short and therefore ends the file.
+fn offset_after(chunk_offset: u64, chunk: &[u8]) -> Option<u64> {
+    (chunk.len() == FILE_CHUNK_BYTES).then(|| chunk_offset + chunk.len() as u64)
 }
 
 #[derive(Deserialize, utoipa::IntoParams)]
@@ -228,7 +232,7 @@ pub(super) async fn write_file(
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
     let mode = match mode {
         Some(text) => parse_mode(&text)?,
-        None => DEFAULT_MODE,
+        None => DEFAULT_FILE_MODE,
     };
 
     // Regroup the body into chunks of the size that one guest call carries.
@@ -237,11 +241,15 @@ pub(super) async fn write_file(
     let mut offset = 0;
     let interrupted_error =
         || invalid("the upload was interrupted").hint("the file may be incomplete; copy it again");
-    while let Some(piece) = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next())
-        .await
-        .map_err(|_| interrupted_error())?
-    {
-        pending.extend_from_slice(&piece.map_err(|_| interrupted_error())?);
+    loop {
+        let received = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await;
+        let piece = match received {
+            Ok(Some(Ok(piece))) => piece,
+            Ok(None) => break,
+            // The connection failed, or the client was idle for too long.
+            Ok(Some(Err(_))) | Err(_) => return Err(interrupted_error()),
+        };
+        pending.extend_from_slice(&piece);
         while pending.len() >= FILE_CHUNK_BYTES {
             let rest = pending.split_off(FILE_CHUNK_BYTES);
             let chunk = std::mem::replace(&mut pending, rest);

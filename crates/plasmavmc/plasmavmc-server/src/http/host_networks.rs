@@ -1,5 +1,8 @@
 //! Handlers for `/v1/bridged-networks`, for listing the bridged networks that a project may use, and for
 //! `/v1/overlay`.
+//!
+//! A bridged network connects VMs directly to a LAN of the nodes. The overlay is the set of tunnels between
+//! the nodes.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -19,6 +22,7 @@ use utoipa_axum::router::OpenApiRouter;
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
 
+/// `Backups` is the state of the whole server. The handlers extract their [`App`] from it.
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(create, list))
@@ -56,9 +60,8 @@ async fn list(
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BridgedNetwork>>, ApiError> {
-    Ok(page_of(&page, bridge::list(&app, &ctx).await?, |item| {
-        item.name.clone()
-    }))
+    let networks = bridge::list(&app, &ctx).await?;
+    Ok(page_of(&page, networks, |item| item.name.clone()))
 }
 
 /// List a project's bridged networks

@@ -1,4 +1,7 @@
 //! The REST API: routes and the OpenAPI document.
+//!
+//! The router's state is `Backups`, which is the server's shared state together with the backup repositories.
+//! Chainfire is the cluster's key-value store.
 
 mod backup_schedules;
 mod backup_targets;
@@ -45,12 +48,15 @@ use utoipa_axum::router::OpenApiRouter;
 /// Maximum size of a JSON body. It allows for 32 SSH keys of 16 KiB, 256 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
 
-/// Maximum size of an upload: the largest volume plus the headers of its sparse encoding.
+/// Maximum size of an upload: the largest volume, plus a margin of 1/64 for the headers of its sparse
+/// encoding.
 const MAX_UPLOAD_BYTES: u64 = MAX_VOLUME_BYTES + MAX_VOLUME_BYTES / 64;
+
+/// IDs of the operations whose body is an image file.
 const IMAGE_UPLOADS: &[&str] = &["import_image", "import_project_image"];
 
-/// Key prefix under which `hearth_api` stores its request records. The idempotency records that handlers
-/// write themselves are under `requests/`.
+/// Key prefix under which the middleware of `hearth_api` stores its records of requests. It is separate from
+/// `requests/`, where handlers store their own idempotency records.
 const API_RECORD_PREFIX: &str = "/plasmavmc/v1/api/";
 
 fn routes() -> OpenApiRouter<Backups> {
@@ -178,11 +184,12 @@ const ESSENTIAL_OPERATIONS: &[&str] = &[
 
 fn api() -> Api<Backups> {
     let description = "Virtual machines, images, volumes, networks and nodes.";
-    let max_disks_per_vm = plasmavmc_client::hardware::MAX_DATA_DISKS as u64 + 1;
+    let max_disks_per_vm = plasmavmc_client::hardware::MAX_DATA_DISKS as u64 + 1; // Includes the root disk.
 
-    // Essential operations work while the store is nearly full. Later rules override earlier ones: all
-    // cluster operations except dry runs are essential, and of the project operations the listed ones.
+    // Each rule selects operations by ID or by path prefix, and a later rule overrides an earlier one.
     Api::new("PlasmaVMC", description, routes())
+        // An essential operation still works when Chainfire is nearly full. Operations on the cluster are
+        // essential. Operations on a project are essential only if they are listed, and a dry run never is.
         .essential(&["/"])
         .inessential(&["/v1/projects/"])
         .essential(ESSENTIAL_OPERATIONS)
@@ -203,6 +210,7 @@ pub(crate) fn router(app: Backups, chainfire: &Client, extra_routes: Router) -> 
         authorizer.caller_scope(parts)
     });
     api()
+        // `api` sets the default limit, because it has no configuration. Apply the configured one.
         .body_limit_of(IMAGE_UPLOADS, app.config().max_image_bytes)
         .into_router(app, requests, extra_routes)
 }

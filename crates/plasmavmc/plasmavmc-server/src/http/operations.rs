@@ -12,6 +12,9 @@ use plasmavmc_vms::operation::{self, ListedOperation, cancel};
 
 use super::response::Page;
 
+/// Passed in place of a project name to select the operations of the cluster.
+const CLUSTER_SCOPE: Option<&str> = None;
+
 #[derive(serde::Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct SortOrder {
@@ -89,7 +92,8 @@ pub(super) async fn list_in_cluster(
     State(app): State<App>,
     ListQuery { page, filter }: ListQuery<SortOrder>,
 ) -> Result<Json<Page<ListedOperation>>, ApiError> {
-    let (items, next_page_token) = operation::list(&app, &ctx, None, &page, filter.newest_first).await?;
+    let (items, next_page_token) =
+        operation::list(&app, &ctx, CLUSTER_SCOPE, &page, filter.newest_first).await?;
     Ok(Json(Page {
         items,
         next_page_token,
@@ -109,7 +113,7 @@ pub(super) async fn get_in_cluster(
     State(app): State<App>,
     Path(id): Path<String>,
 ) -> Result<Json<Operation>, ApiError> {
-    operation::get(&app, &ctx, None, &id).await.map(Json)
+    operation::get(&app, &ctx, CLUSTER_SCOPE, &id).await.map(Json)
 }
 
 /// Cancel cluster operation
@@ -125,6 +129,6 @@ pub(super) async fn cancel_in_cluster(
     State(app): State<App>,
     Path(id): Path<String>,
 ) -> Result<(StatusCode, Json<Operation>), ApiError> {
-    let operation = cancel::cancel(&app, &ctx, None, &id).await?;
+    let operation = cancel::cancel(&app, &ctx, CLUSTER_SCOPE, &id).await?;
     Ok((StatusCode::ACCEPTED, Json(operation)))
 }

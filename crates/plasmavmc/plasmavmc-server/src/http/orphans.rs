@@ -17,6 +17,7 @@ use super::idempotency::KeyHeader;
 #[derive(Serialize)]
 pub(super) struct OrphanPage {
     items: Vec<Orphan>,
+    /// Nodes that have not reported since the cluster was restored, and so may hold further orphans.
     awaited_nodes: Vec<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next_page_token: Option<PageToken>,

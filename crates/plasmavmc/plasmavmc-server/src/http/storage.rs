@@ -20,6 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 use super::idempotency::KeyHeader;
 use super::response::{Page, WithEtag, etag, page_of};
 
+/// `Backups` is the state of the whole server. The handlers extract their [`App`] from it.
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(list_pools))
@@ -44,11 +45,8 @@ async fn list_pools(
     Path(node): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<StoragePool>>, ApiError> {
-    Ok(page_of(
-        &page,
-        pools::list(&app, &ctx, &node).await?.items,
-        |pool| pool.name.clone(),
-    ))
+    let node_pools = pools::list(&app, &ctx, &node).await?;
+    Ok(page_of(&page, node_pools.items, |pool| pool.name.clone()))
 }
 
 /// Get replication

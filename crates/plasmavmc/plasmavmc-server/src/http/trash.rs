@@ -14,6 +14,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
 
+/// `Backups` is the state of the whole server. The handlers extract their [`App`] from it.
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(list))
@@ -35,8 +36,8 @@ async fn list(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<TrashList>, ApiError> {
-    let (items, next_page_token) =
-        page.select(trash::list(&app, &ctx, &project).await?, |item| item.id.clone());
+    let all_items = trash::list(&app, &ctx, &project).await?;
+    let (items, next_page_token) = page.select(all_items, |item| item.id.clone());
     Ok(Json(TrashList {
         items,
         next_page_token,

@@ -1,4 +1,7 @@
 //! Handlers that import and export whole VMs.
+//!
+//! With `sparse`, the body is not an archive but a stream in Hearth's sparse encoding, which the CLI uses.
+//! Such a stream is not stored on the server, so the server's limit on file sizes does not apply to it.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
@@ -17,6 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 use super::contents::DiskContents;
 use super::idempotency::KeyHeader;
 
+/// `Backups` is the state of the whole server. The handlers extract their [`App`] from it.
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(import))
@@ -42,6 +46,8 @@ async fn import(
     body: Body,
 ) -> Result<Response, ApiError> {
     app.authorize_in_project(&ctx, "vmc.vm.create", &project)?;
+
+    // Reject a file whose declared length is too large before reading it.
     let limit = app.config().max_image_bytes;
     if !query.sparse && body.size_hint().lower() > limit {
         return Ok(hearth_api::too_large(
@@ -49,10 +55,10 @@ async fn import(
             "use `hearth vm import`, which needs no space on the server",
         ));
     }
-    Ok(
-        Json(import::import(&app, &ctx, &project, &query, &key, &mut body.into_data_stream()).await?)
-            .into_response(),
-    )
+
+    let mut body = body.into_data_stream();
+    let imported = import::import(&app, &ctx, &project, &query, &key, &mut body).await?;
+    Ok(Json(imported).into_response())
 }
 
 /// Exports a running or stopped VM with its volumes as an OVA.
@@ -71,6 +77,8 @@ async fn export(
     Query(query): Query<VmExportQuery>,
 ) -> Result<Response, ApiError> {
     let (length, body) = export::export(&app, &ctx, &project, &vm, query.sparse).await?;
-    let length = length.map(|bytes| [(header::CONTENT_LENGTH, bytes)]);
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], length, body).into_response())
+    let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
+    // The length of a sparse stream is not known in advance.
+    let content_length = length.map(|bytes| [(header::CONTENT_LENGTH, bytes)]);
+    Ok((content_type, content_length, body).into_response())
 }

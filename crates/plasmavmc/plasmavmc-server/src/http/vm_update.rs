@@ -36,8 +36,9 @@ pub(super) async fn update(
         let has_plain_user_data = request.user_data.is_some();
         request.user_data = Some(decode_user_data(&app, Some(&encoded), has_plain_user_data)?);
     }
-    // Only an update without large fields may use Chainfire's reserve, which keeps essential writes working
-    // when the store is full.
+
+    // Chainfire, the cluster's key-value store, reserves some space so that essential writes still work when
+    // it is full. An update may use that reserve only if it has none of the fields that can be large.
     let may_use_reserve =
         request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
     let change = Change::Update(Box::new(request));

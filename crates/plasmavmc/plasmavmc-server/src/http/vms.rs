@@ -1,5 +1,8 @@
 //! HTTP handlers for `/v1/projects/{project}/vms`: VM lifecycle, power actions, migration, rescue mode and
 //! usage.
+//!
+//! A handler that changes an existing VM describes the change as a [`Change`]. `dispatch::request` then
+//! checks the caller's permission, and applies the change or queues it.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -157,10 +160,8 @@ pub(super) async fn reset(
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(dispatch::reset(&app, &ctx, &project, &vm, &key).await?),
-    ))
+    let vm = dispatch::reset(&app, &ctx, &project, &vm, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
 /// Migrate VM
@@ -274,6 +275,7 @@ pub(super) async fn unrescue(
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
+    // Without a rescue image, the VM boots from its root disk again.
     let change = Change::Power(PowerAction::Rescue(None));
     let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))

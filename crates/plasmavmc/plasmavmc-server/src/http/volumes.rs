@@ -1,4 +1,7 @@
 //! HTTP handlers for `/v1/projects/{project}/volumes`.
+//!
+//! Most handlers that change a volume describe the change as a [`Change`]. `dispatch::request` then checks
+//! the caller's permission, and applies the change or queues it.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -35,7 +38,8 @@ pub(super) async fn create(
     Json(mut fields): Json<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     // `VolumeCreate` has neither `pool` nor `deletion_protection`, so they are taken out before the rest of
-    // the body is parsed.
+    // the body is parsed. An omitted field is parsed as `null`, which yields `None`. The first argument of
+    // `parse` names the value in an error message.
     let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
     let protected: Option<bool> = parse(
         "`deletion_protection`",
@@ -44,6 +48,7 @@ pub(super) async fn create(
     let mut request = VolumeConfig::from(parse::<VolumeCreate>("request body", &Value::Object(fields))?);
     request.pool = pool;
     request.deletion_protection = protected.unwrap_or(false);
+
     let change = Change::CreateVolume(request.clone());
     let volume = dispatch::request(&app, &ctx, &project, &request.name, change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))

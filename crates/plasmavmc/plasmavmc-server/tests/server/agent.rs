@@ -2,6 +2,10 @@
 //!
 //! The hub is the server's endpoint for agents. It sends assignments, each the desired state of one VM. An
 //! assignment's generation counts the VM's changes, and its epoch counts the VM's placements on a node.
+//!
+//! The agent answers with `Observed` reports. In the protocol, a `Passage` is the progress of a migration,
+//! and a field named `trouble` holds an error message. A migration's source hands a guest over by sending
+//! all of its state; the guest then stays paused there until the server has decided the outcome.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,13 +35,14 @@ pub(crate) struct Guest {
     pub(crate) state: VmState,
     /// Number of times that the guest was started.
     pub(crate) starts: u32,
+    /// Number of times that the guest was reset.
     pub(crate) resets: u64,
     pub(crate) paused: bool,
     /// Volumes that were detached but that the guest has not released.
     pub(crate) unreleased_volumes: Vec<Volume>,
     pub(crate) migration_state: GuestMigrationState,
-    /// The configuration that the guest is running with. Only vCPUs, the disk size and `movable` change
-    /// without a restart.
+    /// The configuration that the guest is running with. Only vCPUs, the disk size and `movable` (whether the
+    /// VM may be restarted on another node) change without a restart.
     running_config: RunningConfig,
     /// The generation at which the guest last booted.
     boot_generation: u64,
@@ -68,7 +73,7 @@ pub(crate) struct SimAgentState {
     pub(crate) volume_files: BTreeMap<String, u64>,
     /// If set, guests do not release volumes that are being detached.
     pub(crate) refuses_detach: bool,
-    /// Guests stay in this state after a shutdown request, until it is forced.
+    /// If set, guests do not shut down: they stay in this state until they are powered off by force.
     pub(crate) hung_shutdown: Option<VmState>,
     pub(crate) migration_behavior: MigrationBehavior,
     /// If set, volume tasks are queued until [`SimAgent::run_deferred_tasks`] is called.
@@ -111,8 +116,10 @@ pub(crate) struct SimAgent {
     pub(crate) node: String,
     pub(crate) state: Arc<Mutex<SimAgentState>>,
     tasks: Tasks,
+    /// The sequence number of the latest `Observed` report. It keeps rising across reconnects.
     seq: Arc<AtomicU64>,
-    lease: i64,
+    /// The lease of the node's session key, which tells the server that the node is up.
+    session_lease: i64,
     store: chainfire_client::Client,
 }
 
@@ -132,10 +139,11 @@ pub(crate) struct NodeProfile {
     pub(crate) memory_mib: u64,
     pub(crate) network_mode: &'static str,
     pub(crate) features: &'static [&'static str],
-    /// False for an agent of a release before 42771329.
+    /// False for an agent that is too old to be supported. Such an agent lacks `BASE_FEATURES`.
     pub(crate) is_supported: bool,
 }
 
+/// A node without optional features.
 pub(crate) const SMALL: NodeProfile = NodeProfile {
     vcpus: 8,
     memory_mib: 4096,
@@ -168,6 +176,7 @@ pub(crate) const WITH_MIGRATION: NodeProfile = WITH_VOLUMES;
 
 /// The usage that every guest reports. Its final report, after deletion, adds one second of CPU time.
 const METER: Meter = Meter {
+    // The start time of the guest's process, in Unix milliseconds.
     run: 1_700_000_000_000,
     cpu_ms: 5000,
     received_bytes: 70,
@@ -217,7 +226,7 @@ impl SimAgent {
             state: agent_state,
             tasks: Tasks::new(),
             seq: Arc::default(),
-            lease: lease.id(),
+            session_lease: lease.id(),
             store: cluster.store.clone(),
         };
         agent.spawn_connect_loop(cluster.identity(&format!("node/{node}")), hubs, profile);
@@ -229,7 +238,7 @@ impl SimAgent {
         let seq = self.seq.clone();
         let tasks = self.tasks.clone();
         let node = self.node.clone();
-        let stop = self.tasks.clone();
+        let loop_tasks = self.tasks.clone();
         self.tasks.spawn("simulated agent", Kind::Background, async move {
             let connect_loop = async {
                 for hub in hubs.iter().cycle() {
@@ -247,6 +256,7 @@ impl SimAgent {
                         to_hub,
                         features: features.into_iter().map(str::to_owned).collect(),
                     };
+                    // A hub refuses a session with `InvalidArgument`. Other errors are broken connections.
                     if let Err(status) = connection.run_session(&node, profile, messages).await
                         && status.code() == tonic::Code::InvalidArgument
                     {
@@ -257,7 +267,7 @@ impl SimAgent {
             };
             tokio::select! {
                 () = connect_loop => {}
-                () = stop.stopping() => {}
+                () = loop_tasks.stopping() => {}
             }
             Ok(())
         });
@@ -266,7 +276,7 @@ impl SimAgent {
     /// Stops the agent and revokes its session lease. Its guests keep running.
     pub(crate) async fn kill(&self) {
         self.tasks.stop("the test kills the agent");
-        self.store.lease_revoke(self.lease).await.unwrap();
+        self.store.lease_revoke(self.session_lease).await.unwrap();
     }
 
     /// Stops the agent but leaves the node's session key in the store.
@@ -275,7 +285,8 @@ impl SimAgent {
         assert!(self.tasks.finished(crate::harness::WAIT_TIMEOUT).await);
     }
 
-    /// Reports an error for the first deferred volume task. Returns `None` if there is no such task.
+    /// Reports an error for the first deferred volume task, which stays deferred. Returns `None` if there is
+    /// no such task or the session has ended, so that it can be polled with `wait_until`.
     pub(crate) async fn fail_deferred_task(&self, error: &str) -> Option<()> {
         let (task, to_hub) = {
             let agent_state = self.state.lock().unwrap();
@@ -284,10 +295,12 @@ impl SimAgent {
                 agent_state.deferred_result_sender.clone()?,
             )
         };
+        // Run the task on a throwaway state, only to obtain a result that identifies the task.
+        let success = run_volume_task(&mut SimAgentState::default(), &task);
         let result = VolumeWorkResult {
             trouble: error.to_owned(),
             size_bytes: 0,
-            ..run_volume_task(&mut SimAgentState::default(), &task)
+            ..success
         };
         let kind = Some(agent_message::Kind::VolumeResult(result));
         to_hub.send(AgentMessage { kind }).await.ok()
@@ -340,6 +353,7 @@ impl SimAgent {
 
 impl HubConnection {
     /// Registers with the hub, sends the inventory, and handles the hub's messages until the stream ends.
+    /// `messages` is the receiving end of `self.to_hub`.
     async fn run_session(
         &self,
         node: &str,
@@ -355,7 +369,7 @@ impl HubConnection {
             accelerator_reason: "simulated".to_owned(),
             labels: [("rack".to_owned(), node.to_owned())].into(),
             architecture: "x86_64".to_owned(),
-            storage_classes: if self.features.iter().any(|feature| feature == "volumes") {
+            storage_classes: if self.has_feature("volumes") {
                 vec!["local".to_owned(), "shared".to_owned()]
             } else {
                 Vec::new()
@@ -365,6 +379,9 @@ impl HubConnection {
             ..NodeStatus::default()
         };
         self.state.lock().unwrap().session = Some((status.clone(), self.to_hub.clone()));
+
+        // Queue the first two messages. The incarnation identifies one run of the agent process, so every
+        // session looks like a restarted agent.
         let incarnation = uuid::Uuid::now_v7().to_string();
         self.send(agent_message::Kind::Hello(Hello {
             node: node.to_owned(),
@@ -390,6 +407,7 @@ impl HubConnection {
             orphans: Vec::new(),
         }))
         .await;
+
         let mut hub = AgentHubClient::new(self.hub.clone());
         let mut from_hub = hub.session(ReceiverStream::new(messages)).await?.into_inner();
         while let Some(message) = from_hub.message().await? {
@@ -398,13 +416,17 @@ impl HubConnection {
         Ok(())
     }
 
+    fn has_feature(&self, name: &str) -> bool {
+        self.features.iter().any(|feature| feature == name)
+    }
+
     async fn send(&self, kind: agent_message::Kind) {
         let _ = self.to_hub.send(AgentMessage { kind: Some(kind) }).await;
     }
 
     /// Builds the status report for `guest` in `state`.
     fn status_report(&self, guest: &Guest, state: VmState) -> Observed {
-        let supports_updates = self.features.iter().any(|feature| feature == "vm_update");
+        let reports_running_config = state == VmState::Running && self.has_feature("vm_update");
         Observed {
             // Like an older agent, report no cause, so that the server must classify the reason text.
             cause: 0,
@@ -428,7 +450,7 @@ impl HubConnection {
             },
             snapshots: crate::snapshots::snapshot_report(&guest.assignment),
             disks: None,
-            running: (state == VmState::Running && supports_updates).then(|| guest.running_config.clone()),
+            running: reports_running_config.then(|| guest.running_config.clone()),
             meter: match state {
                 VmState::Running | VmState::Stopped => Some(METER),
                 VmState::Gone => Some(Meter {
@@ -446,6 +468,7 @@ impl HubConnection {
         if let Some(impostor) = impostor {
             impostor.respond(&kind).await;
         }
+
         self.state.lock().unwrap().received_messages.push(match &kind {
             hub_message::Kind::Welcome(_) => "welcome",
             hub_message::Kind::FullSync(_) => "full sync",
@@ -461,6 +484,7 @@ impl HubConnection {
             hub_message::Kind::SyncTrash(_) => "sync trash",
             hub_message::Kind::StoragePlan(_) => "storage plan",
         });
+
         match kind {
             hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
             hub_message::Kind::EdgePlan(_) | hub_message::Kind::StoragePlan(_) => {}
@@ -482,7 +506,7 @@ impl HubConnection {
                 }
             }
             hub_message::Kind::Action(action) => {
-                let ok = {
+                let guest_exists = {
                     let mut agent_state = self.state.lock().unwrap();
                     // Every action is treated as a reset.
                     if let Some(guest) = agent_state.guests.get_mut(&action.vm_id) {
@@ -494,7 +518,7 @@ impl HubConnection {
                 };
                 let result = ActionResult {
                     action_id: action.action_id,
-                    ok,
+                    ok: guest_exists,
                     error: String::new(),
                 };
                 self.send(agent_message::Kind::ActionResult(result)).await;
@@ -540,7 +564,8 @@ impl HubConnection {
         }
     }
 
-    /// Stores an assignment in its guest, creating the guest if needed. Returns the state that it continues from.
+    /// Stores an assignment in its guest, creating the guest if needed. Returns the state from which the
+    /// guest moves on: its current state, `Stopping` if it must reboot, or `Unspecified` if it is new.
     fn store_assignment(&self, assignment: &Assignment) -> VmState {
         let vm = &assignment.vm_id;
         let mut agent_state = self.state.lock().unwrap();
@@ -556,37 +581,38 @@ impl HubConnection {
             boot_generation: assignment.generation,
             migration_behavior: MigrationBehavior::Succeed,
         };
+        // Reborrow through the lock guard, so that its fields can be borrowed separately.
         let agent_state = &mut *agent_state;
         let guest = agent_state.guests.entry(vm.clone()).or_insert(new_guest);
         guest.migration_state = next_migration_state(guest, assignment, agent_state.migration_behavior);
         guest.migration_behavior = agent_state.migration_behavior;
+
+        // A guest that refuses to detach keeps the volumes that the new assignment no longer lists.
         if agent_state.refuses_detach {
-            let attached = guest
-                .assignment
-                .spec
-                .as_ref()
-                .map(|spec| spec.volumes.clone())
-                .unwrap_or_default();
-            let desired = assignment
-                .spec
-                .as_ref()
-                .map(|spec| spec.volumes.clone())
-                .unwrap_or_default();
-            let is_detached = |v: &&Volume| desired.iter().all(|w| w.volume_id != v.volume_id);
-            guest.unreleased_volumes = attached.iter().filter(is_detached).cloned().collect();
+            let attached = data_volumes(&guest.assignment);
+            let desired = data_volumes(assignment);
+            guest.unreleased_volumes = attached
+                .into_iter()
+                .filter(|volume| desired.iter().all(|kept| kept.volume_id != volume.volume_id))
+                .collect();
         } else {
             guest.unreleased_volumes.clear();
         }
+
         guest.assignment = assignment.clone();
+        // The assignment counts the requested resets. Only a running guest carries them out.
         if guest.state == VmState::Running {
             guest.resets = guest.resets.max(assignment.resets);
         }
         guest.paused = assignment.paused;
 
-        // A newer boot generation requests a reboot.
+        // The assignment requests a reboot of a guest that booted before its `boot_generation`.
         if guest.state == VmState::Running && guest.boot_generation < assignment.boot_generation {
             guest.state = VmState::Stopping;
         }
+
+        // A guest that is not running boots with the whole new configuration. A running guest takes only the
+        // changes that need no restart, and never loses vCPUs.
         let spec = assignment.spec.clone().unwrap_or_default();
         if guest.state != VmState::Running {
             guest.boot_generation = assignment.generation;
@@ -610,15 +636,24 @@ impl HubConnection {
         let previous_state = self.store_assignment(&assignment);
         let power = Power::try_from(assignment.power).unwrap();
         let hung_state = self.state.lock().unwrap().hung_shutdown;
-        let steps: &[VmState] = match (power, previous_state) {
-            _ if assignment.delete => &[VmState::Stopping, VmState::Gone],
-            _ if assignment.migrate_in.is_some() => &[VmState::Preparing],
-            (Power::On, VmState::Running) => &[VmState::Running],
-            (Power::On, _) => &[VmState::Preparing, VmState::Starting, VmState::Running],
-            _ if hung_state.is_some() && power != Power::OffForced => hung_state.as_slice(),
-            (_, VmState::Running) => &[VmState::Stopping, VmState::Stopped],
-            _ => &[VmState::Stopped],
+        let was_running = previous_state == VmState::Running;
+        let shutdown_hangs = hung_state.is_some() && power != Power::OffForced;
+        let steps: &[VmState] = if assignment.delete {
+            &[VmState::Stopping, VmState::Gone]
+        } else if assignment.migrate_in.is_some() {
+            &[VmState::Preparing]
+        } else if power == Power::On && was_running {
+            &[VmState::Running]
+        } else if power == Power::On {
+            &[VmState::Preparing, VmState::Starting, VmState::Running]
+        } else if shutdown_hangs {
+            hung_state.as_slice()
+        } else if was_running {
+            &[VmState::Stopping, VmState::Stopped]
+        } else {
+            &[VmState::Stopped]
         };
+
         for state in steps {
             let report = {
                 let mut agent_state = self.state.lock().unwrap();
@@ -629,7 +664,8 @@ impl HubConnection {
                     guest.starts += 1;
                 }
                 guest.state = match guest.migration_state {
-                    // An incoming guest counts as running here, although it is reported as `Preparing`.
+                    // An incoming guest is reported as `Preparing`. It is stored as running, so that it is
+                    // not booted when the migration completes.
                     GuestMigrationState::Incoming(_) if !assignment.delete => VmState::Running,
                     _ => *state,
                 };
@@ -662,14 +698,22 @@ impl HubConnection {
                     .console_attach(ReceiverStream::new(chunks))
                     .await?
                     .into_inner();
-                while let Some(text) = input.message().await? {
-                    if text.data == b"bye" {
+                while let Some(typed) = input.message().await? {
+                    if typed.data == b"bye" {
                         break;
                     }
-                    to_hub.send(chunk(&text.data.to_ascii_uppercase())).await?;
+                    to_hub.send(chunk(&typed.data.to_ascii_uppercase())).await?;
                 }
                 Ok(())
             });
+    }
+}
+
+/// Returns the volumes that an assignment attaches to its VM, without the boot volume.
+fn data_volumes(assignment: &Assignment) -> Vec<Volume> {
+    match &assignment.spec {
+        Some(spec) => spec.volumes.clone(),
+        None => Vec::new(),
     }
 }
 
@@ -679,39 +723,46 @@ fn next_migration_state(
     assignment: &Assignment,
     behavior: MigrationBehavior,
 ) -> GuestMigrationState {
+    if assignment.delete {
+        return GuestMigrationState::Local;
+    }
+
+    // A guest that was handed over stays paused until the assignment reaches the migration's epoch, or the
+    // migration is aborted. `spent_epoch` is the epoch of the last aborted migration.
+    if let GuestMigrationState::HandedOver(epoch) = guest.migration_state
+        && assignment.epoch < epoch
+        && assignment.spent_epoch < epoch
+    {
+        return GuestMigrationState::HandedOver(epoch);
+    }
+    if assignment.migrate_in.is_some() {
+        return GuestMigrationState::Incoming(assignment.epoch);
+    }
+    let Some(outgoing) = &assignment.migrate_out else {
+        return GuestMigrationState::Local;
+    };
+
     // An outgoing migration has no address until its target is ready to receive the guest.
-    let outgoing = assignment
-        .migrate_out
-        .as_ref()
-        .filter(|out| !out.address.is_empty());
-    match (guest.migration_state, outgoing) {
-        (_, _) if assignment.delete => GuestMigrationState::Local,
-        // A guest that was handed over stays paused until its migration is aborted (`spent_epoch`) or the
-        // assignment reaches that epoch.
-        (GuestMigrationState::HandedOver(epoch), _)
-            if assignment.epoch < epoch && assignment.spent_epoch < epoch =>
-        {
-            GuestMigrationState::HandedOver(epoch)
-        }
-        _ if assignment.migrate_in.is_some() => GuestMigrationState::Incoming(assignment.epoch),
-        (_, Some(out))
-            if behavior == MigrationBehavior::Succeed && (out.offline || guest.state == VmState::Running) =>
-        {
-            GuestMigrationState::HandedOver(out.epoch)
-        }
-        _ => GuestMigrationState::Local,
+    let is_target_ready = !outgoing.address.is_empty();
+    let is_guest_ready = outgoing.offline || guest.state == VmState::Running;
+    if is_target_ready && is_guest_ready && behavior == MigrationBehavior::Succeed {
+        GuestMigrationState::HandedOver(outgoing.epoch)
+    } else {
+        GuestMigrationState::Local
     }
 }
 
 /// Builds the migration progress report for `guest`, if there is anything to report.
 fn migration_progress(guest: &Guest) -> Option<Passage> {
     let assignment = &guest.assignment;
+    // In the protocol, an empty string means that there is no error, or no address.
     let error = if guest.migration_behavior == MigrationBehavior::Fail {
         "simulated migration failure"
     } else {
         ""
     };
-    let address = if guest.migration_behavior == MigrationBehavior::Stall {
+    // A stalled target never says where it listens, so the source cannot begin.
+    let listen_address = if guest.migration_behavior == MigrationBehavior::Stall {
         ""
     } else {
         "192.0.2.7:4000"
@@ -720,16 +771,18 @@ fn migration_progress(guest: &Guest) -> Option<Passage> {
         GuestMigrationState::Incoming(epoch) => Some(Passage {
             epoch,
             arriving: true,
-            address: address.to_owned(),
+            address: listen_address.to_owned(),
             trouble: error.to_owned(),
             ..Passage::default()
         }),
         GuestMigrationState::HandedOver(epoch) => Some(Passage {
             epoch,
             handed_over: true,
+            // How long the guest has been paused.
             stood_ms: 90,
             ..Passage::default()
         }),
+        // Before the handover, a source reports only a failure.
         GuestMigrationState::Local if guest.migration_behavior != MigrationBehavior::Fail => None,
         GuestMigrationState::Local => assignment.migrate_out.as_ref().map(|out| Passage {
             epoch: out.epoch,

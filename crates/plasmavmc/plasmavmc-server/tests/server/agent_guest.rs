@@ -1,4 +1,5 @@
-//! The simulated agent's responses to guest calls.
+//! The simulated agent's responses to guest calls: requests from the server to run a command or copy a file
+//! in a guest, or to report resource usage. The fixed values are arbitrary, and tests expect them back.
 
 use plasmavmc_client::agent::guest_call::Request;
 use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
@@ -28,14 +29,19 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
             reply.info = Some(info);
         }
         Request::Pools(_) => {}
-        // Process ids increase, so that a test can detect a command that was started twice.
+        // A command's input is saved as the file `/stdin/PID`. The number of files serves as the process id.
+        // It rises with each start, so a test can detect a command that was started twice.
         Request::ExecStart(start) => {
             let pid = agent_state.guest_files.len() as u32;
             agent_state
                 .guest_files
                 .insert(format!("/stdin/{pid}"), start.stdin);
-            reply.exec.get_or_insert_default().pid = pid;
+            reply.exec = Some(ExecReport {
+                pid,
+                ..ExecReport::default()
+            });
         }
+        // Every command has already ended. It has echoed its input, and filled stderr up to the limit.
         Request::ExecPoll(poll) => {
             reply.exec = Some(ExecReport {
                 pid: poll.pid,
@@ -64,8 +70,10 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
             file.extend(write.data);
         }
         Request::Counters(query) => {
+            // A query without ids asks for all VMs.
+            let wants_all = query.vm_ids.is_empty();
             let guests = agent_state.guests.iter();
-            let guests = guests.filter(|(id, _)| query.vm_ids.is_empty() || query.vm_ids.contains(id));
+            let guests = guests.filter(|(id, _)| wants_all || query.vm_ids.contains(id));
             reply.counters.extend(guests.map(|(id, guest)| UsageCounters {
                 vm_id: id.clone(),
                 name: guest.assignment.spec.clone().unwrap().name,
@@ -75,7 +83,7 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
             }));
 
             // A query for all VMs also returns the node's own counters.
-            if query.vm_ids.is_empty() {
+            if wants_all {
                 reply.counters.push(UsageCounters {
                     cpus: Some(8),
                     ..UsageCounters::default()
@@ -83,6 +91,7 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
             }
         }
         Request::History(query) => {
+            // The point's time repeats `since_s`, so that a test can see what the server asked for.
             let point = UsagePoint {
                 time_s: query.since_s,
                 values: vec![0.25, f32::NAN],

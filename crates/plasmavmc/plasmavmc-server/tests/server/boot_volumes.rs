@@ -1,4 +1,7 @@
 //! Tests of VMs that boot from a volume: either one created with the VM, or an existing one.
+//!
+//! The default server has the image `tiny`. A VM with `ha` is restarted on another node if its node is lost,
+//! so its volumes must be of the class `shared` rather than `local`.
 
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
@@ -12,10 +15,11 @@ use crate::volumes::wait_for_volume_state;
 
 /// Returns a request for a VM without an image that boots from the existing volume `root`.
 fn boot_from_root(vm: &str) -> VmCreate {
+    let no_image = "";
     VmCreate {
         boot_volume: Some("root".to_owned()),
         ha: false,
-        ..VmCreate::new(vm, "")
+        ..VmCreate::new(vm, no_image)
     }
 }
 
@@ -23,11 +27,11 @@ fn boot_from_root(vm: &str) -> VmCreate {
 async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_kept() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
-    let hub = vec![server.endpoint()];
-    let _old = SimAgent::start(&cluster, "old", hub.clone(), SMALL).await;
+    let endpoints = vec![server.endpoint()];
+    let _agent_without_volumes = SimAgent::start(&cluster, "old", endpoints.clone(), SMALL).await;
     wait_for_nodes(&client, 1).await;
 
-    // A node without volume support cannot take the VM.
+    // `volume_class` asks for the root disk as a volume. A node without volume support cannot take that VM.
     let request = VmCreate {
         volume_class: Some("shared".to_owned()),
         ha: true,
@@ -39,11 +43,13 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
         "{rejection}"
     );
 
-    let agent = SimAgent::start(&cluster, "node1", hub, WITH_VOLUMES).await;
+    // Once a node supports volumes, the VM is created with a boot volume that it owns.
+    let agent = SimAgent::start(&cluster, "node1", endpoints, WITH_VOLUMES).await;
     wait_for_nodes(&client, 2).await;
     check_boot_volume_is_created_with_vm(&client, &project, &agent, &request).await;
     check_boot_volume_is_deleted_with_vm(&client, &project).await;
 
+    // Boot VMs from a volume that exists independently of them.
     let root = VolumeCreate {
         name: "root".to_owned(),
         image: Some("tiny".to_owned()),
@@ -54,6 +60,8 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
     wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;
     check_local_volume_excludes_ha_and_image(&client, &project).await;
     check_existing_volume_outlives_its_vms(&client, &project).await;
+
+    // With that volume deleted, no record of a VM or volume is left.
     client.delete_volume(&project, &name("root")).await.unwrap();
     wait_until("all keys are deleted", async || {
         cluster.vm_keys().await.is_empty().then_some(())
@@ -61,17 +69,19 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
     .await;
 }
 
+/// Creates the VM `web` from `request`. Its boot volume is also named `web`.
 async fn check_boot_volume_is_created_with_vm(
     client: &PlasmaClient,
     project: &Name,
     agent: &SimAgent,
     request: &VmCreate,
 ) {
-    let created = client.create_vm(project, request, Some("web")).await.unwrap();
-    assert_eq!(
-        client.create_vm(project, request, Some("web")).await.unwrap(),
-        created
-    );
+    // Repeating the request with the same idempotency key returns the same VM.
+    let idempotency_key = Some("web");
+    let created = client.create_vm(project, request, idempotency_key).await.unwrap();
+    let repeated = client.create_vm(project, request, idempotency_key).await.unwrap();
+    assert_eq!(repeated, created);
+
     let web = wait_until_settled(client, project, "web").await;
     assert_eq!(web.node.as_deref(), Some("node1"));
     assert_eq!(web.boot_volume.as_deref(), Some("web"));
@@ -79,6 +89,9 @@ async fn check_boot_volume_is_created_with_vm(
     assert_eq!(volume.class.as_str(), "shared");
     assert_eq!(volume.image.as_deref(), Some("tiny"));
     assert_eq!(volume.size_bytes, 1 << 20);
+
+    // The node is told of the volume only as the boot volume, in its first attachment (epoch 1). `movable`
+    // means that the VM may be restarted on another node.
     let spec = agent.guests()[0].assignment.spec.clone().unwrap();
     let boot = spec.boot_volume.unwrap();
     assert_eq!(boot.volume_id, volume.id.to_string());
@@ -108,6 +121,7 @@ async fn check_boot_volume_is_deleted_with_vm(client: &PlasmaClient, project: &N
     .await;
 }
 
+/// A VM that boots from the local volume `root` can have neither `ha` nor an image.
 async fn check_local_volume_excludes_ha_and_image(client: &PlasmaClient, project: &Name) {
     let with_ha = VmCreate {
         ha: true,

@@ -1,5 +1,9 @@
 //! Tests of bridged networks and the overlay: which projects may use a LAN, on which nodes, and with which
 //! addresses.
+//!
+//! A bridged network puts VMs directly on a LAN of the nodes. Its grants say what projects may do there:
+//! which static addresses and trunk VLANs they may use, and which projects are trusted with trunks and
+//! unfiltered NICs. The overlay is the set of tunnels between the nodes.
 
 use std::sync::{Arc, Mutex};
 
@@ -17,6 +21,10 @@ use crate::lifecycle::wait_until_deleted;
 
 const UNTRUSTED_ERROR: &str = "may not have unfiltered or trunk NICs";
 
+/// The node address in tests that do not use the overlay.
+const NO_ADDRESS: &str = "";
+
+/// Starts an agent that reports a host network status, with this address and without WireGuard.
 async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &str) -> SimAgent {
     let profile = NodeProfile {
         features: &[
@@ -76,6 +84,7 @@ fn bridged_vm(vm: &str, mut nic: Value) -> VmConfig {
     config
 }
 
+/// Returns the settings of a network that is offered to all projects and has every kind of grant.
 fn lan_with_grants(static_range: &str, trusted_projects: &[&str]) -> Value {
     json!({
         "bridge": "br0",
@@ -152,19 +161,14 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     check_lan_is_deleted_only_after_its_vms(&cluster, &client, &project).await;
 }
 
-/// Only the listed project may use the network, and it cannot choose its own addresses.
+/// Only the project `default` may use the network. It does not see the host details, and cannot choose its
+/// own addresses.
 async fn check_lan_restrictions(client: &PlasmaClient, project: &Name) {
     let other = name("other");
     let result = client.create_vm_from(&other, &bridged_vm("a", json!({}))).await;
     assert_refused(result, "network `lan` not found");
-    assert!(
-        client
-            .list_bridged_networks(Some(&other))
-            .await
-            .unwrap()
-            .items
-            .is_empty()
-    );
+    let offered_to_other = client.list_bridged_networks(Some(&other)).await.unwrap().items;
+    assert!(offered_to_other.is_empty());
     let offered = client.list_bridged_networks(Some(project)).await.unwrap().items;
     assert!(
         offered[0].config.bridge.is_none() && offered[0].nodes.is_empty(),
@@ -195,16 +199,19 @@ async fn check_leases(
     node_without_lan: &SimAgent,
     macs: &[String],
 ) {
-    let number = wait_for_host_networks(node_without_lan, |networks| {
+    // Every node is told the MAC addresses of all VMs on the network, and the network's number.
+    let networks = wait_for_host_networks(node_without_lan, |networks| {
         networks.bridges.iter().any(|lan| lan.macs.len() == 3)
     })
-    .await
-    .bridges[0]
-        .number;
+    .await;
+    let lan_number = networks.bridges[0].number;
+
+    // Indexes into `macs`.
     let [vm_a, vm_b, vm_c] = [0, 1, 2];
+    // A node reports an expired lease with this address.
     let expired_address = "0.0.0.0";
     let lease = |vm: usize, address: &str| BridgedLease {
-        network: number,
+        network: lan_number,
         mac: macs[vm].clone(),
         address: address.to_owned(),
     };
@@ -213,7 +220,8 @@ async fn check_leases(
         entry.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
     };
 
-    // Only leases reported by the VM's own node are accepted, and no address is assigned to two VMs.
+    // A node that does not run `c` reports a lease for it, which must be ignored. The lease of `a` comes from
+    // the VM's own node, and is published in DNS.
     node_without_lan
         .report_network(|status| status.leases = vec![lease(vm_c, "192.0.2.66")])
         .await;
@@ -222,7 +230,11 @@ async fn check_leases(
         .await;
     let record = wait_until("the lease is published", async || dns_record("a").await).await;
     assert_eq!(record.addresses[0].to_string().as_str(), "192.0.2.50");
+    // The record belongs to no private network.
     assert_eq!(record.network, 0);
+
+    // `b` is reported with the address that `a` still has, which must be ignored. Then the lease of `a`
+    // expires.
     node_with_lan
         .report_network(|status| status.leases.push(lease(vm_b, "192.0.2.50")))
         .await;
@@ -233,9 +245,13 @@ async fn check_leases(
         dns_record("a").await.is_none().then_some(())
     })
     .await;
+
+    // No VM has an address now, so neither of the two bad reports was accepted.
     for vm in ["a", "b", "c"] {
         assert_eq!(client.get_vm(project, &name(vm)).await.unwrap().address, None);
     }
+
+    // The same lease for `b` is accepted now that the address is free.
     node_with_lan
         .report_network(|status| status.leases.push(lease(vm_b, "192.0.2.50")))
         .await;
@@ -268,9 +284,11 @@ async fn check_lan_is_deleted_only_after_its_vms(cluster: &Cluster, client: &Pla
 async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
-    let agent = start_node(&cluster, &server, "node01", "").await;
+    let agent = start_node(&cluster, &server, "node01", NO_ADDRESS).await;
     let with_range = |range: &str| json!({"uplink": "eth1", "all_projects": true, "addresses": {"subnet": "192.0.2.0/24", "range": range}});
     create_ready_lan(&client, &agent, with_range("192.0.2.10-192.0.2.11")).await;
+
+    // A second network with invalid or conflicting settings is refused.
     for (fields, reason) in [
         (json!({}), "either `bridge` or `uplink`"),
         (
@@ -320,8 +338,11 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
 async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() {
     let cluster = Cluster::start().await;
     let (server, client, _) = cluster.start_default_server().await;
-    let older = SimAgent::start(&cluster, "node02", vec![server.endpoint()], NETWORKED).await;
-    let first = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
+
+    // `node02` runs an older agent, which reports no host network status.
+    let older_node02 = SimAgent::start(&cluster, "node02", vec![server.endpoint()], NETWORKED).await;
+    let node01 = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
+    // Waits until `node01` is sent an overlay with this many peers, which include `node01` itself.
     let wait_for_overlay = async |peers: usize, multicast: bool| {
         let predicate = |networks: &HostNetworks| {
             networks
@@ -329,9 +350,11 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
                 .iter()
                 .any(|overlay| overlay.peers.len() == peers && overlay.multicast == multicast)
         };
-        wait_for_host_networks(&first, predicate).await.overlay.unwrap()
+        wait_for_host_networks(&node01, predicate).await.overlay.unwrap()
     };
-    // An older agent is not listed as a peer, and makes the overlay use multicast.
+
+    // An older agent is not listed as a peer, and makes the overlay use multicast. It also keeps the network
+    // that all projects share from being tunneled (`tunnel_shared`).
     let multicast = true;
     let unicast = false;
     assert!(!wait_for_overlay(1, multicast).await.tunnel_shared);
@@ -345,8 +368,8 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
         status.public_key = "key".to_owned();
         status.wireguard_missing = String::new();
     };
-    first.report_network(enable_wireguard).await;
-    wait_for_host_networks(&first, |networks| {
+    node01.report_network(enable_wireguard).await;
+    wait_for_host_networks(&node01, |networks| {
         networks
             .overlay
             .iter()
@@ -355,34 +378,33 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     .await;
     let result = client.update_overlay(&encrypt).await;
     assert_refused(result, "node02 cannot encrypt: its agent is too old");
-    assert!(
-        !older
-            .state
-            .lock()
-            .unwrap()
-            .received_messages
-            .contains(&"host networks")
-    );
 
-    // Upgrade the older agent.
-    older.disconnect().await;
-    let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
+    // The older agent was never sent the host networks.
+    let older_messages = older_node02.state.lock().unwrap().received_messages.clone();
+    assert!(!older_messages.contains(&"host networks"));
+
+    // Upgrade the older agent. The two nodes are in different subnets, so the shared network is now tunneled.
+    older_node02.disconnect().await;
+    let node02 = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
     assert!(wait_for_overlay(2, unicast).await.tunnel_shared);
-    second.report_network(enable_wireguard).await;
+    node02.report_network(enable_wireguard).await;
     wait_until("encryption is accepted", async || {
         client.update_overlay(&encrypt).await.ok()
     })
     .await;
-    wait_for_host_networks(&second, |networks| {
+    wait_for_host_networks(&node02, |networks| {
         networks.overlay.iter().any(|overlay| overlay.encrypted)
     })
     .await;
 
     // Once encryption is enabled, an older agent is refused a session and therefore gets no VMs.
-    let older = SimAgent::start(&cluster, "node03", vec![server.endpoint()], NETWORKED).await;
-    let _newer = start_node(&cluster, &server, "node04", "192.0.2.4/24").await;
+    let older_node03 = SimAgent::start(&cluster, "node03", vec![server.endpoint()], NETWORKED).await;
+    let _node04 = start_node(&cluster, &server, "node04", "192.0.2.4/24").await;
     wait_for_overlay(3, unicast).await;
-    assert!(older.state.lock().unwrap().received_messages.is_empty());
+    assert!(older_node03.state.lock().unwrap().received_messages.is_empty());
+
+    // The overlay lists `node01`, `node02` and `node04`. The last one is blocked, because it has no
+    // WireGuard.
     let nodes = client.get_overlay().await.unwrap().nodes;
     assert_eq!(nodes.len(), 3);
     assert_eq!(nodes[2].transport.as_str(), "blocked");
@@ -393,7 +415,7 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     cluster.iam.project("other").unwrap();
-    let agent = start_node(&cluster, &server, "node01", "").await;
+    let agent = start_node(&cluster, &server, "node01", NO_ADDRESS).await;
 
     create_ready_lan(
         &client,
@@ -403,10 +425,9 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     .await;
     check_invalid_grants_are_refused(&client).await;
 
-    // The trusted project may use all grants.
+    // The trusted project `default` may use all grants, and does so for its VM `router`.
     let other = name("other");
     let router = name("router");
-
     let nic_fields = json!({"address": "192.0.2.10", "ipv6_address": "2001:db8::10", "trunk_vlans": [10], "unfiltered": true});
     let nic = client
         .create_vm_from(&project, &bridged_vm("router", nic_fields))
@@ -420,13 +441,10 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
 
     check_untrusted_project(&client, &other).await;
     check_nic_changes_need_grants(&client, &project, &other, &router).await;
-    assert_eq!(
-        wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2)
-            .await
-            .bridges[0]
-            .trusted_macs,
-        [nic.mac]
-    );
+
+    // Of the two VMs on the network, `router` and `web`, the node is told to trust only `router`.
+    let networks = wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2).await;
+    assert_eq!(networks.bridges[0].trusted_macs, [nic.mac]);
 
     check_older_client_keeps_grants(&client).await;
     check_revoked_trust(&cluster, &client, &project, &agent, &router).await;
@@ -438,6 +456,7 @@ async fn check_invalid_grants_are_refused(client: &PlasmaClient) {
             json!({"bridge": "b", "grants": {"ipv6_prefixes": ["fe80::/64"]}}),
             "not a global or unique local",
         ),
+        // This address is in the range that Hearth itself assigns to guests.
         (
             json!({"bridge": "b", "grants": {"static_ranges": ["10.77.0.9"]}}),
             "guests' range",
@@ -458,7 +477,8 @@ async fn check_invalid_grants_are_refused(client: &PlasmaClient) {
     }
 }
 
-/// An untrusted project gets neither special NICs nor addresses that are in use. Creates its VM `web`.
+/// The untrusted project `other` gets no unfiltered or trunk NICs, and no addresses that are outside the
+/// static ranges or in use by `router`. Finally creates its VM `web` with an ordinary NIC.
 async fn check_untrusted_project(client: &PlasmaClient, other: &Name) {
     for (nic, reason) in [
         (json!({"unfiltered": true}), UNTRUSTED_ERROR),
@@ -496,26 +516,27 @@ async fn check_nic_changes_need_grants(client: &PlasmaClient, project: &Name, ot
     assert_refused(result, UNTRUSTED_ERROR);
     let result = update_nic(project, "router", json!({"trunk_vlans": [20]})).await;
     assert_refused(result, "does not offer VLAN 20");
-    let routed = serde_json::from_value(json!({"unfiltered": true})).unwrap();
-    let result = client.add_nic(project, router, &routed).await;
+    // A NIC that names no network is not on the bridged network, so it cannot be unfiltered.
+    let unbridged_nic = serde_json::from_value(json!({"unfiltered": true})).unwrap();
+    let result = client.add_nic(project, router, &unbridged_nic).await;
     assert_refused(result, "only a bridged NIC");
 }
 
-/// An older client neither sees the grants in `config` nor removes them.
+/// An older client reads `config` and writes it back. `config` is returned without the grants, and writing it
+/// back must not remove them.
 async fn check_older_client_keeps_grants(client: &PlasmaClient) {
     let lan = client.get_bridged_network(&name("lan")).await.unwrap();
     assert_eq!(lan.config.grants, None);
     assert_eq!(lan.grants.trusted_projects.len(), 1);
-    assert_eq!(
-        client
-            .update_bridged_network(&name("lan"), &lan.config)
-            .await
-            .unwrap()
-            .grants,
-        lan.grants
-    );
+    let updated = client
+        .update_bridged_network(&name("lan"), &lan.config)
+        .await
+        .unwrap();
+    assert_eq!(updated.grants, lan.grants);
 }
 
+/// Removes `project` from the trusted projects while its VM `router` has an unfiltered NIC with the static
+/// address 192.0.2.10.
 async fn check_revoked_trust(
     cluster: &Cluster,
     client: &PlasmaClient,
@@ -528,6 +549,8 @@ async fn check_revoked_trust(
             .update_bridged_network(&name("lan"), &config(lan_with_grants(range, &[])))
             .await
     };
+
+    // The static range cannot lose an address that a VM has.
     assert_refused(
         revoke_trust_with_range("192.0.2.11").await,
         "which VM default/router has",
@@ -539,6 +562,8 @@ async fn check_revoked_trust(
     wait_for_host_networks(agent, |networks| networks.bridges[0].trusted_macs.is_empty()).await;
     let clone = serde_json::from_value(json!({"name": "copy"})).unwrap();
     assert_refused(client.clone_vm(project, router, &clone).await, UNTRUSTED_ERROR);
+
+    // Deleting the VM releases its static IPv4 and IPv6 addresses.
     client.delete_vm(project, router).await.unwrap();
     wait_until_deleted(client, project, "router").await;
     revoke_trust_with_range("192.0.2.11").await.unwrap();

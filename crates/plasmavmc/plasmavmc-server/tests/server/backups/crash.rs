@@ -14,14 +14,16 @@ async fn jobs_survive_a_crash_of_their_server() {
         return;
     }
     let mut fixture = Fixture::start().await;
+    // The bytes that disks are filled with, to tell their contents apart.
     let root_byte = 1;
     let volume_byte = 2;
     let changed_byte = 9;
     let web = fixture.create_filled_vm(json!({"name": "web"}), root_byte).await;
     fixture.attach_filled_volume("web", "data", volume_byte).await;
 
-    // The restores use the backup of an earlier round.
-    let mut backup = String::new();
+    // Each round blocks a job at one fail point, and replaces the server there. The first round is a backup,
+    // so `backup_id` is set before a restore needs it.
+    let mut backup_id = String::new();
     for point in [
         "backup.copied",
         "backup.committed",
@@ -39,13 +41,15 @@ async fn jobs_survive_a_crash_of_their_server() {
             };
             retry_while_unavailable("starting a backup", create).await
         } else {
+            // Change the disk, so that only a completed restore brings back `root_byte`.
             fixture.fill_disk(&format!("{}/root", web.id), changed_byte);
             retry_while_unavailable("starting a restore", async || {
-                fixture.restore(&backup, json!({"overwrite": true})).await
+                fixture.restore(&backup_id, json!({"overwrite": true})).await
             })
             .await
         };
         timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
+
         fixture.server = fixture
             .cluster
             .replace_server(fixture.server, "vmc-1", fixture.config.clone())
@@ -53,17 +57,13 @@ async fn jobs_survive_a_crash_of_their_server() {
         fixture.wait_for_job_success(&job).await;
         assert_eq!(fixture.root_fill_byte("web").await, root_byte, "{point}");
         assert_eq!(fixture.volume_fill_byte("data").await, volume_byte, "{point}");
-        backup = job.id;
+        // The `id` of a job is that of the backup which it writes or restores.
+        backup_id = job.id;
     }
+
+    // Each of the three backup rounds has stored exactly one backup, and no job record is left.
     assert_eq!(fixture.backups().await.len(), 3);
-    assert_eq!(
-        fixture
-            .cluster
-            .store
-            .list("/plasmavmc/v1/backups/jobs/")
-            .await
-            .unwrap()
-            .kvs,
-        []
-    );
+    let store = &fixture.cluster.store;
+    let job_records = store.list("/plasmavmc/v1/backups/jobs/").await.unwrap().kvs;
+    assert_eq!(job_records, []);
 }

@@ -1,5 +1,7 @@
 //! Tests of the checks that keep retention from deleting needed backups and keep requests from overwriting
 //! protected data.
+//!
+//! Every schedule is `yearly`, so that it runs only when a test runs it.
 
 use plasmavmc_client::guard;
 use plasmavmc_client::snapshots::VmSnapshotCreate;
@@ -27,7 +29,8 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
         .await
         .unwrap();
 
-    // Fills the disk of `web` with a new byte, runs the schedule, and returns the backup ids, oldest first.
+    // Fills the disk of `web` with a new byte, so that its next backup has chunks of its own. Then runs the
+    // schedule, and returns the ids of the remaining backups of `web`, oldest first.
     let web_backups_after_run = async |fill| {
         fixture.fill_disk(&format!("{}/root", web.id), fill);
         client
@@ -45,34 +48,26 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
 
     // Corrupt the second backup, and let a verification record the damage.
     let first_id = web_backups_after_run(3).await.remove(0);
-    let intact = fixture.chunks();
+    let first_chunks = fixture.chunks();
     let second_id = web_backups_after_run(4).await.remove(1);
-    for chunk in fixture.chunks().iter().filter(|chunk| !intact.contains(chunk)) {
-        let mut bytes = std::fs::read(chunk).unwrap();
-        bytes[0] ^= 1;
-        std::fs::write(chunk, bytes).unwrap();
-    }
+    fixture.corrupt_chunks_except(&first_chunks);
     let verification = client
         .verify_backup(&fixture.project, &second_id, &default_locator(), &body(json!({})))
         .await
         .unwrap();
-    assert!(
-        fixture
-            .wait_for_job_end(&verification)
-            .await
-            .error
-            .unwrap()
-            .contains("corrupt")
-    );
+    let error = fixture.wait_for_job_end(&verification).await.error.unwrap();
+    assert!(error.contains("corrupt"));
 
-    // The corrupt backup does not count, so the first survives one more run.
+    // Neither the corrupt backup nor those of `db` count towards `keep_last`. The first backup is therefore
+    // pruned only when `web` has two newer good ones.
     assert!(web_backups_after_run(5).await.contains(&first_id));
     assert!(!web_backups_after_run(6).await.contains(&first_id));
 
     check_schedules_prune_separately(&fixture).await;
 }
 
-/// The retention of another schedule counts only that schedule's backups.
+/// Runs a second schedule that keeps one backup of `web`. It must add that backup, and prune none of the
+/// backups that `nightly` has taken.
 async fn check_schedules_prune_separately(fixture: &Fixture) {
     let client = &fixture.client;
     let before = fixture.backups().await;
@@ -115,26 +110,30 @@ async fn a_restore_overwrites_no_protected_vm_or_volume() {
         .unwrap();
     let vm_key = plasmavmc_store::keys::vm(web.project_id, web.id);
     let volume_key = plasmavmc_store::keys::volume(web.project_id, volume.id);
-    for (key, table, field) in [
+
+    // Protect first the VM and then its volume, by editing the stored record. Each blocks the restore.
+    for (key, section, field) in [
         (vm_key, "settings", "deletion_protection"),
         (volume_key, "volume", "protected"),
     ] {
         let unprotected = fixture.cluster.store.get(&key).await.unwrap().unwrap().value;
         let mut record: serde_json::Value = serde_json::from_slice(&unprotected).unwrap();
-        record[table][field] = true.into();
+        record[section][field] = true.into();
         fixture.cluster.store.put(&key, record.to_string()).await.unwrap();
         assert_refused(restore().await, "has deletion protection");
         fixture.cluster.store.put(&key, unprotected).await.unwrap();
     }
+
+    // Without protection, the same restore succeeds.
     fixture.wait_for_job_success(&restore().await.unwrap()).await;
 }
 
 impl Fixture {
     /// Creates the schedule `nightly`, which keeps one backup or snapshot of `web`.
-    async fn create_keep_one_schedule(&self, snapshot: bool) {
+    async fn create_keep_one_schedule(&self, takes_snapshots: bool) {
         let schedule = json!({
             "name": "nightly", "schedule": "yearly", "selection": {"vms": ["web"]}, "retention": {"keep_last": 1},
-            "snapshot": snapshot,
+            "snapshot": takes_snapshots,
         });
         self.client
             .create_backup_schedule(&self.project, &body(schedule))
@@ -142,6 +141,7 @@ impl Fixture {
             .unwrap();
     }
 
+    /// Runs the schedule `nightly`, and waits until the run has ended without errors.
     async fn run_schedule(&self) {
         self.client
             .run_backup_schedule(&self.project, &name("nightly"))
@@ -174,12 +174,15 @@ async fn retention_spares_a_backup_that_is_being_restored() {
     fixture.create_keep_one_schedule(takes_snapshots).await;
     fixture.run_schedule().await;
     let first_id = fixture.backups().await.remove(0).id;
+
     // The restore stays blocked at this fail point while the schedule runs twice.
     let reached = fixture.server.fail_points.arm("restore.copied");
     fixture.restore(&first_id, json!({"name": "copy"})).await.unwrap();
     timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
     fixture.run_schedule().await;
     fixture.run_schedule().await;
+
+    // The newest backup remains, and so does the one that is being restored.
     let remaining = fixture.backups().await;
     assert_eq!(remaining.len(), 2);
     assert_eq!(remaining[0].id, first_id);
@@ -199,6 +202,8 @@ async fn retention_spares_a_users_own_snapshots() {
         .await
         .unwrap();
     fixture.wait_for_all_operations().await;
+
+    // The second run prunes the snapshot of the first run, but not the manual one.
     let takes_snapshots = true;
     fixture.create_keep_one_schedule(takes_snapshots).await;
     for _ in 0..2 {
@@ -226,24 +231,28 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let web = &vm.name;
     let data = name("data");
     fixture.attach_filled_volume("web", "data", OTHER_FILL).await;
-    let volume = client.get_volume(project, &data).await.unwrap().id.to_string();
+    let volume_id = client.get_volume(project, &data).await.unwrap().id.to_string();
     let backup = fixture.back_up("web").await;
 
-    // Give the VM a complete replica on another node.
+    // Give the VM a replica on `node02` by editing its record. `last` describes a completed run: it maps each
+    // disk to its storage pool, and the empty name is the default pool.
     let key = plasmavmc_store::keys::vm(vm.project_id, vm.id);
     let stored = store.get(&key).await.unwrap().unwrap().value;
     let mut record: serde_json::Value = serde_json::from_slice(&stored).unwrap();
     let interval_s = 60;
     let mut replication = json!(Replication::new(name("node02"), interval_s));
     replication["last"] = json!({
-        "taken_at_ms": 1, "generation": record["generation"], "request": 0, "disks": {"root": "", volume: ""},
+        "taken_at_ms": 1, "generation": record["generation"], "request": 0, "disks": {"root": "", volume_id: ""},
         "state_files": [], "sent_bytes": 0, "duration_ms": 0,
     });
     record["disks"]["replication"] = replication;
     store.put(&key, record.to_string()).await.unwrap();
+
+    // A failover is refused while the VM's own node is up.
     assert_refused(client.fail_over(project, web).await, "node node01 is up, and");
 
-    // While the node's fencing agent (its guard) holds its lease, the VM may still be running.
+    // The node's agent is gone, but its fencing process (the guard) still holds its lease. The VM may
+    // therefore still be running.
     fixture.agent.kill().await;
     let lease = guard::lease_key("node01");
     store.put(&lease, "{}").await.unwrap();
@@ -258,7 +267,10 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let file = fixture.cluster.data_dir_of("contents");
     std::fs::write(&file, [3; 512]).unwrap();
     let raw = true;
-    let result = client.upload_volume(project, &data, &file, raw, |_, _| ()).await;
+    let no_progress = |_, _| ();
+    let result = client
+        .upload_volume(project, &data, &file, raw, no_progress)
+        .await;
     assert_refused(result, only_copy_error);
     assert_refused(client.detach_volume(project, &data).await, only_copy_error);
     let result = fixture
@@ -272,7 +284,7 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     assert_refused(client.delete_replication(project, web).await, only_copy_error);
     assert_refused(client.delete_vm(project, web).await, only_copy_error);
 
-    // A replication that has never completed holds no data.
+    // A replication that has never completed a run holds no data, so it can be deleted.
     record["disks"]["replication"]["last"] = serde_json::Value::Null;
     store.put(&key, record.to_string()).await.unwrap();
     client.delete_replication(project, web).await.unwrap();

@@ -1,4 +1,9 @@
 //! Tests of behaviour common to all jobs: their operations, cancellation, and recovery after a server crash.
+//!
+//! A job is long work on the server, such as a backup or an upload. Clients see it as an operation, whose
+//! `kind` names the work. Tests block a job at a fail point: `job.copied` is after its data is copied, and
+//! `job.committing` is after it has begun to store the result. A blocked job stays there until it is
+//! cancelled or its server is replaced. `base.client` acts as the user `root`.
 
 use axum::routing::get;
 use hearth_types::{ErrorKind, Name};
@@ -22,8 +27,8 @@ const VOLUME_FILL: u8 = 2;
 const IMPORTED_FILL: u8 = 5;
 const UPLOADED_FILL: u8 = 9;
 
-/// Test fixture with the VM `web`, the detached volumes `in` and `out`, and a web server that serves an
-/// image. Requests are sent as the user `olga`.
+/// Test fixture with the VM `web`, a web server that serves an image, and two detached volumes: `in` for
+/// uploads and `out` for downloads. The requests that start jobs are sent as the user `olga`.
 pub(super) struct JobFixture {
     pub(super) base: Fixture,
     token: String,
@@ -38,18 +43,20 @@ fn image_bytes() -> Vec<u8> {
     [vec![7; 510], vec![0x55, 0xaa]].concat()
 }
 
-/// Returns an encoded VM import stream with two disks.
+/// Returns the body of an import of the VM `new`, which has two disks, in the sparse encoding.
 pub(crate) fn vm_stream() -> Vec<u8> {
     let disk = json!({"name": "disk", "bus": "scsi", "size_bytes": MIB});
     let header = format!(
         "HEARTHVM{}",
         json!({"name": "new", "memory_bytes": 64 * MIB, "disks": [disk, disk]})
     );
-    // The header and each disk take 1 MiB. The first disk is empty.
-    let mut encoder = plasmavmc_client::sparse::Encoder::new(3 << 20);
+    // The header and the two disks take 1 MiB each. The first disk is all zeros, so it needs no extent.
+    let total_bytes = 3 << 20;
+    let second_disk_offset = 2 << 20;
+    let mut encoder = plasmavmc_client::sparse::Encoder::new(total_bytes);
     [
         encoder.extent(0, header.as_bytes()),
-        encoder.extent(2 << 20, &vec![IMPORTED_FILL; MIB]),
+        encoder.extent(second_disk_offset, &vec![IMPORTED_FILL; MIB]),
         encoder.finish(),
     ]
     .concat()
@@ -70,16 +77,13 @@ impl JobFixture {
                     .await;
             fixture.fill_disk(&created.id.to_string(), VOLUME_FILL);
         }
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let image_url = format!("http://{}/disk", listener.local_addr().unwrap());
         let mut web_server = JoinSet::new();
-        web_server.spawn(
-            axum::serve(
-                listener,
-                axum::Router::new().route("/disk", get(|| async { image_bytes() })),
-            )
-            .into_future(),
-        );
+        let router = axum::Router::new().route("/disk", get(|| async { image_bytes() }));
+        web_server.spawn(axum::serve(listener, router).into_future());
+
         let token = fixture.cluster.user_token("olga", Role::Admin, Node::Root);
         Self {
             base: fixture,
@@ -90,7 +94,8 @@ impl JobFixture {
         }
     }
 
-    /// Sends the request that starts a job of this `kind`, without waiting for the response.
+    /// Sends the request that starts a job of this `kind`, without waiting for the response. The kind is also
+    /// the idempotency key of a JSON request, so the server treats a second such request as a repetition.
     fn send_request(&mut self, kind: &str) {
         let http = self.base.cluster.http_client();
         let build_request = |method, path| {
@@ -151,14 +156,13 @@ impl JobFixture {
     /// Waits until the newest operation of this `kind` passes `check`, and returns it.
     async fn wait_for_operation(&self, kind: &str, check: fn(&Operation) -> bool) -> Operation {
         wait_until(kind, async || {
+            let limit = 100;
             let operations = retry_while_unavailable("listing", async || {
-                self.base.client.all_operations(&self.base.project, 100).await
+                self.base.client.all_operations(&self.base.project, limit).await
             })
             .await;
-            operations
-                .into_iter()
-                .rfind(|operation| operation.kind == kind)
-                .filter(check)
+            let newest = operations.into_iter().rfind(|operation| operation.kind == kind);
+            newest.filter(check)
         })
         .await
     }
@@ -176,6 +180,8 @@ impl JobFixture {
         final_operation.error.unwrap_or_default()
     }
 
+    /// Counts the server's keys with this prefix. `images` covers public and project images, and `job` covers
+    /// both `jobs/` and `jobowners/`.
     async fn count_keys(&self, prefix: &str) -> usize {
         self.base
             .cluster
@@ -194,22 +200,21 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
     let cluster = &jobs.base.cluster;
     let client = jobs.base.client.clone();
     let project = jobs.base.project.clone();
-    cluster.iam.project("other").unwrap();
-    let other_project = "other".parse().unwrap();
-    let [viewer, other_admin] = [
-        ("vera", Role::Viewer, &project),
-        ("sam", Role::Admin, &other_project),
-    ]
-    .map(|(user, role, project)| {
-        let project = cluster.iam.authorizer().project(project).unwrap().id;
-        cluster.client(
-            &jobs.base.server,
-            &cluster.user_token(user, role, Node::Project(project)),
-        )
-    });
 
-    // Cancel each kind of job after it has copied its data. A download has no status, because it breaks off.
-    // A backup has already responded with 202; the other requests wait for their job and fail with 412.
+    // Two users who may not cancel the jobs: a viewer of this project, and an administrator of another one.
+    cluster.iam.project("other").unwrap();
+    let other_project: Name = "other".parse().unwrap();
+    let client_of = |user: &str, role: Role, project: &Name| {
+        let project_id = cluster.iam.authorizer().project(project).unwrap().id;
+        let token = cluster.user_token(user, role, Node::Project(project_id));
+        cluster.client(&jobs.base.server, &token)
+    };
+    let viewer = client_of("vera", Role::Viewer, &project);
+    let other_admin = client_of("sam", Role::Admin, &other_project);
+
+    // Cancel each kind of job after it has copied its data. `status` is the response to the request that
+    // started the job. A backup has already responded with 202. The volume download has no status, because
+    // its connection breaks off. The other requests wait for their job, and fail with 412.
     for (kind, status, detail) in [
         ("backup", Some(202), "no backup was stored"),
         ("create_image", Some(412), "no image was stored"),
@@ -221,6 +226,8 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
         let Operation { id, who, state, .. } = jobs.start_and_block(kind, "job.copied").await;
         assert_eq!(who.as_str(), "olga", "{kind}");
         assert_eq!(state, OperationState::Running, "{kind}");
+
+        // `scope` is the project in the request's path. `None` addresses the operations of the cluster.
         for (caller, scope, error) in [
             (&viewer, Some(&project), ErrorKind::PermissionDenied),
             (&other_admin, Some(&project), ErrorKind::NotFound),
@@ -233,6 +240,7 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
                 "{kind}"
             );
         }
+
         client.cancel_operation(Some(&project), &id).await.unwrap();
         assert_eq!(
             jobs.assert_ended(kind, OperationState::Failed, detail).await,
@@ -242,6 +250,8 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
         let result = client.cancel_operation(Some(&project), &id).await;
         assert_refused(result, "already ended");
     }
+
+    // The cancelled jobs have left nothing behind.
     assert!(jobs.base.backups().await.is_empty());
     assert_eq!(jobs.count_keys("images").await, 0);
     assert_eq!(jobs.count_keys("job").await, 0);
@@ -269,6 +279,7 @@ async fn check_queued_upload(jobs: &mut JobFixture, client: &PlasmaClient, proje
 
 /// The operation must not reveal the query of a signed URL to other project members.
 async fn check_signed_url_is_hidden(jobs: &mut JobFixture) {
+    // The download fails with 404, so that the operation has an error message that could repeat the URL.
     jobs.image_url += "-missing?secret";
     jobs.send_request("download_image");
     let failed = jobs
@@ -285,6 +296,9 @@ async fn check_signed_url_is_hidden(jobs: &mut JobFixture) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     let mut jobs = JobFixture::start().await;
+
+    // Block five jobs at once. The volume upload is blocked later than the others, when it is too late to
+    // cancel it.
     for kind in [
         "create_image",
         "download_image",
@@ -331,6 +345,8 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     ] {
         jobs.assert_ended(kind, OperationState::Failed, detail).await;
     }
+
+    // Only the images `created` and `downloaded` exist.
     assert_eq!(jobs.count_keys("images").await, 2);
     assert_eq!(jobs.count_keys("job").await, 0);
 }
@@ -340,7 +356,8 @@ async fn job_stored_by_an_older_release_is_run() {
     let mut jobs = JobFixture::start().await;
     let store = jobs.base.cluster.store.clone();
 
-    // Occupy the leadership key, so that no job runs before its record has been rewritten.
+    // Only the leader runs jobs. Occupy the leadership key and restart the server, so that the backup stays
+    // pending until its record has been rewritten.
     let leadership_key = "/plasmavmc/v1/leadership";
     store.put(leadership_key, "another").await.unwrap();
     jobs.base.server = jobs
@@ -360,7 +377,7 @@ async fn job_stored_by_an_older_release_is_run() {
         OperationState::Pending
     );
 
-    // Release 2da93797 stored only these fields.
+    // Reduce the record to the fields that an older release (commit 2da93797) stored.
     let stored = store
         .list("/plasmavmc/v1/backups/jobs/")
         .await
@@ -375,6 +392,8 @@ async fn job_stored_by_an_older_release_is_run() {
         .map(|field| (field, record.get(field).unwrap().clone()))
         .collect();
     store.put(&stored.key, old_record.to_string()).await.unwrap();
+
+    // The server now becomes the leader, and runs the job.
     store.delete(leadership_key).await.unwrap();
     jobs.base.wait_for_job_success(&backup).await;
 }
@@ -384,6 +403,8 @@ async fn unfinished_vm_import_leaves_no_records() {
     let mut jobs = JobFixture::start().await;
     let client = jobs.base.client.clone();
     let project = jobs.base.project.clone();
+
+    // Make an import fail in three ways. Each name is also a word that the operation's error must contain.
     for failure in ["truncated", "cancelled", "interrupted"] {
         if failure == "truncated" {
             jobs.send_request("a truncated import");
@@ -395,6 +416,7 @@ async fn unfinished_vm_import_leaves_no_records() {
             client.cancel_operation(Some(&project), &import.id).await.unwrap();
             assert_eq!(jobs.next_status().await.unwrap(), 412);
         } else {
+            // The import is interrupted by a crash of its server.
             jobs.start_and_block("import_vm", "job.copied").await;
             jobs.base.server = jobs
                 .base
@@ -416,6 +438,8 @@ async fn unfinished_vm_import_leaves_no_records() {
         })
         .await;
     }
+
+    // The name `new` is still free, so a complete import succeeds. Its second disk becomes a volume.
     jobs.send_request("import_vm");
     assert_eq!(jobs.next_status().await.unwrap(), 200);
     assert_eq!(jobs.base.volume_fill_byte("new-disk2").await, IMPORTED_FILL);

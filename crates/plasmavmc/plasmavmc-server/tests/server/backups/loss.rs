@@ -1,4 +1,7 @@
 //! Tests that guard against losing backups: missing repositories, volatile directories, and retention.
+//!
+//! A target is the server's record of a backup repository. The fixture's target `nas` points at the directory
+//! `fixture.repository`.
 
 use std::fs;
 
@@ -20,6 +23,9 @@ async fn a_missing_repository_is_not_silently_created_again() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let nas = name("nas");
+
+    // Move the repository away. A new target at the old path, even spelled differently, must not create an
+    // empty repository there.
     let moved_dir = fixture.repository.with_extension("moved");
     fs::rename(&fixture.repository, &moved_dir).unwrap();
     let target_request =
@@ -30,7 +36,8 @@ async fn a_missing_repository_is_not_silently_created_again() {
     assert_refused(result, "whose repository is missing");
     assert!(!fixture.repository.exists());
 
-    // The target can be pointed only at its own repository.
+    // The target `nas` can be pointed only at its own repository: not at the missing directory, and not at
+    // the repository of another target.
     let set_directory = async |directory| {
         client
             .update_backup_target(&nas, &body(json!({"directory": directory})))
@@ -64,6 +71,8 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
         .create_filled_vm(json!({"name": "web"}), RESCUED_FILL)
         .await;
     let backup = fixture.back_up("web").await;
+
+    // A directory in tmpfs is refused, both for a new target and for an existing one.
     let tmpfs_dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let target = body(json!({"name": "ram", "directory": tmpfs_dir.path(), "passphrase": PASSPHRASE}));
     let result = fixture.client.create_backup_target(&target).await;
@@ -78,24 +87,25 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     // Move the repository to tmpfs and edit the record directly, because only an earlier release accepted
     // such a target.
     let volatile = tmpfs_dir.path().join("repository");
-    assert!(
-        std::process::Command::new("mv")
-            .args([&fixture.repository, &volatile])
-            .status()
-            .unwrap()
-            .success()
-    );
+    let move_status = std::process::Command::new("mv")
+        .args([&fixture.repository, &volatile])
+        .status()
+        .unwrap();
+    assert!(move_status.success());
     let key = "/plasmavmc/v1/backups/targets/nas";
     let record = fixture.cluster.store.get(key).await.unwrap().unwrap().value;
     let record = String::from_utf8_lossy(&record)
         .replace(fixture.repository.to_str().unwrap(), volatile.to_str().unwrap());
     fixture.cluster.store.put(key, record).await.unwrap();
 
+    // The server notices this by itself, and copies the repository to `rescued/` in its data directory.
     wait_until("the target has moved", async || {
         let target = fixture.client.get_backup_target(&name("nas")).await.unwrap();
         target.location.filter(|location| location.contains("/rescued/"))
     })
     .await;
+
+    // Once the tmpfs directory is gone, the copy serves both restores and new backups.
     drop(tmpfs_dir);
     let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
     fixture.wait_for_job_success(&job).await;
@@ -115,6 +125,7 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
         .create_backup_schedule(project, &body(schedule))
         .await
         .unwrap();
+    // Runs the schedule, and returns the final state of the run.
     let run_schedule = async || {
         client
             .run_backup_schedule(project, &name("nightly"))
@@ -123,7 +134,7 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
         finished_run(&fixture).await.state
     };
 
-    // Take backups with the volume, then with UEFI variables instead, then with neither.
+    // Take one backup with the volume, two with UEFI variables instead, and one with neither.
     run_schedule().await;
     client.detach_volume(project, &name("data")).await.unwrap();
     crate::volumes::wait_for_volume_state(
@@ -151,15 +162,7 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     let intact_chunks = fixture.chunks();
     fixture.fill_disk(&format!("{}/root", web.id), CHANGED_ROOT_FILL);
     fixture.back_up("web").await;
-    for chunk in fixture
-        .chunks()
-        .iter()
-        .filter(|chunk| !intact_chunks.contains(chunk))
-    {
-        let mut bytes = fs::read(chunk).unwrap();
-        bytes[0] ^= 1;
-        fs::write(chunk, bytes).unwrap();
-    }
+    fixture.corrupt_chunks_except(&intact_chunks);
     let run_state = run_schedule().await;
     assert_eq!(run_state, "failed");
     let remaining = fixture.backups().await;

@@ -1,4 +1,7 @@
 //! Backup tests with a simulated agent and a directory target, and the fixture that they share.
+//!
+//! A target is the server's record of a backup repository. Tests fill each disk with one repeated byte, so
+//! that the byte shows which contents a restore has written.
 
 mod crash;
 mod guards;
@@ -16,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use hearth_types::Name;
 use plasmavmc_client::backups::{Backup, BackupFilter, BackupJob, BackupLocator};
-use plasmavmc_client::types::{Operation, OperationState, Vm};
+use plasmavmc_client::types::{Operation, OperationState, Vm, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 use plasmavmc_server::PlasmaConfig;
 use serde_json::{Value, json};
@@ -25,6 +28,7 @@ use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::crash::retry_while_unavailable;
 use crate::harness::{Cluster, Server, body, name, wait_until};
 use crate::lifecycle::wait_until_settled;
+use crate::volumes::{volume_request, wait_for_volume_state};
 
 pub(crate) use jobs::vm_stream;
 
@@ -55,30 +59,32 @@ fn default_locator() -> BackupLocator {
     BackupLocator::default()
 }
 
+/// Lists the files in `directory` and its subdirectories. A missing directory has none.
 fn files_below(directory: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    entries
-        .flat_map(|path| {
-            if path.is_dir() {
-                files_below(&path)
-            } else {
-                vec![path]
-            }
-        })
-        .collect()
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return Vec::new();
+    };
+    let mut files = Vec::new();
+    for entry in entries.flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            files.extend(files_below(&path));
+        } else {
+            files.push(path);
+        }
+    }
+    files
 }
 
 /// A cluster with one node, the project `default`, and the backup target `nas`.
 struct Fixture {
     server: Server,
+    /// A client of the cluster administrator `root`.
     client: PlasmaClient,
     project: Name,
     agent: SimAgent,
     config: PlasmaConfig,
+    /// The directory of the target `nas`.
     repository: PathBuf,
     cluster: Cluster,
 }
@@ -88,10 +94,12 @@ impl Fixture {
         Self::with_repository(None).await
     }
 
+    /// Starts a cluster whose target uses the `existing` repository, or else a new one.
     async fn with_repository(existing: Option<&Path>) -> Self {
         let cluster = Cluster::start().await;
         cluster.iam.project("default").unwrap();
         let mut config = Cluster::default_config();
+        // The server encrypts the secrets of its targets with this key.
         let key_file = cluster.data_dir_of("seal.key");
         std::fs::write(&key_file, rand::random::<[u8; 32]>()).unwrap();
         config.seal_key_file = Some(key_file);
@@ -122,6 +130,7 @@ impl Fixture {
     /// Creates a VM with the given fields, and fills its root disk with the byte `fill`.
     async fn create_filled_vm(&self, mut fields: Value, fill: u8) -> Vm {
         fields["disk_bytes"] = MIB.into();
+        // Without an image, the root disk starts empty.
         fields["image"] = "".into();
         let vm = self
             .client
@@ -136,28 +145,17 @@ impl Fixture {
     async fn attach_filled_volume(&self, vm: &str, volume: &str, fill: u8) {
         let client = &self.client;
         let project = &self.project;
-        let created = client
-            .create_volume(project, &crate::volumes::volume_request(volume, "local", 1))
-            .await
-            .unwrap();
-        crate::volumes::wait_for_volume_state(
-            client,
-            project,
-            volume,
-            plasmavmc_client::types::VolumeState::Available,
-        )
-        .await;
+        let size_mib = 1;
+        let request = volume_request(volume, "local", size_mib);
+        let created = client.create_volume(project, &request).await.unwrap();
+        wait_for_volume_state(client, project, volume, VolumeState::Available).await;
         client.attach_volume(project, &name(volume), vm).await.unwrap();
-        crate::volumes::wait_for_volume_state(
-            client,
-            project,
-            volume,
-            plasmavmc_client::types::VolumeState::Attached,
-        )
-        .await;
+        wait_for_volume_state(client, project, volume, VolumeState::Attached).await;
         self.fill_disk(&created.id.to_string(), fill);
     }
 
+    /// Fills a disk of the simulated node with `byte`. `disk` is `VM_ID/root`, `VM_ID/state/NAME` or a
+    /// volume's id.
     fn fill_disk(&self, disk: &str, byte: u8) {
         self.agent
             .state
@@ -191,8 +189,8 @@ impl Fixture {
     async fn wait_for_job_end(&self, job: &BackupJob) -> Operation {
         wait_until("the job ends", async || {
             let read = async || self.client.get_operation(&self.project, &job.operation).await;
-            Some(retry_while_unavailable("reading the operation", read).await)
-                .filter(|operation| operation.ended_at.is_some())
+            let operation = retry_while_unavailable("reading the operation", read).await;
+            operation.ended_at.is_some().then_some(operation)
         })
         .await
     }
@@ -219,6 +217,7 @@ impl Fixture {
             .await
     }
 
+    /// Lists the project's backups, oldest first.
     async fn backups(&self) -> Vec<Backup> {
         self.client
             .list_backups(&self.project, &BackupFilter::default())
@@ -227,8 +226,18 @@ impl Fixture {
             .items
     }
 
+    /// Lists the repository's chunk files, which hold the deduplicated data of all backups.
     fn chunks(&self) -> Vec<PathBuf> {
         files_below(&self.repository.join("chunks"))
+    }
+
+    /// Flips one bit in every chunk that is not listed in `intact`.
+    fn corrupt_chunks_except(&self, intact: &[PathBuf]) {
+        for chunk in self.chunks().iter().filter(|chunk| !intact.contains(chunk)) {
+            let mut bytes = std::fs::read(chunk).unwrap();
+            bytes[0] ^= 1;
+            std::fs::write(chunk, bytes).unwrap();
+        }
     }
 
     async fn wait_for_chunk_count(&self, count: usize) {

@@ -1,4 +1,8 @@
 //! Tests of requests that arrive during a backup and are queued behind it.
+//!
+//! A backup is blocked at a fail point, and stays there until it is cancelled or its server is replaced. The
+//! new server then finishes it. A backup reads a VM's disks through an export from the node, so test names
+//! and messages also call it an export. `starts` counts how often the simulated node has booted a guest.
 
 use hearth_types::ErrorKind;
 use iam_client::{Node, Role};
@@ -29,13 +33,10 @@ async fn fixture_with_blocked_backup() -> (Fixture, String) {
     let snapshot = fixture
         .client
         .create_vm_snapshot(&fixture.project, &name("web"), &VmSnapshotCreate::new("s"))
-        .await;
-    assert_eq!(
-        wait_until_ended(&fixture, &snapshot.unwrap().operation)
-            .await
-            .state,
-        Done
-    );
+        .await
+        .unwrap();
+    let ended = wait_until_ended(&fixture, &snapshot.operation).await;
+    assert_eq!(ended.state, Done);
     let backup = start_blocked_backup(&fixture).await;
     (fixture, backup.operation)
 }
@@ -64,6 +65,7 @@ async fn fixture_with_blocked_second_backup() -> (Fixture, String, BackupJob) {
     (fixture, first, second)
 }
 
+/// Reads an operation. `id` must be `Some`; it is an `Option` because the `operation` field of a VM is one.
 async fn read_operation(fixture: &Fixture, id: &Option<String>) -> Operation {
     retry_while_unavailable("reading", async || {
         fixture
@@ -76,17 +78,18 @@ async fn read_operation(fixture: &Fixture, id: &Option<String>) -> Operation {
 
 async fn wait_until_ended(fixture: &Fixture, id: &Option<String>) -> Operation {
     wait_until("the operation ends", async || {
-        Some(read_operation(fixture, id).await).filter(|current| current.ended_at.is_some())
+        let operation = read_operation(fixture, id).await;
+        operation.ended_at.is_some().then_some(operation)
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_requests_survive_a_server_crash_and_run_in_order() {
-    let (mut fixture, backup) = fixture_with_blocked_backup().await;
+    let (mut fixture, backup_operation) = fixture_with_blocked_backup().await;
     let web = name("web");
 
-    // Queue a resize, a rollback and a deletion. Each is checked against those ahead of it.
+    // Queue a resize, a rollback and a deletion. Each request is checked against those ahead of it.
     let grow = body(json!({"disk_bytes": 3 * MIB}));
     let grown = fixture
         .client
@@ -97,6 +100,7 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         grown.warnings.iter().any(|warning| warning.contains("queued")),
         "{grown:?}"
     );
+    // 2 MiB is more than the disk has now, but less than the queued size.
     let shrink = body(json!({"disk_bytes": 2 * MIB}));
     let result = fixture
         .client
@@ -109,22 +113,16 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         .await
         .unwrap();
     let deleted = fixture.client.purge_vm(&fixture.project, &web).await.unwrap();
-    assert_eq!(
-        fixture
-            .client
-            .purge_vm(&fixture.project, &web)
-            .await
-            .unwrap()
-            .operation,
-        deleted.operation
-    );
+    // A repeated deletion returns the operation that is already queued.
+    let repeated = fixture.client.purge_vm(&fixture.project, &web).await.unwrap();
+    assert_eq!(repeated.operation, deleted.operation);
     let result = fixture.client.start_vm(&fixture.project, &web).await;
     assert_refused(result, "has a queued `delete`");
 
     // Nothing has happened to the VM yet.
     let waiting = read_operation(&fixture, &deleted.operation).await;
     assert!(
-        waiting.state == Pending && waiting.detail.as_ref().unwrap().contains(&backup),
+        waiting.state == Pending && waiting.detail.as_ref().unwrap().contains(&backup_operation),
         "{waiting:?}"
     );
     let vm = fixture.client.get_vm(&fixture.project, &web).await.unwrap();
@@ -137,7 +135,7 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         .replace_server(fixture.server, "vmc-1", fixture.config.clone())
         .await;
     for id in [
-        &Some(backup),
+        &Some(backup_operation),
         &grown.operation,
         &rolled_back.operation,
         &deleted.operation,
@@ -146,6 +144,8 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         assert_eq!(ended.state, Done, "{ended:?}");
         assert_eq!(ended.who.as_str(), "root", "{ended:?}");
     }
+
+    // The backup ran before the queued changes, so it holds the original disk.
     let job = fixture
         .restore(&fixture.backups().await[0].id, json!({}))
         .await
@@ -156,7 +156,7 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_data_is_discarded_after_a_failed_backup() {
-    let (fixture, backup) = fixture_with_blocked_backup().await;
+    let (fixture, backup_operation) = fixture_with_blocked_backup().await;
     let web = name("web");
     let rolled_back = fixture
         .client
@@ -164,16 +164,18 @@ async fn no_data_is_discarded_after_a_failed_backup() {
         .await
         .unwrap();
     let purged = fixture.client.purge_vm(&fixture.project, &web).await.unwrap();
+
+    // Cancelling the backup fails it. The queued requests would discard data, so they fail too.
     fixture
         .client
-        .cancel_operation(Some(&fixture.project), &backup)
+        .cancel_operation(Some(&fixture.project), &backup_operation)
         .await
         .unwrap();
     for id in [&rolled_back.operation, &purged.operation] {
         let ended = wait_until_ended(&fixture, id).await;
         assert_eq!(ended.state, Failed);
         assert_eq!(ended.detail.as_deref(), Some("nothing was changed"));
-        assert!(ended.error.unwrap().contains(&backup));
+        assert!(ended.error.unwrap().contains(&backup_operation));
     }
     assert_eq!(fixture.root_fill_byte("web").await, ORIGINAL_FILL);
 }
@@ -182,6 +184,8 @@ async fn no_data_is_discarded_after_a_failed_backup() {
 async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permission() {
     let (fixture, _) = fixture_with_blocked_backup().await;
     let web = name("web");
+
+    // The deletion is queued behind the backup, but the stop completes at once.
     let deleted = fixture.client.delete_vm(&fixture.project, &web).await.unwrap();
     let stopped = fixture
         .client
@@ -190,6 +194,7 @@ async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permis
         .unwrap();
     assert_eq!(wait_until_ended(&fixture, &stopped.operation).await.state, Done);
 
+    // A viewer cannot cancel the queued deletion. The administrator can, and the VM remains.
     let id = deleted.operation.as_ref().unwrap();
     let viewer = fixture.cluster.client(
         &fixture.server,
@@ -205,17 +210,10 @@ async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permis
         .cancel_operation(Some(&fixture.project), id)
         .await
         .unwrap();
-    assert_eq!(
-        wait_until_ended(&fixture, &deleted.operation)
-            .await
-            .error
-            .unwrap(),
-        "cancelled by root"
-    );
-    assert_eq!(
-        fixture.client.get_vm(&fixture.project, &web).await.unwrap().state,
-        VmState::Stopped
-    );
+    let cancelled = wait_until_ended(&fixture, &deleted.operation).await;
+    assert_eq!(cancelled.error.unwrap(), "cancelled by root");
+    let vm = fixture.client.get_vm(&fixture.project, &web).await.unwrap();
+    assert_eq!(vm.state, VmState::Stopped);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -226,6 +224,8 @@ async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
         .await;
     fixture.attach_filled_volume("web", "data", OTHER_FILL).await;
     let backup = fixture.back_up("web").await;
+
+    // Start a copy of `data` that the node does not finish, and then a restore that would overwrite `data`.
     fixture.agent.state.lock().unwrap().defers_volume_tasks = true;
     let copy = body(json!({"name": "copy", "source": "data"}));
     fixture
@@ -237,6 +237,8 @@ async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
         .restore(&backup, json!({"overwrite": true}))
         .await
         .unwrap();
+
+    // The node reports the copy as interrupted. The restore keeps waiting until the copy has been retried.
     wait_until("the copy begins", async || {
         fixture.agent.fail_deferred_task("the guest stopped").await
     })
@@ -255,8 +257,10 @@ async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_stops_its_vm_only_after_an_export() {
-    let (mut fixture, old_backup, export) = fixture_with_blocked_second_backup().await;
+    let (mut fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
     let web = name("web");
+
+    // Requests a restore, and checks that the VM keeps running while the restore waits.
     let queue_restore = async || {
         let restore = fixture
             .restore(&old_backup, json!({"overwrite": true}))
@@ -266,7 +270,7 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
             let detail = read_operation(&fixture, &Some(restore.operation.clone()))
                 .await
                 .detail;
-            detail.filter(|detail| detail.contains(&export.operation))
+            detail.filter(|detail| detail.contains(&blocked_backup.operation))
         })
         .await;
         let state = fixture.client.get_vm(&fixture.project, &web).await.unwrap().state;
@@ -284,21 +288,23 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
         .unwrap();
     assert_eq!(fixture.wait_for_job_end(&cancelled).await.state, Failed);
 
-    // Replacing the server unblocks the export, which must still read the newer data.
+    // Replacing the server unblocks the second backup. The restore then stops the VM, and starts it again.
     let restore = queue_restore().await;
     fixture.server = fixture
         .cluster
         .replace_server(fixture.server, "vmc-1", fixture.config.clone())
         .await;
-    fixture.wait_for_job_success(&export).await;
+    fixture.wait_for_job_success(&blocked_backup).await;
     fixture.wait_for_job_success(&restore).await;
     let state = wait_until_settled(&fixture.client, &fixture.project, "web")
         .await
         .state;
     assert_eq!(state, VmState::Running);
     assert_eq!(fixture.agent.guests()[0].starts, 2);
+
+    // The second backup must hold the data from before the restore.
     let job = fixture
-        .restore(&export.id, json!({"name": "copy"}))
+        .restore(&blocked_backup.id, json!({"name": "copy"}))
         .await
         .unwrap();
     fixture.wait_for_job_success(&job).await;
@@ -308,19 +314,22 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_queued_export_reads_the_disks_before_a_later_restore() {
-    let (fixture, old_backup, backup) = fixture_with_blocked_second_backup().await;
+    let (fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
+
+    // Two clients run concurrently. The first downloads the VM, and is queued behind the blocked backup.
     let export = async {
-        let mut export = fixture
+        let mut download = fixture
             .client
             .export_vm(&fixture.project, &name("web"))
             .await
             .unwrap();
         let mut bytes = Vec::new();
-        while let Some((_, extent)) = export.next().await.unwrap() {
+        while let Some((_offset, extent)) = download.next().await.unwrap() {
             bytes.extend(extent);
         }
         bytes
     };
+    // The second queues a restore behind the download, and then unblocks both by cancelling the backup.
     let restore = async {
         wait_until("the export is queued", async || {
             let list = fixture
@@ -341,12 +350,14 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
             .unwrap();
         fixture
             .client
-            .cancel_operation(Some(&fixture.project), &backup.operation)
+            .cancel_operation(Some(&fixture.project), &blocked_backup.operation)
             .await
             .unwrap();
         fixture.wait_for_job_success(&restore).await;
     };
     let (exported, ()) = tokio::join!(export, restore);
+
+    // The download ends with the root disk, which still had the data from before the restore.
     assert!(exported.ends_with(&vec![OTHER_FILL; MIB]));
     assert_eq!(fixture.root_fill_byte("web").await, ORIGINAL_FILL);
 }
@@ -355,7 +366,8 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
 async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
     let fixture = Fixture::start().await;
 
-    // `GuestState::Running` covers the case where the node has not reported the shutdown yet.
+    // The restore shuts the guest down, and the guest hangs in `reported_state`. `GuestState::Running` covers
+    // the case where the node has not reported the shutdown yet.
     for (vm, reported_state) in [("web", GuestState::Stopping), ("db", GuestState::Running)] {
         let id = fixture
             .create_filled_vm(json!({"name": vm}), ORIGINAL_FILL)
@@ -390,6 +402,8 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
         assert_eq!(state, VmState::Stopped);
         assert_eq!(fixture.root_fill_byte(vm).await, ORIGINAL_FILL);
     }
+
+    // Each guest booted only when it was created.
     assert!(fixture.agent.guests().iter().all(|guest| guest.starts == 1));
 }
 
@@ -402,6 +416,8 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
     fixture.create_filled_vm(json!({"name": "db"}), OTHER_FILL).await;
     let backup = fixture.back_up("web").await;
 
+    // Each case restores the backup into `vm` with `start`, and requests a stop while the restore writes the
+    // disks. The restore creates a VM (`new`), overwrites its own (`web`), or is cancelled (`db`).
     struct Case {
         vm: &'static str,
         is_cancelled: bool,
@@ -466,8 +482,10 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_stop_waits_for_the_export_before_a_restore() {
-    let (mut fixture, old_backup, export) = fixture_with_blocked_second_backup().await;
+    let (mut fixture, old_backup, blocked_backup) = fixture_with_blocked_second_backup().await;
     let web = name("web");
+
+    // Queue a restore behind the blocked backup. A forced stop must then wait for the restore.
     fixture.agent.state.lock().unwrap().hung_shutdown = Some(GuestState::Stopping);
     let restore = fixture
         .restore(&old_backup, json!({"overwrite": true}))
@@ -482,11 +500,13 @@ async fn a_forced_stop_waits_for_the_export_before_a_restore() {
     let detail = read_operation(&fixture, &stop.operation).await.detail;
     assert!(detail.unwrap().contains(&restore.operation));
 
+    // Replacing the server unblocks the backup. The guest hangs in its shutdown, so the restore can finish
+    // only through the forced stop. The VM is not started again.
     fixture.server = fixture
         .cluster
         .replace_server(fixture.server, "vmc-1", fixture.config.clone())
         .await;
-    fixture.wait_for_job_success(&export).await;
+    fixture.wait_for_job_success(&blocked_backup).await;
     fixture.wait_for_job_success(&restore).await;
     let state = wait_until_settled(&fixture.client, &fixture.project, "web")
         .await

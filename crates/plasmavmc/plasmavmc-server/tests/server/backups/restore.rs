@@ -20,6 +20,8 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let project = &fixture.project;
+
+    // Back up a VM that has a private network, a security group without rules, a volume and UEFI variables.
     client
         .create_network(project, &body(json!({"name": "back", "subnet": "10.0.0.0/24"})))
         .await
@@ -33,8 +35,11 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     fixture.fill_disk(&format!("{}/state/uefi-vars", original.id), UEFI_FILL);
     let backup = fixture.back_up("web").await;
+
+    // While the VM exists, a restore needs permission to overwrite it.
     assert_refused(fixture.restore(&backup, json!({})).await, "--overwrite");
 
+    // Delete the VM, its network and its security group. The volume `data` remains.
     client.delete_vm(project, &name("web")).await.unwrap();
     wait_until_deleted(client, project, "web").await;
     client.delete_network(project, &name("back")).await.unwrap();
@@ -43,10 +48,12 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
         .await
         .unwrap();
 
+    // `shared_network` puts the VM on the network that all projects share, instead of the deleted one.
     let options = json!({"shared_network": true, "start": true});
     check_refusals_and_replace_group(&fixture, &backup, &options).await;
 
-    // The restore now succeeds, with a warning about the wider rules.
+    // The restore now succeeds, with a warning about the wider rules. Repeating the request with the same
+    // idempotency key returns the same job.
     let idempotent_client = client.with_idempotency_key("restore-1");
     let restore = async || {
         idempotent_client
@@ -80,8 +87,8 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     fixture.wait_for_chunk_count(0).await;
 }
 
-/// A restore is refused without the network, the security group or enough quota. Creates the group again,
-/// with wider rules.
+/// Checks that a restore is refused without the network, the security group or enough quota. Creates the
+/// group `tight` again, but with a rule that admits all traffic. `options` must replace the missing network.
 async fn check_refusals_and_replace_group(fixture: &Fixture, backup: &str, options: &Value) {
     let client = &fixture.client;
     let project = &fixture.project;
@@ -96,6 +103,8 @@ async fn check_refusals_and_replace_group(fixture: &Fixture, backup: &str, optio
         .create_security_group(project, &body(permissive_group))
         .await
         .unwrap();
+
+    // The VM needs two vCPUs.
     client
         .set_quota(project, &body(json!({"vcpus": 1})))
         .await
@@ -113,6 +122,8 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     let original = fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     let backup = fixture.back_up("web").await;
+
+    // After the backup, change the root disk and the vCPUs, and attach another volume.
     let root = format!("{}/root", original.id);
     fixture.fill_disk(&root, CHANGED_ROOT_FILL);
     client
@@ -123,6 +134,7 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
         .attach_filled_volume("web", "later", LATER_VOLUME_FILL)
         .await;
 
+    // The restore undoes the first two changes, and leaves the new volume alone.
     let job = fixture
         .restore(&backup, json!({"overwrite": true}))
         .await
@@ -142,6 +154,8 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     check_failed_restore_changes_nothing(&fixture, &backup, &root).await;
 }
 
+/// Expects the running VM `web` with the volume `data`. `backup` is its only backup, and `root` names its
+/// root disk on the node.
 async fn check_failed_restore_changes_nothing(fixture: &Fixture, backup: &str, root: &str) {
     let client = &fixture.client;
     let project = &fixture.project;
@@ -151,18 +165,13 @@ async fn check_failed_restore_changes_nothing(fixture: &Fixture, backup: &str, r
     client.detach_volume(project, &name("data")).await.unwrap();
     crate::volumes::wait_for_volume_state(client, project, "data", VolumeState::Available).await;
     fixture.fill_disk(root, CHANGED_ROOT_FILL);
-    for chunk in fixture.chunks() {
-        let mut bytes = std::fs::read(&chunk).unwrap();
-        bytes[0] ^= 1;
-        std::fs::write(chunk, bytes).unwrap();
-    }
+    fixture.corrupt_chunks_except(&[]);
+
+    // Both a restore in place and one under a new name fail, and release what they have allocated.
     let quota_before = client.get_quota(project).await.unwrap();
     for options in [json!({"overwrite": true}), json!({"name": "copy"})] {
-        let error = fixture
-            .wait_for_job_end(&fixture.restore(backup, options).await.unwrap())
-            .await
-            .error
-            .unwrap();
+        let job = fixture.restore(backup, options).await.unwrap();
+        let error = fixture.wait_for_job_end(&job).await.error.unwrap();
         assert!(error.contains("the backup is corrupt"), "{error}");
         assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
     }
@@ -171,6 +180,8 @@ async fn check_failed_restore_changes_nothing(fixture: &Fixture, backup: &str, r
         VmState::Running
     );
     assert_eq!(fixture.fill_byte(root), CHANGED_ROOT_FILL);
+
+    // The failed restores have marked the backup as damaged, but it is still listed with its disks.
     assert!(!fixture.backups().await[0].verification.clone().unwrap().intact);
     assert_eq!(fixture.backups().await[0].disks[0].size_bytes, MIB as u64);
 }
@@ -192,6 +203,7 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     assert_refused(client.start_vm(project, &name("copy")).await, "is being restored");
     let result = client.delete_backup(project, &backup, &default_locator()).await;
     assert_refused(result, "is using backup");
+    // Another spelling of the id does not get around the check.
     let result = client
         .delete_backup(project, &backup.to_uppercase(), &default_locator())
         .await;
@@ -201,6 +213,7 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     assert_refused(result, "uses target `nas`");
     let result = client.delete_backup_target(&name("nas")).await;
     assert_refused(result, "uses target `nas`");
+    // Aegis, the identity service, cannot purge the project either.
     let refusal = fixture
         .purge_as("service/aegis", fixture.project_id())
         .await
@@ -221,6 +234,7 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
         .verify_backup(project, &backup, &default_locator(), &boot_test)
         .await;
     assert_refused(result, "isolated_guests");
+
     // These checks from `purge_guards.rs` reuse this test's backup.
     fixture.check_protected_volume_is_kept(&backup).await;
     fixture.check_purges().await;
@@ -236,15 +250,13 @@ async fn restored_vm_keeps_its_nics_and_reuses_free_addresses() {
     client.create_network(project, &network_request).await.unwrap();
     fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     let nic = json!({"index": 3, "network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05", "mtu": 1400});
-    let original = client
-        .add_nic(project, &web, &body(nic))
-        .await
-        .unwrap()
-        .nics
-        .remove(1);
+    let mut updated_vm = client.add_nic(project, &web, &body(nic)).await.unwrap();
+    // The list holds the primary NIC and then NIC 3.
+    let original = updated_vm.nics.remove(1);
     wait_until_settled(client, project, "web").await;
     let backup = fixture.back_up("web").await;
 
+    // While `web` exists, a copy gets NIC 3 with the same settings but new addresses.
     let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
     expect_test::expect![[r"
         NIC 3 does not keep its address: 10.0.0.5 is already in use in that network
@@ -256,6 +268,7 @@ async fn restored_vm_keeps_its_nics_and_reuses_free_addresses() {
     assert_eq!(copy.network, original.network);
     assert_eq!(copy.mtu, Some(1400));
 
+    // Once `web` is deleted, its addresses are free, and a restore gets the identical NIC.
     client.delete_vm(project, &web).await.unwrap();
     wait_until_deleted(client, project, "web").await;
     let job = fixture.restore(&backup, json!({})).await.unwrap();

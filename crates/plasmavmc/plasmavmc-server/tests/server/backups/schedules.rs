@@ -1,4 +1,6 @@
 //! Tests of backup schedules: VM selection, missed runs and retention.
+//!
+//! The schedule is named `nightly` but set to `yearly`, so that it runs only when a test makes it run.
 
 use plasmavmc_client::backups::BackupScheduleRun;
 use plasmavmc_client::types::{PageQuery, Vm};
@@ -31,6 +33,7 @@ pub(super) async fn finished_run(fixture: &Fixture) -> BackupScheduleRun {
 async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups() {
     let fixture = Fixture::start().await;
 
+    // The schedule selects `web` and the stopped `db` by their label, but not `scratch`.
     let web = fixture
         .create_filled_vm(json!({"name": "web", "labels": {"backup": "yes"}}), WEB_FILL)
         .await;
@@ -45,17 +48,19 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
         .await;
     let manual_backup_id = fixture.back_up("web").await;
 
+    // Each step builds on the schedule and the backups that the earlier steps have left.
     create_yearly_schedule(&fixture).await;
     check_catch_up_after_downtime(&fixture).await;
     check_retention(&fixture, &web, &manual_backup_id).await;
     check_manual_run_with_deleted_vm(&fixture).await;
 }
 
+/// Creates the schedule, which verifies its backups and keeps two of each VM.
 async fn create_yearly_schedule(fixture: &Fixture) {
     let client = &fixture.client;
     let project = &fixture.project;
 
-    // February 30 does not exist.
+    // This cron expression means February 30, which does not exist.
     let mut schedule = json!({
         "name": "nightly", "schedule": "0 0 30 2 *", "selection": {"labels": {"backup": "yes"}},
         "retention": {"keep_last": 2}, "verify": true,
@@ -70,6 +75,8 @@ async fn create_yearly_schedule(fixture: &Fixture) {
         .await
         .unwrap();
     assert!(created.next_run_at.unwrap().contains("-01-01T00:00:00"));
+
+    // A target cannot be deleted while a schedule uses it.
     let result = client.delete_backup_target(&name("nas")).await;
     assert_refused(result, "schedule `nightly`");
 }
@@ -96,6 +103,8 @@ async fn check_catch_up_after_downtime(fixture: &Fixture) {
         .put(stored.key, record.to_string())
         .await
         .unwrap();
+
+    // The schedule runs once, backs up `web` and `db`, and counts the other due runs as missed.
     let run = finished_run(fixture).await;
     assert_eq!(run.state, "succeeded");
     assert_eq!(run.succeeded, 2);
@@ -146,14 +155,12 @@ async fn check_manual_run_with_deleted_vm(fixture: &Fixture) {
     let project = &fixture.project;
     let nightly = name("nightly");
     let update = json!({"selection": {"vms": ["scratch", "db"]}, "enabled": false});
-    assert_eq!(
-        client
-            .update_backup_schedule(project, &nightly, &body(update))
-            .await
-            .unwrap()
-            .next_run_at,
-        None
-    );
+    let disabled = client
+        .update_backup_schedule(project, &nightly, &body(update))
+        .await
+        .unwrap();
+    assert_eq!(disabled.next_run_at, None);
+
     client.delete_vm(project, &name("db")).await.unwrap();
     client.run_backup_schedule(project, &nightly).await.unwrap();
     let run = finished_run(fixture).await;
@@ -161,7 +168,7 @@ async fn check_manual_run_with_deleted_vm(fixture: &Fixture) {
     assert_eq!(run.succeeded, 1);
     assert_eq!(run.failed, 1);
     client.delete_backup_schedule(project, &nightly).await.unwrap();
-    // The five earlier backups and that of `scratch` outlive the schedule.
+    // The five backups that `check_retention` has left, and that of `scratch`, outlive the schedule.
     assert_eq!(fixture.backups().await.len(), 6);
 }
 
@@ -202,6 +209,9 @@ enum ScheduleKind {
     Snapshots,
 }
 
+/// Restoring Chainfire, the cluster's store, from a backup can bring back an outdated, stricter retention. A
+/// schedule must therefore keep everything from before such a restore until its retention is set again.
+/// Meanwhile it reports the time of the restore as `keep_all_before`.
 async fn check_restored_schedule(kind: ScheduleKind) {
     let use_snapshots = matches!(kind, ScheduleKind::Snapshots);
     let fixture = Fixture::start().await;
@@ -222,6 +232,8 @@ async fn check_restored_schedule(kind: ScheduleKind) {
             .unwrap()
     };
     let keep_one = json!({"retention": {"keep_last": 1}});
+
+    // Two runs under the generous retention leave two items.
     run_and_list_remaining(&fixture).await;
     let ids_before_restore = run_and_list_remaining(&fixture).await;
 
@@ -229,12 +241,9 @@ async fn check_restored_schedule(kind: ScheduleKind) {
     assert_eq!(update_schedule(keep_one.clone()).await.keep_all_before, None);
     mark_as_restored(&fixture.cluster).await;
 
-    assert!(
-        update_schedule(json!({"enabled": true}))
-            .await
-            .keep_all_before
-            .is_some()
-    );
+    // An update that does not set the retention does not confirm it.
+    let unconfirmed = update_schedule(json!({"enabled": true})).await;
+    assert!(unconfirmed.keep_all_before.is_some());
     let after_first_run = run_and_list_remaining(&fixture).await;
     let after_second_run = run_and_list_remaining(&fixture).await;
     assert!(
@@ -249,8 +258,11 @@ async fn check_restored_schedule(kind: ScheduleKind) {
     );
     assert_ne!(after_second_run, after_first_run);
 
+    // Setting the retention confirms it, so the next run prunes the older items.
     assert_eq!(update_schedule(keep_one).await.keep_all_before, None);
     assert_eq!(run_and_list_remaining(&fixture).await.len(), 1);
+
+    // After another restore, the remaining item is kept again, beside that of the next run.
     mark_as_restored(&fixture.cluster).await;
     assert_eq!(
         run_and_list_remaining(&fixture).await.len(),

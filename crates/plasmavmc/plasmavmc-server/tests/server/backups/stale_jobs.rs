@@ -1,5 +1,8 @@
-//! Tests of jobs that reappear when Chainfire is restored from a backup taken while they ran. Their VMs have
-//! been in use since, so resuming or undoing such a job would destroy newer data.
+//! Tests of jobs that reappear when Chainfire, the cluster's store, is restored from a backup taken while
+//! they ran. Their VMs have been in use since, so resuming or undoing such a job would destroy newer data.
+//!
+//! Each test leaves a job unfinished, and then simulates the restore of Chainfire. The job itself may be
+//! another kind of restore: that of a VM from its backup, or that of the disks of a whole cluster.
 
 use plasmavmc_client::types::{OperationState, VmState, VolumeState};
 use serde_json::json;
@@ -28,12 +31,14 @@ async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixt
         .get_volume(&fixture.project, &name(volume))
         .await
         .unwrap();
+
+    // The new server listens at the same address, so that the client and the agent find it.
     fixture.config.listen = fixture.server.address;
     fixture.server.kill();
     mark_as_restored(&fixture.cluster).await;
     for disk in [format!("{}/root", vm.id), volume.id.to_string()] {
-        let mut memory = fixture.agent.state.lock().unwrap();
-        memory.disks.insert(disk, vec![NEWER_FILL; super::MIB]);
+        let mut agent_state = fixture.agent.state.lock().unwrap();
+        agent_state.disks.insert(disk, vec![NEWER_FILL; super::MIB]);
     }
     fixture.server = fixture
         .cluster
@@ -42,6 +47,7 @@ async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixt
     fixture
 }
 
+/// Checks that both disks still hold the newer data, and that the VM can be started.
 async fn assert_data_is_kept(fixture: &Fixture, vm: &str, volume: &str) {
     assert_eq!(fixture.root_fill_byte(vm).await, NEWER_FILL);
     assert_eq!(fixture.volume_fill_byte(volume).await, NEWER_FILL);
@@ -50,12 +56,8 @@ async fn assert_data_is_kept(fixture: &Fixture, vm: &str, volume: &str) {
         .start_vm(&fixture.project, &name(vm))
         .await
         .unwrap();
-    assert_eq!(
-        wait_until_settled(&fixture.client, &fixture.project, vm)
-            .await
-            .state,
-        VmState::Running
-    );
+    let started = wait_until_settled(&fixture.client, &fixture.project, vm).await;
+    assert_eq!(started.state, VmState::Running);
 }
 
 /// Simulates a restore of Chainfire, and checks that `operation` fails and leaves the newer data intact.
@@ -63,8 +65,8 @@ async fn check_job_is_abandoned(fixture: Fixture, operation: &str, vm: &str, vol
     let fixture = restore_chainfire(fixture, vm, volume).await;
     let ended = wait_until("the job ends", async || {
         let read = async || fixture.client.get_operation(&fixture.project, operation).await;
-        Some(retry_while_unavailable("reading the operation", read).await)
-            .filter(|operation| operation.ended_at.is_some())
+        let current = retry_while_unavailable("reading the operation", read).await;
+        current.ended_at.is_some().then_some(current)
     })
     .await;
     assert_data_is_kept(&fixture, vm, volume).await;
@@ -80,6 +82,9 @@ async fn a_restore_is_neither_repeated_nor_undone() {
     fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     let backup = fixture.back_up("web").await;
+
+    // Block a restore before it commits: first one in place, which a repetition would overwrite, and then one
+    // that creates a VM and a volume, which undoing it would delete.
     for (vm, volume) in [("web", "data"), ("copy", "copy-data")] {
         let reached = fixture.server.fail_points.arm("restore.copied");
         let job = fixture
@@ -89,6 +94,8 @@ async fn a_restore_is_neither_repeated_nor_undone() {
         timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
         fixture = check_job_is_abandoned(fixture, &job.operation, vm, volume).await;
     }
+
+    // A restore that is requested afterwards works normally.
     let job = fixture
         .restore(&backup, json!({"overwrite": true}))
         .await
@@ -101,13 +108,14 @@ async fn a_restore_is_neither_repeated_nor_undone() {
 async fn an_imported_vm_is_not_deleted() {
     let mut jobs = JobFixture::start().await;
     let import = jobs.start_and_block("import_vm", "job.copied").await;
+    // The import creates the VM `new`, and the volume `new-disk2` for its second disk.
     check_job_is_abandoned(jobs.base, &import.id, "new", "new-disk2").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_restore_imports_no_further_disk() {
     let fixture = Fixture::start().await;
-    let vm = fixture
+    let vm_id = fixture
         .create_filled_vm(json!({"name": "web"}), ROOT_FILL)
         .await
         .id;
@@ -117,18 +125,13 @@ async fn a_cluster_restore_imports_no_further_disk() {
         .create_volume(&fixture.project, &request)
         .await
         .unwrap();
-    let volume = wait_for_volume_state(&fixture.client, &fixture.project, "data", VolumeState::Available)
+    let volume_id = wait_for_volume_state(&fixture.client, &fixture.project, "data", VolumeState::Available)
         .await
         .id;
-    let project = fixture
-        .cluster
-        .iam
-        .authorizer()
-        .project(&fixture.project)
-        .unwrap()
-        .id;
+    let project_id = fixture.project_id();
 
-    // The backup does not exist, so both items keep failing and stay pending.
+    // Write the records of a cluster restore that has two items left to import: the VM and the volume. Its
+    // backup does not exist, so both items keep failing and stay pending.
     let restore =
         json!({"version": 1, "id": "restore", "target": "nas", "backup": Uuid::now_v7(), "not_restored": []});
     let store = &fixture.cluster.store;
@@ -139,11 +142,11 @@ async fn a_cluster_restore_imports_no_further_disk() {
     for (name, pending_work) in [
         (
             "VM default/web",
-            json!({"vm": {"project": project, "vm": vm, "start": true, "files": []}}),
+            json!({"vm": {"project": project_id, "vm": vm_id, "start": true, "files": []}}),
         ),
         (
             "volume default/data",
-            json!({"volume": {"project": project, "volume": volume, "read_only": false}}),
+            json!({"volume": {"project": project_id, "volume": volume_id, "read_only": false}}),
         ),
     ] {
         let id = Uuid::now_v7();
@@ -157,6 +160,7 @@ async fn a_cluster_restore_imports_no_further_disk() {
             .unwrap();
     }
 
+    // After the restore of Chainfire, both items are given up instead of being retried.
     let fixture = restore_chainfire(fixture, "web", "data").await;
     let report = wait_until("nothing is pending", async || {
         let report = retry_while_unavailable("reading the report", async || {

@@ -1,4 +1,7 @@
 //! Tests of backup targets, their secrets, and which projects can access which backups.
+//!
+//! A target is the server's record of a backup repository, and is offered to some or all projects. The
+//! fixture has the target `nas`, which is at first offered to all, and a client of the cluster administrator.
 
 use hearth_types::Name;
 use iam_client::{Node, Role};
@@ -18,7 +21,7 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
     fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     let backup = fixture.back_up("web").await;
 
-    // The passphrase is not stored in plain text.
+    // The passphrase, which contains the word "horse", is not stored in plain text.
     let stored = fixture.cluster.store.list("/").await.unwrap().kvs;
     assert!(
         !stored
@@ -26,17 +29,19 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .any(|kv| String::from_utf8_lossy(&kv.value).contains("horse"))
     );
 
+    // Eve administers only the project `other`.
     let other_project = name("other");
-
-    let id = fixture.cluster.iam.project("other").unwrap();
+    let other_project_id = fixture.cluster.iam.project("other").unwrap();
     let eve = fixture.cluster.client(
         &fixture.server,
-        &fixture.cluster.user_token("eve", Role::Admin, Node::Project(id)),
+        &fixture
+            .cluster
+            .user_token("eve", Role::Admin, Node::Project(other_project_id)),
     );
     check_backup_is_hidden(&fixture, &eve, &other_project, &backup).await;
     check_target_visibility(&fixture, &eve, &other_project).await;
 
-    // The project in the new cluster has the same name but a different id.
+    // A second cluster opens the same repository. Its project `default` has the same name but a different id.
     let new_cluster = Fixture::with_repository(Some(&fixture.repository)).await;
     check_only_cluster_admin_restores_foreign_backup(&new_cluster, &backup).await;
     check_revoked_target(&fixture).await;
@@ -65,6 +70,9 @@ async fn check_backup_is_hidden(fixture: &Fixture, eve: &PlasmaClient, other_pro
         .verify_backup(other_project, backup, &default_locator(), &body(json!({})))
         .await;
     assert_refused(result, "not found");
+
+    // `from_vm` selects one VM within a backup of the whole cluster. Only a cluster administrator may use it,
+    // and never to delete.
     let cluster_backup_locator = body(json!({"from_vm": "default/web"}));
     let result = eve
         .get_backup(other_project, backup, &cluster_backup_locator)
@@ -75,41 +83,33 @@ async fn check_backup_is_hidden(fixture: &Fixture, eve: &PlasmaClient, other_pro
         .delete_backup(&fixture.project, backup, &cluster_backup_locator)
         .await;
     assert_refused(result, "cannot delete one VM");
-    assert_eq!(
-        fixture
-            .client
-            .list_backups(other_project, &no_filter)
-            .await
-            .unwrap()
-            .items,
-        []
-    );
+
+    // Even the cluster administrator does not find the backup under the other project.
+    let listed = fixture
+        .client
+        .list_backups(other_project, &no_filter)
+        .await
+        .unwrap();
+    assert_eq!(listed.items, []);
 }
 
 /// Eve's project sees the target without its location, and only while it is offered.
 async fn check_target_visibility(fixture: &Fixture, eve: &PlasmaClient, other_project: &Name) {
     let nas_filter: BackupFilter = body(json!({"target": "nas"}));
     eve.list_backups(other_project, &nas_filter).await.unwrap();
-    assert_eq!(
-        eve.list_project_backup_targets(other_project)
-            .await
-            .unwrap()
-            .items[0]
-            .location,
-        None
-    );
+    let offered = eve.list_project_backup_targets(other_project).await.unwrap();
+    assert_eq!(offered.items[0].location, None);
+
+    // Offer the target only to the project `default`.
     fixture
         .client
         .update_backup_target(&name("nas"), &body(json!({"projects": ["default"]})))
         .await
         .unwrap();
-    assert_eq!(
-        eve.list_project_backup_targets(other_project)
-            .await
-            .unwrap()
-            .items,
-        []
-    );
+    let offered = eve.list_project_backup_targets(other_project).await.unwrap();
+    assert_eq!(offered.items, []);
+
+    // Updates that omit `projects` must not offer the target to all projects again.
     for update in [json!({"upload_limit": 0}), json!({"all_projects": false})] {
         fixture
             .client
@@ -121,15 +121,11 @@ async fn check_target_visibility(fixture: &Fixture, eve: &PlasmaClient, other_pr
     }
 }
 
+/// A backup from another cluster is foreign: it belongs to no project of `new_cluster`. Ada, who administers
+/// only the project of the same name, cannot reach it.
 async fn check_only_cluster_admin_restores_foreign_backup(new_cluster: &Fixture, backup: &str) {
     let no_filter = BackupFilter::default();
-    let id = new_cluster
-        .cluster
-        .iam
-        .authorizer()
-        .project(&new_cluster.project)
-        .unwrap()
-        .id;
+    let id = new_cluster.project_id();
     let ada = new_cluster.cluster.client(
         &new_cluster.server,
         &new_cluster
@@ -147,12 +143,13 @@ async fn check_only_cluster_admin_restores_foreign_backup(new_cluster: &Fixture,
         .restore_backup(&new_cluster.project, backup, &default_locator(), &body(json!({})))
         .await;
     assert_refused(result, "not found");
+
+    // The cluster administrator sees the backup, and can restore it.
     let listed = new_cluster.backups().await;
     assert_eq!(listed[0].id, backup);
     assert!(listed[0].foreign);
-    new_cluster
-        .wait_for_job_success(&new_cluster.restore(backup, json!({})).await.unwrap())
-        .await;
+    let job = new_cluster.restore(backup, json!({})).await.unwrap();
+    new_cluster.wait_for_job_success(&job).await;
     assert_eq!(new_cluster.root_fill_byte("web").await, ROOT_FILL);
 }
 
@@ -179,6 +176,8 @@ async fn check_revoked_target(fixture: &Fixture) {
     let default_target = body(json!({"vm": "web"}));
     let result = client.create_backup(&fixture.project, &default_target).await;
     assert_refused(result, "has no backup target");
+
+    // A schedule can be neither created with the target nor changed to it.
     schedule["name"] = "second".into();
     let result = client
         .create_backup_schedule(&fixture.project, &body(schedule))
@@ -189,6 +188,8 @@ async fn check_revoked_target(fixture: &Fixture) {
         .update_backup_schedule(&fixture.project, &nightly, &update)
         .await;
     assert_refused(result, not_found);
+
+    // The schedule from before the revocation fails when it runs.
     client
         .run_backup_schedule(&fixture.project, &nightly)
         .await
@@ -206,7 +207,9 @@ async fn a_target_is_checked_on_every_server() {
     let client = &fixture.client;
     let nas = name("nas");
     check_second_target_for_repository_is_refused(&fixture).await;
-    let _second = fixture
+
+    // With two servers, the check of the target gets an answer from both.
+    let _second_server = fixture
         .cluster
         .start_server_with("vmc-2", fixture.config.clone())
         .await;
@@ -257,8 +260,11 @@ async fn check_second_target_for_repository_is_refused(fixture: &Fixture) {
     assert_refused(result, "the passphrase must have");
 }
 
-/// All servers in this process see the same files. The test therefore registers a fake server, and
-/// responds to the probe on its behalf that the file is missing.
+/// To check that a directory is shared, a server writes a probe file there and announces it in the store.
+/// Every registered server answers under `PROBE_KEY/ADDRESS`, with an error if it cannot open the file.
+///
+/// All servers in this process see the same files. The test therefore registers a fake server, and answers on
+/// its behalf that the file is missing.
 async fn check_unshared_directory_is_detected(fixture: &Fixture, nas: &Name) {
     let client = &fixture.client;
     let store = &fixture.cluster.store;
@@ -277,12 +283,12 @@ async fn check_unshared_directory_is_detected(fixture: &Fixture, nas: &Name) {
                 .into_iter()
                 .next()
         };
-        let key = wait_until("a probe begins", first_probe)
+        let probe_key = wait_until("a probe begins", first_probe)
             .await
             .key_text()
             .into_owned();
         store
-            .put(format!("{key}/{fake_server}"), "No such file")
+            .put(format!("{probe_key}/{fake_server}"), "No such file")
             .await
             .unwrap();
     };
