@@ -13,8 +13,8 @@
 //! backends by name.
 //!
 //! Invariants:
-//! * An intent record is synced to disk before a process is spawned, so a restarted owner can find every
-//!   process that this crate started.
+//! * An *intent record*, a file that describes the start, is synced to disk before a process is spawned. A
+//!   restarted owner can therefore find every process that this crate started.
 //! * A process is identified by its pid, its start time and the host's boot ID. Nothing is ever killed by
 //!   name.
 //! * Machines are detached: they outlive the process that started them.

@@ -1,7 +1,7 @@
 //! The optional disk operations of a running VM: snapshots, merges and mirrors.
 //!
-//! A disk is a chain of qcow2 *layers*, of which the guest writes only the top, *active* one. See
-//! [`crate::kvm::layers`].
+//! A disk is a chain of qcow2 *layers*, of which the guest writes only the top, *active* one. A snapshot
+//! *freezes* that layer and puts a new one on top. See [`crate::kvm::layers`].
 //!
 //! The *owner* of a VM is the process that manages it, normally the node agent.
 
@@ -15,7 +15,8 @@ use crate::{ConsoleStream, DiskId, HypervisorError, VolumeDisk};
 
 /// Snapshot and merge operations on the disks of a running guest.
 pub trait LiveLayers: Send {
-    /// Freezes the active layers of all `disks` at one point in time and returns their new names, in the same order.
+    /// Freezes the active layers of all `disks` at one point in time and returns their new names, in the same
+    /// order.
     ///
     /// # Errors
     /// Fails if a disk is busy or not open. In that case nothing has changed.
@@ -24,8 +25,11 @@ pub trait LiveLayers: Send {
         disks: &'a [LayeredDisk],
     ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>>;
 
-    /// Starts a step on the active chain, or only prepares it, so the caller must compute the next step again
-    /// once the merge is done. Returns `false` if another job is running.
+    /// Starts the merge that `step` describes. Returns `false`, having done nothing, if another job is
+    /// running.
+    ///
+    /// The call may only prepare the disk for the merge. So once [`Self::merge_is_done`] returns `true`, the
+    /// caller must compute the next step again instead of assuming that this step is complete.
     ///
     /// # Errors
     /// Fails if there is not enough space or QEMU rejects the job.
@@ -42,7 +46,7 @@ pub trait LiveLayers: Send {
     fn merge_is_done(&mut self) -> BoxFuture<'_, Result<bool, HypervisorError>>;
 
     /// Cancels any merge and undoes an interrupted snapshot, so that QEMU's backing chains match the files.
-    /// Must be called after adopting a guest, before anything else touches its disks.
+    /// Must be called after reconnecting to a running guest, before anything else touches its disks.
     ///
     /// # Errors
     /// Fails if the QMP monitor does not respond.
@@ -77,8 +81,8 @@ pub trait Mirrors: Send {
     /// disks.
     fn close_incoming(&mut self) -> MirrorFuture<'_>;
 
-    /// Starts mirroring disks to another host. Once the mirrors are ready, call [`crate::Machine::start_migration`]; the
-    /// migration completes them.
+    /// On the source: starts mirroring disks to the target. Once the mirrors are ready, call
+    /// [`crate::Machine::start_migration`]; the migration completes them.
     fn start<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> MirrorFuture<'a>;
 
     /// Returns the combined progress, or an error if any mirror has failed.
@@ -93,6 +97,6 @@ pub trait Mirrors: Send {
     fn hold_move(&mut self) -> MirrorFuture<'_>;
 
     /// Lets the guest continue on the new copy if `switch` is set, and on the old one otherwise. Does nothing
-    /// if no move is in progress, and a later owner may safely repeat it.
+    /// if no move is in progress, so a restarted owner may safely repeat the call.
     fn end_move(&mut self, switch: bool) -> MirrorFuture<'_>;
 }

@@ -1,12 +1,13 @@
 //! Per-machine directories and the processes that belong to them, shared by all backends that spawn
 //! processes.
 //!
-//! Each backend provides a [`ClaimedDirFn`] that reads from a process's command line which directory the process
-//! claims. Everything else is the same for all backends: which processes are alive, how a machine exited, and
-//! what may be killed.
+//! A process *claims* a machine's directory if its command line names that directory. Each backend provides a
+//! [`ClaimedDirFn`] that reads the directory from a command line. Everything else is the same for all
+//! backends: which processes are alive, how a machine exited, and what may be killed.
 //!
-//! The *owner* of a VM is the process that manages it, normally the node agent.
-//! The *intent record* is the file that describes a VM's latest start and identifies its process.
+//! The *owner* of a VM is the process that manages it, normally the node agent. The *intent record* is the
+//! file that describes a VM's latest start. It is written before the process is spawned. Its field `run` then
+//! identifies the process, and `ended` finally holds the reason for the exit.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -85,7 +86,8 @@ impl MachineDirs {
     /// that claims the directory.
     pub(crate) fn process_of(&self, dir: &Path, intent: &Intent) -> Option<ProcessIdentity> {
         match &intent.run {
-            Some(run) => run.process.is_alive().then(|| run.process.clone()),
+            Some(run) if run.process.is_alive() => Some(run.process.clone()),
+            Some(_) => None,
             None => self.claiming_process(dir),
         }
     }
@@ -94,10 +96,13 @@ impl MachineDirs {
     /// process must run as our user or as the machine's user.
     pub(crate) fn claiming_process(&self, dir: &Path) -> Option<ProcessIdentity> {
         let trusted_uids = [nix::unistd::geteuid().as_raw(), machine_user_id(dir)];
-        let pid = process::all_pids().into_iter().find(|pid| {
-            (self.claimed_dir)(*pid).as_deref() == Some(dir)
-                && fs::metadata(format!("/proc/{pid}")).is_ok_and(|m| trusted_uids.contains(&m.uid()))
-        })?;
+        let claims_dir = |pid: u32| (self.claimed_dir)(pid).as_deref() == Some(dir);
+        let has_trusted_user = |pid: u32| {
+            fs::metadata(format!("/proc/{pid}")).is_ok_and(|metadata| trusted_uids.contains(&metadata.uid()))
+        };
+        let pid = process::all_pids()
+            .into_iter()
+            .find(|&pid| claims_dir(pid) && has_trusted_user(pid))?;
         ProcessIdentity::of(pid).filter(ProcessIdentity::is_alive)
     }
 
@@ -109,7 +114,8 @@ impl MachineDirs {
             return Ok(MachineLookup::Absent);
         };
         if let Some(process) = self.process_of(&dir, &intent) {
-            if intent.run.as_ref().map(|r| &r.process) != Some(&process) {
+            let is_recorded = intent.run.as_ref().is_some_and(|run| run.process == process);
+            if !is_recorded {
                 // The owner died after spawning the process but before recording it. The record was written
                 // just before the spawn, so its modification time approximates the start time.
                 let started_at_unix_ms = modified_unix_ms(&dir.join(intent::INTENT_FILE));
@@ -122,14 +128,18 @@ impl MachineDirs {
             }
             return Ok(MachineLookup::Running(dir, intent));
         }
-        let ended = match (&intent.ended, &intent.run) {
-            (Some(ended), _) => ended.clone(),
-            _ if intent.boot_id != host_boot_id() => ExitReason::HostRebooted,
+
+        let reason = if let Some(recorded_reason) = &intent.ended {
+            recorded_reason.clone()
+        } else if intent.boot_id != host_boot_id() {
+            ExitReason::HostRebooted
+        } else if intent.run.is_some() {
             // A process was recorded, but its exit was not.
-            (None, Some(_)) => ExitReason::Crashed,
-            (None, None) => ExitReason::NeverRan,
+            ExitReason::Crashed
+        } else {
+            ExitReason::NeverRan
         };
-        Ok(MachineLookup::Ended(intent, ended))
+        Ok(MachineLookup::Ended(intent, reason))
     }
 
     /// Records how a machine without a process exited, unless that is already recorded.
@@ -178,17 +188,15 @@ impl MachineDirs {
         remove_dir_tree(&dir)
     }
 
-    /// Lists the machines that have a directory, and the processes that claim one but do not match its
-    /// record.
+    /// Lists the machines that have a directory, and the *orphans*: processes that claim a directory, but are
+    /// not the process in its intent record.
     pub(crate) fn inventory(&self) -> Result<Inventory, HypervisorError> {
         let mut machines = Vec::new();
         let entries = fs::read_dir(&self.root).map_err(HypervisorError::io("list", &self.root))?;
         for entry in entries {
             let entry = entry.map_err(HypervisorError::io("list", &self.root))?;
-            if let Some(id) = entry
-                .file_name()
-                .to_str()
-                .and_then(|n| MachineId::try_from(n.to_owned()).ok())
+            if let Ok(name) = entry.file_name().into_string()
+                && let Ok(id) = MachineId::try_from(name)
             {
                 machines.push(id);
             }
@@ -197,14 +205,14 @@ impl MachineDirs {
 
         let mut orphans = Vec::new();
         for pid in process::all_pids() {
-            let Some(dir) = (self.claimed_dir)(pid).filter(|f| f.starts_with(&self.root)) else {
+            let Some(dir) = (self.claimed_dir)(pid).filter(|dir| dir.starts_with(&self.root)) else {
                 continue;
             };
-            let recorded = Intent::read(&dir)
-                .ok()
-                .flatten()
-                .and_then(|i| self.process_of(&dir, &i));
-            if recorded.is_none_or(|p| p.pid != pid) {
+            let recorded_process = match Intent::read(&dir) {
+                Ok(Some(intent)) => self.process_of(&dir, &intent),
+                Ok(None) | Err(_) => None,
+            };
+            if recorded_process.is_none_or(|process| process.pid != pid) {
                 orphans.push(format!(
                     "process {pid} of `{}` belongs to no record",
                     dir.display()
@@ -217,9 +225,9 @@ impl MachineDirs {
 
 /// Kills a machine's verified process and waits for it to exit.
 pub(crate) async fn kill(process: &ProcessIdentity, dir: &Path) -> Result<(), HypervisorError> {
-    process
-        .kill()
-        .map_err(|e| HypervisorError::io("kill the process of", dir)(e.into()))?;
+    if let Err(errno) = process.kill() {
+        return Err(HypervisorError::io("kill the process of", dir)(errno.into()));
+    }
     if process.wait_for_exit(KILL_TIMEOUT).await {
         return Ok(());
     }
@@ -259,16 +267,17 @@ where
 
     let connected = tokio::select! {
         status = child.wait() => {
-            return Err(program_error(exit_message(stderr_log, status.map_err(|e| program_error(e.to_string()))?)));
+            let status = status.map_err(|error| program_error(error.to_string()))?;
+            return Err(program_error(exit_message(stderr_log, status)));
         }
         connected = connect(intent.clone()) => connected,
     };
-    // If the process died while we were connecting, its error output explains more than the broken connection
-    // does.
     match connected {
         Ok(machine) => Ok(machine),
-        // The process is alive and has given its reason.
+        // The process has rejected a request and given its reason, so there is no exit to wait for.
         Err(error @ HypervisorError::Refused { .. }) => Err(error),
+        // The process may have died while we were connecting. Its error output then explains more than the
+        // broken connection does.
         Err(error) => match timeout(FAILED_START_EXIT_TIMEOUT, child.wait()).await {
             Ok(Ok(status)) => Err(program_error(exit_message(stderr_log, status))),
             _ => Err(error),
@@ -295,17 +304,17 @@ fn create_private_dir(dir: &Path) -> Result<(), HypervisorError> {
 /// Formats the last non-empty line of a process's error log together with its exit status.
 pub(crate) fn exit_message(stderr_log: &Path, status: std::process::ExitStatus) -> String {
     let text = fs::read_to_string(stderr_log).unwrap_or_default();
-    let last = text
+    let last_line = text
         .lines()
-        .rfind(|l| !l.trim().is_empty())
+        .rfind(|line| !line.trim().is_empty())
         .unwrap_or("no message");
-    format!("{last} ({status})")
+    format!("{last_line} ({status})")
 }
 
+/// Returns the modification time of a file, or 0 if it is unknown.
 fn modified_unix_ms(path: &Path) -> i64 {
-    let since_epoch = fs::metadata(path).and_then(|m| m.modified()).ok();
-    let since_epoch = since_epoch
-        .and_then(|t| t.duration_since(UNIX_EPOCH).ok())
-        .unwrap_or_default();
+    let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
+    let modified = modified.unwrap_or(UNIX_EPOCH);
+    let since_epoch = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
 }

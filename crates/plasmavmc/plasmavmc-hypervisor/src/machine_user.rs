@@ -6,9 +6,8 @@ use std::path::Path;
 /// `UIDS-GIDS.md`).
 pub(crate) const FIRST_MACHINE_UID: u32 = 0x7000_0000;
 
-/// Returns the user and group ID for a machine that does not run as its owner. The ID is a hash of the
-/// machine's name, so every owner computes the same one. Two machines collide with a probability of 1 in
-/// 2^27.
+/// Returns the user and group ID of the sandboxed machine in `dir`. The ID is a hash of the directory's name,
+/// so a restarted agent computes the same ID. Two machines collide with a probability of 1 in 2^27.
 pub(crate) fn machine_user_id(dir: &Path) -> u32 {
     FIRST_MACHINE_UID + stable_hash(dir.file_name().unwrap_or_default()) % (1 << 27)
 }

@@ -1,9 +1,9 @@
-//! Finds the running machines that could be restarted on another host. The guard (the node's fencing agent)
-//! uses this, although it owns none of them.
+//! Finds the running machines that are *movable*: they could be restarted on another host. The guard, a
+//! separate process that fences the node, uses this to know which machines to pause or kill.
 //!
-//! Machines are found the same way as by their owner: through their intent records. A process is identified
-//! by its pid, start time and boot ID or, if it was spawned but not yet recorded, by the directory on its
-//! command line. No process is ever matched by name.
+//! The guard has not started these machines, so it finds them through their intent records, as a restarted
+//! node agent does. A process is identified by its pid, start time and boot ID or, if it was spawned but not
+//! yet recorded, by the directory on its command line. No process is ever matched by name.
 //!
 //! The *intent record* is the file that describes a VM's latest start and identifies its process.
 
@@ -25,6 +25,7 @@ const BACKENDS: [(&str, ClaimedDirFn); 3] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MovableMachine {
     pub id: MachineId,
+    /// Counts the VM's placements on a node.
     pub epoch: u64,
     pub process: ProcessIdentity,
 }
@@ -65,6 +66,7 @@ pub fn movable_machines(data_dir: &Path) -> Result<Vec<MovableMachine>, Hypervis
     Ok(machines)
 }
 
+/// Returns the live process of the machine in `dir`, if it has any.
 fn process_of(dir: &Path, intent: &Intent, claimed_dir: ClaimedDirFn) -> Option<ProcessIdentity> {
     if let Some(run) = &intent.run {
         return run.process.is_alive().then(|| run.process.clone());
@@ -72,6 +74,7 @@ fn process_of(dir: &Path, intent: &Intent, claimed_dir: ClaimedDirFn) -> Option<
     if intent.ended.is_some() {
         return None;
     }
+    // The record names neither a process nor an exit. The agent may have died right after the spawn.
     let dir: PathBuf = dir.canonicalize().ok()?;
     let pid = process::all_pids()
         .into_iter()
@@ -126,13 +129,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(movable_machines(dir.path()).unwrap().is_empty());
         let alive = ProcessIdentity::of(std::process::id()).unwrap();
+        // The same pid with another start time is a process that no longer exists.
         let dead = ProcessIdentity {
             start_ticks: alive.start_ticks + 1,
             ..alive.clone()
         };
-        write_intent(dir.path(), "movable", true, &alive);
-        write_intent(dir.path(), "local", false, &alive);
-        write_intent(dir.path(), "ended", true, &dead);
+        let movable = true;
+        write_intent(dir.path(), "movable", movable, &alive);
+        write_intent(dir.path(), "local", !movable, &alive);
+        write_intent(dir.path(), "ended", movable, &dead);
         let broken = dir.path().join("vms/broken");
         fs::create_dir_all(&broken).unwrap();
         fs::write(broken.join("intent.json"), "{").unwrap();

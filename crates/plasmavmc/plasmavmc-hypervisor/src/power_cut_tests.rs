@@ -1,7 +1,11 @@
 //! Checks that disks, their layers and a VM's other files survive a power cut. These tests run no guest.
 //!
-//! `scenario.acknowledge` is the assertion: all changes up to that point must be durable. `assume_durable`
-//! exempts the test's own setup.
+//! `scenario.acknowledge` is the assertion: all changes up to that point must be durable. Its argument only
+//! names the step. `assume_durable` exempts the test's own setup. `power_cut::begin` runs the test again
+//! under `strace`. It returns a scenario only in that traced process.
+//!
+//! A disk is a chain of qcow2 files (*layers*). A snapshot *freezes* the top, *active* layer and *pins* it,
+//! so that the layer is kept.
 
 use std::fs;
 use std::path::Path;
@@ -24,7 +28,8 @@ fn vm_id() -> MachineId {
 }
 
 fn layered_disk(scenario: &Scenario, name: &str) -> LayeredDisk {
-    // The `inode-*` aliases need not be durable, because they are repaired before QEMU starts.
+    // The `inode-*` files are symbolic links to the layers. They need not be durable, because they are
+    // repaired before QEMU starts.
     scenario.ignore("inode-*");
     LayeredDisk {
         volume: None,
@@ -32,6 +37,7 @@ fn layered_disk(scenario: &Scenario, name: &str) -> LayeredDisk {
     }
 }
 
+/// Creates a raw base image of 1 MiB, and returns the specification of a larger disk on top of it.
 fn image(scenario: &Scenario, name: &str) -> DiskSpec {
     let image = scenario.dir().join(name);
     fs::write(&image, vec![7; 1 << 20]).unwrap();
@@ -70,6 +76,7 @@ async fn snapshots_rollbacks_and_clones_are_durable() {
         .unwrap();
     scenario.acknowledge("clone");
 
+    // The rollback leaves this layer without a user.
     let discarded = disk.freeze().await.unwrap();
     disk.roll_back(&layer).await.unwrap();
     scenario.acknowledge("roll back");
@@ -77,6 +84,7 @@ async fn snapshots_rollbacks_and_clones_are_durable() {
     disk.apply(&Step::Remove(discarded)).await.unwrap();
     scenario.acknowledge("remove a layer");
 
+    // With a second snapshot, unpinning the first removes only its own directory.
     let remaining_snapshot = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e".to_owned()).unwrap();
     disk.pin(&remaining_snapshot, &Pin::new(layer, vm_id())).unwrap();
     disk.unpin(&snapshot).unwrap();
@@ -92,6 +100,7 @@ async fn merges_and_rebases_are_durable() {
     let disk = layered_disk(&scenario, "vm");
     disk.create_root(&image(&scenario, "image")).await.unwrap();
     scenario.acknowledge("create on an image");
+    // This makes the other image the disk's backing file.
     disk.adopt_copied(&other_image.image, ImageFormat::Raw)
         .await
         .unwrap();
@@ -107,6 +116,7 @@ async fn merges_and_rebases_are_durable() {
     disk.freeze().await.unwrap();
     disk.apply(&Step::Flatten).await.unwrap();
     scenario.acknowledge("stream");
+    // This copies the base image's data into the disk, which then has no backing file.
     disk.absorb_image().await.unwrap();
     scenario.acknowledge("absorb the image");
 }
@@ -116,6 +126,7 @@ async fn volume_files_are_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };
+    // Copying creates symbolic links with such names, which need not be durable.
     scenario.ignore("inode-*");
     let path = |name| scenario.dir().join(name);
     let image = image(&scenario, "image");
@@ -141,7 +152,8 @@ fn the_intent_and_firmware_state_are_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };
-    let machine_dirs = MachineDirs::open(&scenario.dir().join("vms"), |_| None).unwrap();
+    let no_process_claims_a_dir = |_pid| None;
+    let machine_dirs = MachineDirs::open(&scenario.dir().join("vms"), no_process_claims_a_dir).unwrap();
     let dir = machine_dirs.create_for_start(&vm_id()).unwrap();
     let spec = json!({
         "id": "vm-1", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": 64,

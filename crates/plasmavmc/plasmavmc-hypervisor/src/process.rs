@@ -41,30 +41,32 @@ const TICK_MS: u64 = 10;
 fn read_stat_fields(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the command name in parentheses, and may itself contain spaces and parentheses.
-    Some(stat.get(stat.rfind(')')? + 2..)?.to_owned())
+    // It ends at the last parenthesis, which a space follows.
+    let name_end = stat.rfind(')')?;
+    Some(stat.get(name_end + 2..)?.to_owned())
+}
+
+/// Returns a field from the result of [`read_stat_fields`], by its number in `proc_pid_stat(5)`.
+fn stat_field(fields: &str, number: usize) -> Option<&str> {
+    const FIRST_FIELD: usize = 3;
+    fields.split(' ').nth(number - FIRST_FIELD)
 }
 
 /// Returns the CPU time that a process has used, or `None` if the process does not exist.
 #[must_use]
 pub fn cpu_time_ms(pid: u32) -> Option<u64> {
-    let stat = read_stat_fields(pid)?;
-    // Fields 14 and 15 are the user and system times.
-    let times = stat
-        .split(' ')
-        .skip(11)
-        .take(2)
-        .map(|ticks| ticks.parse::<u64>().ok());
-    Some(times.sum::<Option<u64>>()? * TICK_MS)
+    let fields = read_stat_fields(pid)?;
+    let user_ticks: u64 = stat_field(&fields, 14)?.parse().ok()?;
+    let system_ticks: u64 = stat_field(&fields, 15)?.parse().ok()?;
+    Some((user_ticks + system_ticks) * TICK_MS)
 }
 
 /// Returns the start time and the state letter of a process, or `None` if it does not exist.
 fn start_ticks_and_state(pid: u32) -> Option<(u64, char)> {
-    let stat = read_stat_fields(pid)?;
-    let mut fields = stat.split(' ');
-    let state = fields.next()?.chars().next()?;
-    // The state is field 3, and the start time is field 22.
-    let ticks = fields.nth(18)?.parse().ok()?;
-    Some((ticks, state))
+    let fields = read_stat_fields(pid)?;
+    let state = stat_field(&fields, 3)?.chars().next()?;
+    let start_ticks = stat_field(&fields, 22)?.parse().ok()?;
+    Some((start_ticks, state))
 }
 
 impl ProcessIdentity {
@@ -83,10 +85,15 @@ impl ProcessIdentity {
     /// files.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        !self.boot_id.is_empty()
-            && self.boot_id == host_boot_id()
-            && start_ticks_and_state(self.pid)
-                .is_some_and(|(ticks, state)| ticks == self.start_ticks && state != 'Z')
+        let is_from_this_boot = !self.boot_id.is_empty() && self.boot_id == host_boot_id();
+        if !is_from_this_boot {
+            return false;
+        }
+        let Some((start_ticks, state)) = start_ticks_and_state(self.pid) else {
+            return false;
+        };
+        let is_zombie = state == 'Z';
+        start_ticks == self.start_ticks && !is_zombie
     }
 
     /// Sends `SIGKILL`, unless the process has already exited.
@@ -131,25 +138,23 @@ impl ProcessIdentity {
 
 /// Returns the command line of a process. It is empty for kernel threads and for processes that have exited.
 pub(crate) fn arguments(pid: u32) -> Vec<String> {
-    fs::read(format!("/proc/{pid}/cmdline"))
-        .map(|raw| {
-            raw.split(|b| *b == 0)
-                .filter(|a| !a.is_empty())
-                .map(|a| String::from_utf8_lossy(a).into_owned())
-                .collect()
-        })
-        .unwrap_or_default()
+    let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    cmdline
+        .split(|byte| *byte == 0)
+        .filter(|argument| !argument.is_empty())
+        .map(|argument| String::from_utf8_lossy(argument).into_owned())
+        .collect()
 }
 
 /// Returns the IDs of all current processes.
 pub(crate) fn all_pids() -> Vec<u32> {
-    fs::read_dir("/proc")
-        .map(|dir| {
-            dir.flatten()
-                .filter_map(|e| e.file_name().to_str()?.parse().ok())
-                .collect()
-        })
-        .unwrap_or_default()
+    let Ok(entries) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect()
 }
 
 /// Marks all descriptors above stderr close-on-exec. Otherwise machines would inherit files that our parent
@@ -158,8 +163,8 @@ pub(crate) fn all_pids() -> Vec<u32> {
 #[expect(unsafe_code, reason = "a file that is only known by its number is borrowed")]
 pub(crate) fn set_cloexec_on_inherited_fds() {
     let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let fds = entries.filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
-    for fd in fds.filter(|n| *n > nix::libc::STDERR_FILENO) {
+    let fds = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    for fd in fds.filter(|fd| *fd > nix::libc::STDERR_FILENO) {
         // SAFETY: the descriptor is borrowed only for this one call, which reads and writes no memory. If it
         // has been closed in the meantime, the call fails. If it has been reused for another file, that file
         // must not be inherited either.
@@ -175,6 +180,7 @@ mod tests {
     #[test]
     fn children_do_not_inherit_files_left_open_by_the_parent() {
         let file = fs::File::open("/dev/zero").unwrap();
+        // Clear close-on-exec, as for a file that was inherited.
         fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty())).unwrap();
         let link = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
         let child_inherits_file = || {
@@ -193,22 +199,16 @@ mod tests {
     fn identity_does_not_match_a_reused_pid_or_an_earlier_boot() {
         let current = ProcessIdentity::of(std::process::id()).unwrap();
         assert!(current.is_alive());
-        assert!(
-            !ProcessIdentity {
-                start_ticks: current.start_ticks + 1,
-                ..current.clone()
-            }
-            .is_alive(),
-            "reused pid"
-        );
-        assert!(
-            !ProcessIdentity {
-                boot_id: "another".to_owned(),
-                ..current.clone()
-            }
-            .is_alive(),
-            "earlier boot"
-        );
+        let reused_pid = ProcessIdentity {
+            start_ticks: current.start_ticks + 1,
+            ..current.clone()
+        };
+        assert!(!reused_pid.is_alive(), "reused pid");
+        let earlier_boot = ProcessIdentity {
+            boot_id: "another".to_owned(),
+            ..current.clone()
+        };
+        assert!(!earlier_boot.is_alive(), "earlier boot");
         assert!(all_pids().contains(&current.pid));
         assert!(!arguments(current.pid).is_empty());
     }
@@ -217,6 +217,7 @@ mod tests {
     fn a_zombie_is_not_alive() {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let identity = ProcessIdentity::of(child.id());
+        // The child exits at once, and stays a zombie until the `wait` below.
         std::thread::sleep(Duration::from_millis(300));
         if let Some(identity) = identity {
             assert!(!identity.is_alive());

@@ -17,9 +17,9 @@ use crate::{AcceleratorPreference, FirecrackerBackend, Hypervisor, HypervisorErr
 const DEFAULT_BACKEND: &str = "kvm";
 /// The names that [`open_backend`] accepts.
 #[cfg(not(feature = "fake"))]
-const KNOWN: &[&str] = &["firecracker", "kvm", "microvm"];
+const KNOWN_BACKENDS: &[&str] = &["firecracker", "kvm", "microvm"];
 #[cfg(feature = "fake")]
-const KNOWN: &[&str] = &["firecracker", "imitation", "kvm", "microvm"];
+const KNOWN_BACKENDS: &[&str] = &["firecracker", "imitation", "kvm", "microvm"];
 
 /// The host settings that all backends share.
 #[derive(Debug, Clone)]
@@ -58,8 +58,9 @@ impl HypervisorRegistry {
         let mut registry = Self::new();
         let empty_settings = Value::Object(serde_json::Map::new());
         let qemu_settings = settings.get(DEFAULT_BACKEND).unwrap_or(&empty_settings);
+        // The default backend is opened even if it has no settings. If it has any, the loop below opens it.
         if !settings.contains_key(DEFAULT_BACKEND) {
-            registry.register(open_backend(DEFAULT_BACKEND, host, qemu_settings, qemu_settings).await?);
+            registry.register(open_backend(DEFAULT_BACKEND, host, &empty_settings, qemu_settings).await?);
         }
         for (name, backend_settings) in settings {
             registry.register(open_backend(name, host, backend_settings, qemu_settings).await?);
@@ -103,7 +104,8 @@ async fn open_backend(
     qemu_settings: &Value,
 ) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
     let root = backend_dir(&host.data_dir, name);
-    let accelerator = probe::decide(
+    // The future is awaited only for the QEMU backends, so no other backend causes a KVM probe.
+    let decide_accelerator = probe::decide(
         host.accelerator,
         host.probe_image.as_deref(),
         &host.probe_cache_dir,
@@ -111,22 +113,22 @@ async fn open_backend(
     match name {
         "kvm" => {
             let settings = parse_settings(name, settings)?;
-            let backend = KvmBackend::with_settings(&root, accelerator.await?, settings)?;
+            let accelerator = decide_accelerator.await?;
+            let backend = KvmBackend::with_settings(&root, accelerator, settings)?;
             Ok(Arc::new(backend.with_host_probed(host).await))
         }
         "microvm" => {
             let boot = parse_settings(name, settings)?;
-            let backend = KvmBackend::with_settings(
-                &root,
-                accelerator.await?,
-                parse_settings(DEFAULT_BACKEND, qemu_settings)?,
-            )?;
-            Ok(Arc::new(backend.into_microvm(boot)?.with_host_probed(host).await))
+            let accelerator = decide_accelerator.await?;
+            let qemu_settings = parse_settings(DEFAULT_BACKEND, qemu_settings)?;
+            let backend = KvmBackend::with_settings(&root, accelerator, qemu_settings)?.into_microvm(boot)?;
+            Ok(Arc::new(backend.with_host_probed(host).await))
         }
-        "firecracker" => Ok(Arc::new(FirecrackerBackend::new(
-            &root,
-            parse_settings(name, settings)?,
-        )?)),
+        "firecracker" => {
+            let settings = parse_settings(name, settings)?;
+            Ok(Arc::new(FirecrackerBackend::new(&root, settings)?))
+        }
+        // An in-memory backend for tests, which runs no guests.
         #[cfg(feature = "fake")]
         "imitation" => {
             let NoSettings {} = parse_settings(name, settings)?;
@@ -135,7 +137,7 @@ async fn open_backend(
         }
         other => Err(HypervisorError::Unknown {
             name: other.to_owned(),
-            available: KNOWN.join(", "),
+            available: KNOWN_BACKENDS.join(", "),
         }),
     }
 }
@@ -177,8 +179,8 @@ mod tests {
     async fn wrong_names_and_settings_are_refused_with_the_reason() {
         let dir = tempfile::tempdir().unwrap();
         let kernel = dir.path().join("kernel");
-        let with_unknown = json!({"program": "/bin/true", "kernel": kernel, "speed": 9});
-        let without_file = json!({"program": "/bin/true", "kernel": kernel});
+        let with_unknown_field = json!({"program": "/bin/true", "kernel": kernel, "speed": 9});
+        let with_missing_kernel = json!({"program": "/bin/true", "kernel": kernel});
         for (name, settings, expected) in [
             ("xen", json!({}), "no hypervisor `xen` on this node"),
             (
@@ -192,13 +194,13 @@ mod tests {
                 "unknown feature `speed`; use cgroup",
             ),
             ("firecracker", json!({}), "missing field `program`"),
-            ("firecracker", with_unknown, "unknown field `speed`"),
+            ("firecracker", with_unknown_field, "unknown field `speed`"),
             (
                 "firecracker",
                 json!({"program": "fc", "kernel": "/k"}),
                 "path `fc` of hypervisor",
             ),
-            ("firecracker", without_file, "cannot open"),
+            ("firecracker", with_missing_kernel, "cannot open"),
         ] {
             let settings = BTreeMap::from([(name.to_owned(), settings)]);
             let error = HypervisorRegistry::open(&host(dir.path()), &settings)
@@ -216,9 +218,10 @@ mod tests {
             .unwrap();
         assert_eq!(registry.get("").unwrap().name(), "kvm");
         assert!(registry.get("firecracker").is_err());
+
         let kernel = dir.path().join("kernel");
         std::fs::write(&kernel, "k").unwrap();
-        for name in KNOWN {
+        for name in KNOWN_BACKENDS {
             let backend_settings = match *name {
                 "firecracker" => json!({"program": "/bin/true", "kernel": kernel}),
                 "microvm" => json!({"kernel": kernel}),

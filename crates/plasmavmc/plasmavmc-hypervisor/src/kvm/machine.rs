@@ -1,7 +1,8 @@
-//! The handle to one running QEMU process: its monitor connection, its run state and its exit. Sibling modules
-//! add the methods for disks, devices and migration.
+//! The handle to one running QEMU process: its monitor connection, its run state and its exit. Sibling
+//! modules add the methods for disks, devices and migration.
 //!
-//! The *intent record* is the file that describes a VM's latest start and identifies its process.
+//! The *intent record* is the file that describes a VM's latest start and identifies its process. Its
+//! *profile* holds the choices that were made for that start, such as the machine type and the cgroup.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -56,6 +57,7 @@ pub(super) struct KvmMachine {
     intent: Intent,
     process: ProcessIdentity,
     info: MachineInfo,
+    /// The machine type and CPU properties that the running QEMU reports. `None` for a microvm.
     platform: Option<RunningPlatform>,
     qmp: Qmp,
     pub(super) probe_state: super::guest::ProbeState,
@@ -63,9 +65,10 @@ pub(super) struct KvmMachine {
     firmware_init: Option<FirmwareInit>,
     /// Set once this handle has ended the machine.
     exit_reason: Option<ExitReason>,
-    /// The free-space reserve of each block job that this handle started, by job ID.
+    /// For each block job that this handle started, the check that keeps the job from filling the host's file
+    /// system. The key is the job's ID.
     pub(super) reserves: BTreeMap<String, Reserve>,
-    /// Whether the disks are known to be active. A migration can leave them inactive.
+    /// Whether QEMU is known to have the disks open for writing. A migration can leave them closed.
     pub(super) disks_active: bool,
 }
 
@@ -77,9 +80,8 @@ impl KvmMachine {
             .clone()
             .ok_or_else(|| HypervisorError::Monitor("the record names no process".into()))?;
         let qmp = open_monitor(&dir).await?;
-        let age = SystemTime::now()
-            .duration_since(UNIX_EPOCH + Duration::from_millis(run.started_at_unix_ms.unsigned_abs()))
-            .unwrap_or_default();
+        let started_at = UNIX_EPOCH + Duration::from_millis(run.started_at_unix_ms.unsigned_abs());
+        let age = SystemTime::now().duration_since(started_at).unwrap_or_default();
         let info = MachineInfo {
             id: intent.spec.id.clone(),
             epoch: intent.spec.epoch,
@@ -101,22 +103,23 @@ impl KvmMachine {
             reserves: BTreeMap::new(),
             disks_active: false,
         };
+
         // A process that started only moments ago may still be in its firmware.
         machine.begin_firmware_init(FIRMWARE_INIT_TIMEOUT.saturating_sub(age));
         if let Some(FirmwareInit { console_length, .. }) = machine.firmware_init {
             machine.probe_state.begin_boot(console_length);
         }
 
+        // The profile of a guest that an older build started lacks the address bits and the machine type. A
+        // migration target must use the same values, so take them from the running QEMU.
         machine.platform = machine.query_platform().await?;
         if let Some(platform) = &machine.platform {
-            // A migration target must use the same address bits, even for a guest that an older build
-            // started.
-            machine.intent.profile.guest.address_bits = platform.address_bits;
-        }
-        // Pin the machine type of a guest that an older build started.
-        if let (None, Some(platform)) = (&machine.profile().guest.machine_type, &machine.platform) {
-            machine.intent.profile.guest.machine_type = Some(platform.machine_type.clone());
-            machine.intent.write(&machine.dir)?;
+            let guest = &mut machine.intent.profile.guest;
+            guest.address_bits = platform.address_bits;
+            if guest.machine_type.is_none() {
+                guest.machine_type = Some(platform.machine_type.clone());
+                machine.intent.write(&machine.dir)?;
+            }
         }
         Ok(machine)
     }
@@ -162,8 +165,8 @@ impl KvmMachine {
     /// Waits until it is safe to reset the guest.
     ///
     /// SeaBIOS hangs forever if it is reset while it initializes (seen with QEMU 7.2 under TCG, for one in
-    /// four resets within the first 120 ms). So this waits until the guest has written to its console, which
-    /// the BIOS does not do here, or until the firmware must have finished.
+    /// four resets within the first 120 ms). The BIOS writes nothing to the serial console, so any output
+    /// there shows that it has finished. This waits for such output, or until the deadline.
     async fn wait_for_firmware_init(&self) {
         if let Some(init) = self.firmware_init {
             while Instant::now() < init.deadline && self.console_log_length() <= init.console_length {
@@ -173,9 +176,10 @@ impl KvmMachine {
     }
 
     async fn reset_machine(&mut self) -> Result<(), HypervisorError> {
-        // A guest that was paused for the reset executes nothing, and its firmware has either finished or not
-        // begun.
-        if !matches!(self.query_state().await?, RunState::Paused(_)) {
+        // A paused guest makes no progress, so waiting would not help. `pause_for_reset` waits before it
+        // pauses.
+        let is_paused = matches!(self.query_state().await?, RunState::Paused(_));
+        if !is_paused {
             self.wait_for_firmware_init().await;
         }
         self.require_guest("be reset").await?;
@@ -195,6 +199,7 @@ impl KvmMachine {
         name: &'static str,
         mut arguments: Value,
     ) -> Result<Value, HypervisorError> {
+        // For a command that adds a disk or device, this adds tuning options and grants access to the files.
         self.prepare_command(name, &mut arguments)?;
         if self.qmp.is_closed() && self.process.is_alive() {
             self.qmp = open_monitor(&self.dir).await?;
@@ -217,26 +222,24 @@ impl KvmMachine {
         }
         let response = match self.qmp_command_without_args("query-status").await {
             Ok(response) => response,
-            // An exiting process closes its sockets a moment before it is gone.
-            Err(_) if self.qmp.is_closed() && self.process.wait_for_exit(EXIT_TIMEOUT).await => {
-                return Ok(RunState::Gone);
+            Err(error) => {
+                // An exiting process closes its sockets a moment before it is gone.
+                let has_exited = self.qmp.is_closed() && self.process.wait_for_exit(EXIT_TIMEOUT).await;
+                if has_exited {
+                    return Ok(RunState::Gone);
+                }
+                return Err(error);
             }
-            Err(error) => return Err(error),
         };
-        Ok(
-            match response
-                .get("status")
-                .and_then(Value::as_str)
-                .unwrap_or("unknown")
-            {
-                "running" => RunState::Running,
-                "shutdown" => RunState::PoweredOff,
-                other => RunState::Paused(other.to_owned()),
-            },
-        )
+        let status = response["status"].as_str().unwrap_or("unknown");
+        Ok(match status {
+            "running" => RunState::Running,
+            "shutdown" => RunState::PoweredOff,
+            other => RunState::Paused(other.to_owned()),
+        })
     }
 
-    /// Fails unless the guest is running or paused.
+    /// Fails unless the guest is running or paused. The error says that the guest cannot do `action`.
     pub(super) async fn require_guest(&mut self, action: &'static str) -> Result<(), HypervisorError> {
         let state = self.query_state().await?;
         state.require_guest(&self.info.id, action)
@@ -250,6 +253,8 @@ impl KvmMachine {
         Ok(())
     }
 
+    /// Ends QEMU and its TPM emulator, and records why the guest ended. A repeated call returns the same
+    /// reason.
     async fn end_process(&mut self) -> Result<ExitReason, HypervisorError> {
         if let Some(reason) = &self.exit_reason {
             return Ok(reason.clone());
@@ -260,6 +265,7 @@ impl KvmMachine {
             Ok(RunState::PoweredOff) => ExitReason::PoweredOff,
             Ok(RunState::Running | RunState::Paused(_)) | Err(_) => ExitReason::Forced,
         };
+
         // `quit` closes the disks cleanly. A process that does not respond or exit in time is killed.
         let quit = self.qmp.execute("quit", json!({}), QUIT_TIMEOUT).await;
         if quit.is_err() || !self.process.wait_for_exit(QUIT_TIMEOUT).await {
@@ -269,6 +275,7 @@ impl KvmMachine {
         if let Some(cgroup) = &self.profile().cgroup {
             cgroup.remove().await;
         }
+
         self.intent.run = None;
         self.intent.ended = Some(reason.clone());
         self.exit_reason = Some(reason.clone());
@@ -448,6 +455,7 @@ impl Machine for KvmMachine {
             intent.write(&self.dir)?;
             self.intent = intent;
         }
+        // This backend can make the change while the guest runs.
         Ok(true)
     }
 

@@ -39,8 +39,8 @@ const MAX_DOWNTIME_MS: u64 = 300;
 /// Higher than any network's speed, so that QEMU does not throttle the migration.
 const MAX_BANDWIDTH_BYTES_PER_S: u64 = 100 << 30;
 
-/// The guest-visible hardware that the specification does not determine. A migration target must reproduce it
-/// exactly.
+/// The guest-visible hardware that the [`MachineSpec`] does not determine. A migration target must reproduce
+/// it exactly. The source sends it as JSON, wrapped in a [`MigrationSpec`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MachineAbi {
     /// The exact, versioned machine type.
@@ -50,17 +50,18 @@ pub(super) struct MachineAbi {
     /// Whether the guest has a graphics card. Guests started by an earlier version have none.
     #[serde(default)]
     pub(super) screen: bool,
-    /// Whether the guest has a NoCloud CD-ROM. Guests started by an earlier version have none.
+    /// Whether the guest has a *seed* CD-ROM, which holds its cloud-init (NoCloud) data. Guests started by an
+    /// earlier version have none.
     #[serde(default)]
     seed_cdrom: bool,
     /// The CPU model and optional devices. Guests started by an earlier version have the default.
     #[serde(default)]
     pub(super) profile: GuestProfile,
-    /// The file name of the medium in each CD-ROM drive.
+    /// The file name of the medium in each CD-ROM drive; `None` for an empty drive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     media: Vec<Option<String>>,
-    /// `None` if the source runs an earlier version, whose guests always have the size in their
-    /// specification.
+    /// The guest's vCPUs and memory, including what was hot-plugged. `None` if the source runs an earlier
+    /// version, whose guests always have the size in their specification.
     #[serde(default)]
     topology: Option<Topology>,
     /// Whether the guest has a guest agent channel. Guests started by an earlier version have none.
@@ -72,7 +73,7 @@ pub(super) struct MachineAbi {
 }
 
 impl MigrationSpec {
-    /// Whether the guest has a NoCloud CD-ROM, which the target must recreate.
+    /// Whether the guest has a seed CD-ROM, which the target must recreate.
     #[must_use]
     pub fn has_seed_cdrom(&self) -> bool {
         self.0["seed_cdrom"] == true
@@ -93,9 +94,10 @@ impl MachineAbi {
             let is_safe_char = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
             (1..=40).contains(&word.len()) && word.bytes().all(is_safe_char)
         };
+        let disk_ports = abi.disks.iter().map(|(_, port)| port);
         let nic_ports = abi.nics.iter().map(|(_, port)| port);
-        let mut ports = abi.disks.iter().map(|(_, port)| port).chain(nic_ports);
-        if !is_safe_word(&abi.board) || !ports.all(|port| is_safe_word(port)) {
+        let ports_are_safe = disk_ports.chain(nic_ports).all(|port| is_safe_word(port));
+        if !is_safe_word(&abi.board) || !ports_are_safe {
             return Err(invalid("it contains invalid values".to_owned()));
         }
         Ok(abi)
@@ -110,6 +112,7 @@ impl MachineAbi {
     /// Returns `spec` restricted to the devices that the guest has now. Any others are hot-plugged after the
     /// migration.
     pub(super) fn adapt_spec(&self, spec: &MachineSpec) -> Result<MachineSpec, HypervisorError> {
+        // Every device of the guest must be in `spec`, or the target could not recreate it.
         let spec_has_volume = |id: &DiskId| {
             spec.boot_volume
                 .iter()
@@ -134,6 +137,7 @@ impl MachineAbi {
             return Err(HypervisorError::Invalid(text.to_owned()));
         }
 
+        // Leave out what is in `spec`, but not yet in the guest.
         let mut adapted = spec.clone();
         match &self.topology {
             Some(topology) => topology.apply_to(&mut adapted),
@@ -144,11 +148,10 @@ impl MachineAbi {
             adapted.seed = None;
         }
         adapted.hardware.cdroms = cdrom::for_incoming(&spec.hardware.cdroms, &self.media)?;
-        adapted.volumes.retain(|volume| self.port_of(&volume.id).is_ok());
-        adapted
-            .hardware
-            .nics
-            .retain(|nic| self.nics.iter().any(|(id, _)| *id == nic.id));
+        let guest_has_volume = |id: &DiskId| self.port_of(id).is_ok();
+        adapted.volumes.retain(|volume| guest_has_volume(&volume.id));
+        let guest_has_nic = |id: NicId| self.nics.iter().any(|(plugged, _)| *plugged == id);
+        adapted.hardware.nics.retain(|nic| guest_has_nic(nic.id));
         Ok(adapted)
     }
 }
@@ -158,10 +161,15 @@ impl KvmMachine {
         self.require_guest("be migrated").await?;
         // The caller lists and copies the disk layers next, so they must not change.
         self.cancel_merges().await?;
-        let board = self
+        let machine_class = self
             .qmp_command("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
-        let board = board.as_str().unwrap_or_default();
+        // QEMU's class name is the machine type with a suffix.
+        let board = machine_class
+            .as_str()
+            .unwrap_or_default()
+            .trim_end_matches("-machine");
+
         let volumes = self.query_volumes().await?;
         // A volume has a block node but no device only in the middle of a hot-plug or unplug.
         if volumes.nodes.len() != volumes.devices.len() {
@@ -179,8 +187,9 @@ impl KvmMachine {
             let port = self.port_of_volume(&id).await?;
             disks.push((id, port));
         }
+
         let abi = MachineAbi {
-            board: board.trim_end_matches("-machine").to_owned(),
+            board: board.to_owned(),
             disks,
             nics: self.nic_ports().await?,
             guest_agent: self.has_agent_channel().await?,
@@ -190,19 +199,19 @@ impl KvmMachine {
             media: self.inserted_media().await?,
             topology: Some(self.topology().await?),
         };
-        let serialized = serde_json::to_value(abi);
-        Ok(MigrationSpec(
-            serialized.map_err(|error| HypervisorError::Monitor(error.to_string()))?,
-        ))
+        let json = serde_json::to_value(abi).map_err(|error| HypervisorError::Monitor(error.to_string()))?;
+        Ok(MigrationSpec(json))
     }
 
+    /// Starts sending the guest. Returns the stream of its state, which the owner relays to the target.
     pub(super) async fn start_outgoing_migration(
         &mut self,
     ) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         self.require_guest("be migrated").await?;
         // QEMU closes the disks for writing when the migration completes.
         self.disks_active = false;
-        // Disk mirrors must copy their last writes after the guest is paused; see `poll_migration`.
+        // A disk that the target does not share is copied by a mirror job. Such jobs must copy their last
+        // writes after the guest is paused, so QEMU must wait at that point; see `poll_migration`.
         let has_mirrors = !self.mirror_jobs().await?.is_empty();
         self.set_capability("pause-before-switchover", has_mirrors)
             .await?;
@@ -214,6 +223,8 @@ impl KvmMachine {
         self.qmp_command("migrate-set-parameters", limits).await?;
         self.qmp_command("migrate", json!({ "uri": format!("unix:{OUTGOING_SOCKET}") }))
             .await?;
+
+        // QEMU now connects to the socket.
         let accepted = timeout(SOCKET_TIMEOUT, socket.accept()).await;
         let accepted = accepted.map_err(|_| timed_out("the start of a migration", SOCKET_TIMEOUT))?;
         let (stream, _) =
@@ -257,8 +268,8 @@ impl KvmMachine {
             .map(drop)
     }
 
-    /// Queries the migration's progress. If QEMU has paused before the switchover, this also completes the
-    /// disk mirrors and lets it continue.
+    /// Queries the migration's progress. If QEMU is waiting before the switchover, this also completes the
+    /// disk mirrors and lets the migration continue.
     pub(super) async fn poll_migration(&mut self) -> Result<MigrationProgress, HypervisorError> {
         let reply = self.qmp_command("query-migrate", json!({})).await?;
         if reply["status"] == "pre-switchover"
@@ -336,18 +347,17 @@ mod tests {
         };
         let with_seed = spec(Some("/seed.iso"));
         let without_seed = spec(None);
+
+        // The source has no seed CD-ROM, so the target leaves it out.
         let older = MachineAbi::parse(&MigrationSpec(json!({ "board": "q35", "disks": [] }))).unwrap();
         assert_eq!(older.adapt_spec(&with_seed).unwrap(), without_seed);
+
+        // The source has a seed CD-ROM, so the target must have built the image for it.
         let newer = MigrationSpec(json!({ "board": "q35", "disks": [], "seed_cdrom": true }));
         let newer = MachineAbi::parse(&newer).unwrap();
         assert_eq!(newer.adapt_spec(&with_seed).unwrap(), with_seed);
-        assert!(
-            newer
-                .adapt_spec(&without_seed)
-                .unwrap_err()
-                .to_string()
-                .contains("genisoimage")
-        );
+        let error = newer.adapt_spec(&without_seed).unwrap_err();
+        assert!(error.to_string().contains("genisoimage"));
     }
 
     #[test]

@@ -1,10 +1,15 @@
-//! Mirrors a running guest's disks. The contents of each active layer are copied into an empty layer on top
-//! of a copy of the same backing chain. The target is either on another host, reached over NBD, or on other
-//! storage of this host.
+//! Mirrors a running guest's disks, either to another host over NBD or to other storage of this host.
 //!
-//! ```text
-//!   mirror ──ready──> send memory and each new write ──guest paused──> send the last writes ──> send the remaining memory
-//! ```
+//! A disk is a chain of qcow2 files (*layers*), of which the guest writes only the top, *active* one. The
+//! target already has a copy of the lower layers, so a mirror job copies only the active layer. A live
+//! migration with such jobs has these phases:
+//!
+//! 1. The jobs copy the disks. They are then *ready*, and pass on each new write.
+//! 2. QEMU sends the memory, and pauses the guest near the end.
+//! 3. The jobs copy the last writes and end (`finish_mirrors`).
+//! 4. QEMU sends the remaining memory.
+//!
+//! A disk is named by an `Option<DiskId>`: the ID of a volume, or `None` for the VM's root disk.
 
 use std::io;
 use std::time::Duration;
@@ -48,11 +53,10 @@ impl Mirrors for KvmMachine {
                     json!({ "type": "nbd", "id": name, "node-name": name, "writable": true }),
                 )
                 .await?;
-                let stream = connect(self.dir(), MIRROR_IN_SOCKET).await;
-                streams.push(Box::new(stream.map_err(HypervisorError::io(
-                    "connect to",
-                    self.dir().join(MIRROR_IN_SOCKET),
-                ))?));
+                let connected = connect(self.dir(), MIRROR_IN_SOCKET).await;
+                let socket_path = self.dir().join(MIRROR_IN_SOCKET);
+                let stream = connected.map_err(HypervisorError::io("connect to", socket_path))?;
+                streams.push(Box::new(stream));
             }
             Ok(streams)
         })
@@ -65,17 +69,22 @@ impl Mirrors for KvmMachine {
     fn start<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> MirrorFuture<'a> {
         Box::pin(async move {
             for (index, disk) in disks.iter().enumerate() {
-                // The root disk's job has no index, because an older agent cleans up only a job of exactly
-                // that name.
+                // The name serves as the job's ID and as the name of its target node. That of the root disk
+                // has no index, because an older agent cleans up only a job of exactly that name.
                 let name = match disk {
                     None => MIRROR_PREFIX.to_owned(),
                     Some(_) => format!("{MIRROR_PREFIX}{index}"),
                 };
                 let source = self.active_name(disk.as_ref()).await?;
                 let export = disk_name(disk.as_ref());
-                let target = json!({ "driver": "nbd", "node-name": name, "export": export, "server": { "type": "unix", "path": MIRROR_OUT_SOCKET } });
+                let target = json!({
+                                    "driver": "nbd", "node-name": name, "export": export,
+                                    "server": { "type": "unix", "path": MIRROR_OUT_SOCKET },
+                });
                 self.qmp_command("blockdev-add", target).await?;
-                let job = json!({ "job-id": name, "device": source, "target": name, "sync": "top", "auto-dismiss": false });
+                let job = json!({
+                                    "job-id": name, "device": source, "target": name, "sync": "top", "auto-dismiss": false,
+                });
                 self.qmp_command("blockdev-mirror", job).await?;
             }
             Ok(())
@@ -85,6 +94,7 @@ impl Mirrors for KvmMachine {
     fn progress(&mut self) -> MirrorFuture<'_, MirrorProgress> {
         Box::pin(async {
             let mut jobs = self.mirror_jobs().await?;
+            // Add the job that moves a disk within this host, if there is such a job.
             jobs.extend(self.query_job(RELOCATE).await?);
             // A mirror runs until it is told to stop, so one that has concluded has failed.
             if let Some(job) = jobs.iter().find(|job| job["status"] == "concluded") {
@@ -137,19 +147,20 @@ impl KvmMachine {
             .collect())
     }
 
+    /// Ends the jobs that mirror to another host, and closes their target nodes.
     pub(super) async fn clear_mirrors(&mut self) -> Result<(), HypervisorError> {
         let nodes = self
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
-        let names = nodes
+        let names: Vec<&str> = nodes
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(|node| node["node-name"].as_str());
-        for name in names
+            .filter_map(|node| node["node-name"].as_str())
             .filter(|name| name.starts_with(MIRROR_PREFIX))
-            .collect::<Vec<_>>()
-        {
+            .collect();
+        for name in names {
+            // A job and its target node have the same name.
             self.clear_job(name, name).await?;
         }
         Ok(())
@@ -160,8 +171,8 @@ impl KvmMachine {
     pub(super) async fn finish_mirrors(&mut self) -> Result<(), HypervisorError> {
         let jobs = self.mirror_jobs().await?;
         let names: Vec<&str> = jobs.iter().filter_map(|job| job["id"].as_str()).collect();
-        // QEMU still reports `pre-switchover` for a moment after `migrate-continue`. The jobs are gone by
-        // then.
+        // QEMU still reports `pre-switchover` for a moment after `migrate-continue`, so this may be called
+        // again. The jobs are gone by then, and nothing is left to do.
         if names.is_empty() {
             return Ok(());
         }
@@ -171,13 +182,8 @@ impl KvmMachine {
             self.qmp_command("block-job-cancel", json!({ "device": name }))
                 .await?;
         }
-        let done = async {
-            while self
-                .mirror_jobs()
-                .await?
-                .iter()
-                .any(|job| job["status"] != "concluded")
-            {
+        let final_sync = async {
+            while self.has_unfinished_mirror().await? {
                 sleep(JOB_POLL_INTERVAL).await;
             }
             for name in &names {
@@ -186,11 +192,16 @@ impl KvmMachine {
             }
             Ok::<_, HypervisorError>(())
         };
-        timeout(FINAL_SYNC_TIMEOUT, done)
+        timeout(FINAL_SYNC_TIMEOUT, final_sync)
             .await
             .map_err(|_| timed_out("copying the last writes", FINAL_SYNC_TIMEOUT))??;
         self.qmp_command("migrate-continue", json!({ "state": "pre-switchover" }))
             .await
             .map(drop)
+    }
+
+    async fn has_unfinished_mirror(&mut self) -> Result<bool, HypervisorError> {
+        let jobs = self.mirror_jobs().await?;
+        Ok(jobs.iter().any(|job| job["status"] != "concluded"))
     }
 }

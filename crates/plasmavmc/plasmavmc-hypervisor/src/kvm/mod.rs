@@ -1,11 +1,12 @@
 //! The QEMU backend (machine type q35 or microvm), accelerated by KVM or emulated by TCG.
 //!
-//! Each machine has one directory, which holds its intent record, overlay, sockets and console log. QEMU is
+//! Each machine has one directory, which holds its intent record, root disk, sockets and console log. QEMU is
 //! started confined (see `sandbox`), in its own session and with no pipe to its parent, so it outlives the
 //! process that started it. QEMU's `-daemonize` cannot be used for this, because it forks after the sandbox
 //! is active.
 //!
-//! The *intent record* is the file that describes a VM's latest start and identifies its process.
+//! The *intent record* is the file that describes a VM's latest start and identifies its process. To *adopt*
+//! a machine is to reconnect to it by that record, for example after the agent has restarted.
 
 mod activation;
 mod address_space;
@@ -79,6 +80,7 @@ pub struct KvmBackend {
     probe_retry_settings: Option<HostSettings>,
     /// Overrides `accelerator` once a retried KVM probe has succeeded.
     recovered_accelerator: OnceLock<Accelerator>,
+    /// Finds out what the host's QEMU and CPU support, and caches the result.
     host: HostProbe,
     /// The host devices that the last passthrough probe found.
     devices: Mutex<Vec<HostDevice>>,
@@ -133,7 +135,9 @@ impl KvmBackend {
 
     /// Probes the host immediately, so that the node can report its capabilities before any guest starts.
     pub(crate) async fn with_host_probed(mut self, host: &HostSettings) -> Self {
-        self.probe_retry_settings = (host.accelerator == AcceleratorPreference::Auto).then(|| host.clone());
+        if host.accelerator == AcceleratorPreference::Auto {
+            self.probe_retry_settings = Some(host.clone());
+        }
         self.probe_host().await;
         self
     }
@@ -145,6 +149,8 @@ impl KvmBackend {
         *self.devices.lock().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
+    /// Probes the host again. If guests are emulated only because the KVM probe failed, retries that probe
+    /// too.
     async fn refresh_probes(&self) {
         if let Some(host) = &self.probe_retry_settings
             && self.accelerator().kind == AcceleratorKind::Tcg
@@ -172,12 +178,14 @@ impl KvmBackend {
                 spec.require_root_disk_only(MICROVM)?;
                 Board::Microvm(boot)
             }
+            // `None` boots the guest instead of waiting for an incoming migration.
             None => Board::Q35(None),
         };
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
         // RBD volumes put a Ceph key into the directory, which QEMU needs only while it starts.
         let _erase_key_on_drop = crate::rbd::EraseKeyOnDrop(dir.clone());
-        Ok(Box::new(self.launch_machine(spec, &dir, board).await?))
+        let machine = self.launch_machine(spec, &dir, board).await?;
+        Ok(Box::new(machine))
     }
 
     async fn launch_machine(
@@ -192,6 +200,7 @@ impl KvmBackend {
         let accelerator = self.accelerator().kind;
         let devices = passthrough::prepare(&spec.hardware.devices).await?;
         let mut spec = spec.clone();
+        // This also lowers the values in `spec` to the host's limits.
         let profile = self.choose_profile(&mut spec, dir, board).await?;
         let sandbox = Sandbox::prepare(dir, &profile, accelerator)?;
         let mut qemu = Launch::build(&spec, accelerator, dir, board, profile)?;
@@ -199,7 +208,7 @@ impl KvmBackend {
 
         let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
         intent.profile = qemu.profile.clone();
-        // Persist the intent before spawning QEMU, so that the process can be found if the owner crashes.
+        // Persist the intent before spawning QEMU, so that the process can be found if the agent crashes.
         intent.write(dir)?;
         let result = spawn(&sandbox, &self.host.settings.program, qemu, &mut intent).await;
         if result.is_err() {
@@ -210,6 +219,7 @@ impl KvmBackend {
         result
     }
 
+    /// Starts a QEMU with the source's hardware, which waits for the guest to arrive.
     async fn start_migration_target(
         &self,
         spec: &MachineSpec,
@@ -239,9 +249,10 @@ impl KvmBackend {
     async fn adopt_machine(&self, id: &MachineId) -> Result<AdoptOutcome, HypervisorError> {
         match self.machine_dirs.find(id)? {
             MachineLookup::Absent => Ok(AdoptOutcome::Absent),
-            MachineLookup::Running(dir, intent) => Ok(AdoptOutcome::Running(Box::new(
-                KvmMachine::connect(dir, intent).await?,
-            ))),
+            MachineLookup::Running(dir, intent) => {
+                let machine = KvmMachine::connect(dir, intent).await?;
+                Ok(AdoptOutcome::Running(Box::new(machine)))
+            }
             MachineLookup::Ended(intent, reason) => {
                 let epoch = intent.spec.epoch;
                 let generation = intent.spec.generation;
@@ -265,6 +276,7 @@ impl KvmBackend {
             Ok(AdoptOutcome::Absent | AdoptOutcome::Ended { .. }) => {}
             Err(error) => {
                 tracing::warn!(%error, machine = %id, "deleting a machine that cannot be adopted");
+                // Kill the QEMU whose command line names the machine's directory, if there is any.
                 self.machine_dirs.kill_claiming_process(id).await?;
             }
         }
@@ -290,6 +302,7 @@ async fn prepare_machine_dir(spec: &MachineSpec, dir: &Path) -> Result<(), Hyper
     Ok(())
 }
 
+/// Starts the guest's TPM emulator, if it has a TPM, and then QEMU. Connects to QEMU's monitor.
 async fn spawn(
     sandbox: &Sandbox,
     program: &str,
@@ -301,7 +314,8 @@ async fn spawn(
     }
     let dir = qemu.vm_dir;
     let stderr_path = dir.join(STDERR_FILE);
-    // User-mode networking binds its forwarded ports itself and cannot be given descriptors for them.
+    // User-mode networking binds its forwarded ports itself and cannot be given descriptors for them. So
+    // QEMU needs the right to bind privileged ports if it forwards any.
     let binds_low_ports = match qemu.spec.nic.as_ref().map(|nic| &nic.backend) {
         Some(crate::NetBackend::User { forwards, .. }) => forwards
             .iter()
@@ -322,8 +336,8 @@ async fn spawn(
     .await
 }
 
-/// Returns the machine directory of a QEMU process that this backend started, which is the directory of its
-/// `-pidfile`.
+/// Returns the machine directory that the command line of process `pid` names, which is the directory of its
+/// `-pidfile`. Returns `None` unless the process is a QEMU that this backend started.
 pub(crate) fn claimed_dir(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
     let index = args.iter().position(|a| a == "-pidfile")?;

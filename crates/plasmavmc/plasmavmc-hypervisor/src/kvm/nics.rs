@@ -11,6 +11,9 @@ use super::ports::{self, ROOT_PORTS};
 use crate::{HypervisorError, NicId, QmpErrorKind, SecondaryNic, tap};
 
 pub(super) const VHOST_NET: &str = "/dev/vhost-net";
+/// The names under which QEMU receives the descriptors of the tap and vhost devices.
+const TAP_FD_NAME: &str = "nic-tap";
+const VHOST_FD_NAME: &str = "nic-vhost";
 
 fn device_id(id: NicId) -> String {
     format!("nic{}-{}", id.index, id.serial)
@@ -28,8 +31,8 @@ pub(super) fn netdev_id(id: NicId) -> String {
     format!("net{}", id.index)
 }
 
-/// Returns the port that a NIC uses if it is free. Guests name interfaces after their port, so the choice
-/// depends only on the index.
+/// Returns the port that a NIC uses if that port is free, counting down from the last port. Guests name
+/// interfaces after their port, so the choice depends only on the index.
 pub(super) fn preferred_port(id: NicId) -> String {
     format!("rp{}", ROOT_PORTS.saturating_sub(id.index.into()))
 }
@@ -38,10 +41,11 @@ pub(super) fn no_free_port_error() -> HypervisorError {
     HypervisorError::Invalid("the guest has no free port for another NIC".to_owned())
 }
 
-/// Returns the `device_add` arguments for a NIC.
-pub(super) fn device(nic: &SecondaryNic, port: &str, emulated: Option<&str>) -> Value {
+/// Returns the `device_add` arguments for a NIC, which is a virtio device unless `emulated_model` is set. The
+/// empty `romfile` disables the network boot ROM.
+pub(super) fn device(nic: &SecondaryNic, port: &str, emulated_model: Option<&str>) -> Value {
     json!({
-        "driver": emulated.unwrap_or("virtio-net-pci"),
+        "driver": emulated_model.unwrap_or("virtio-net-pci"),
         "id": device_id(nic.id), "netdev": netdev_id(nic.id), "mac": nic.mac, "bus": port, "romfile": "",
     })
 }
@@ -64,6 +68,7 @@ impl KvmMachine {
         Ok(ports)
     }
 
+    /// Returns the NIC's preferred port if it is free, and otherwise the highest free port.
     async fn port_for(&mut self, id: NicId) -> Result<String, HypervisorError> {
         let ports = std::iter::once(preferred_port(id))
             .chain(ports::all().rev())
@@ -74,12 +79,8 @@ impl KvmMachine {
     pub(super) async fn add_nic(&mut self, nic: &SecondaryNic) -> Result<(), HypervisorError> {
         nic.validate()?;
         self.require_guest("get a NIC").await?;
-        if self
-            .plugged_nics()
-            .await?
-            .iter()
-            .any(|id| id.index == nic.id.index)
-        {
+        let plugged = self.plugged_nics().await?;
+        if plugged.iter().any(|id| id.index == nic.id.index) {
             return Err(HypervisorError::Invalid(format!(
                 "the guest already has a NIC {}",
                 nic.id.index
@@ -87,36 +88,41 @@ impl KvmMachine {
         }
         let port = self.port_for(nic.id).await?;
 
-        // Create the backend from descriptors, because a sandboxed QEMU cannot open the devices.
-        let netdev = json!({ "id": netdev_id(nic.id) });
-        // The netdev exists only if an earlier attempt was interrupted, so this normally fails.
-        let _ = self.qmp_command("netdev_del", netdev.clone()).await;
-        let queues =
-            tap::open_queues(&nic.tap, 1).map_err(HypervisorError::io("open the tap device", &nic.tap))?;
-        let mut backend = json!({ "type": "tap", "id": netdev_id(nic.id), "fd": "nic-tap" });
+        // A netdev, the host's side of the NIC, exists only if an earlier attempt was interrupted. So this
+        // normally fails.
+        let delete_arguments = json!({ "id": netdev_id(nic.id) });
+        let _ = self.qmp_command("netdev_del", delete_arguments.clone()).await;
+
+        // Create the netdev from descriptors, because a sandboxed QEMU cannot open the devices.
+        let queue_count = 1;
+        let queues = tap::open_queues(&nic.tap, queue_count)
+            .map_err(HypervisorError::io("open the tap device", &nic.tap))?;
+        let mut netdev = json!({ "type": "tap", "id": netdev_id(nic.id), "fd": TAP_FD_NAME });
         for queue in queues {
-            self.pass_file("nic-tap", &queue).await?;
+            self.pass_file(TAP_FD_NAME, &queue).await?;
         }
-        let emulated = self.spec().hardware.emulated_nic();
-        if self.profile().guest.vhost_net && emulated.is_none() {
+        let emulated_model = self.spec().hardware.emulated_nic();
+        if self.profile().guest.vhost_net && emulated_model.is_none() {
             let vhost = File::options().read(true).write(true).open(VHOST_NET);
             let vhost = vhost.map_err(HypervisorError::io("open", VHOST_NET))?;
-            self.pass_file("nic-vhost", &vhost).await?;
-            backend["vhost"] = true.into();
-            backend["vhostfd"] = "nic-vhost".into();
+            self.pass_file(VHOST_FD_NAME, &vhost).await?;
+            netdev["vhost"] = true.into();
+            netdev["vhostfd"] = VHOST_FD_NAME.into();
         }
-        self.qmp_command("netdev_add", backend).await?;
+        self.qmp_command("netdev_add", netdev).await?;
 
-        let added = self.qmp_command("device_add", device(nic, &port, emulated)).await;
+        let added = self
+            .qmp_command("device_add", device(nic, &port, emulated_model))
+            .await;
         if added.is_err() {
             // Ignore a failure of the cleanup, and report the `device_add` error.
-            let _ = self.qmp_command("netdev_del", netdev).await;
+            let _ = self.qmp_command("netdev_del", delete_arguments).await;
         }
         added.map(drop)
     }
 
     pub(super) async fn remove_nic(&mut self, id: NicId) -> Result<(), HypervisorError> {
-        // Remove the backend first, so that the link goes down even if the guest ignores the unplug request.
+        // Remove the netdev first, so that the link goes down even if the guest ignores the unplug request.
         match self
             .qmp_command("netdev_del", json!({ "id": netdev_id(id) }))
             .await

@@ -19,15 +19,15 @@ use crate::accelerator::{Accelerator, AcceleratorKind, AcceleratorPreference};
 use crate::files::write_durably;
 use crate::{HypervisorError, host_boot_id};
 
-/// The first line that the tiny image (the minimal Linux guest in `images/tiny`) prints on its serial console.
+/// The first line that the tiny image (the minimal Linux guest in `images/tiny`) prints on its serial
+/// console.
 pub const MARKER: &str = "hearth-tiny: kernel is up";
 /// How long the kernel may take to print [`MARKER`]. With a working KVM it takes about a second.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long to wait for another process's probe before probing anyway.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The delays between failed probes. They grow, because a hanging probe occupies
-/// a core for [`BOOT_TIMEOUT`].
+/// The delays between failed probes. They grow, because a hanging probe occupies a core for [`BOOT_TIMEOUT`].
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5 * 60), Duration::from_secs(6 * 3600));
 const RESULT_FORMAT: u32 = 1;
 const RESULT_FILE: &str = "kvm-verdict.json";
@@ -36,6 +36,7 @@ const RESULT_FILE: &str = "kvm-verdict.json";
 #[derive(Debug, Serialize, Deserialize)]
 struct ProbeResult {
     format: u32,
+    /// The boot of the host during which the probe ran.
     boot_id: String,
     accelerator: Accelerator,
     /// The number of probes that failed before this one, since the host booted.
@@ -57,29 +58,33 @@ fn tcg(reason: impl Into<String>) -> Accelerator {
     }
 }
 
-/// Chooses the accelerator. With [`AcceleratorPreference::Auto`], the probe's result is cached in a directory until the
-/// host reboots, and processes that share the directory probe only once between them.
+/// Chooses the accelerator. With [`AcceleratorPreference::Auto`], the probe's result is cached in `cache_dir`
+/// until the host reboots, and processes that share the directory probe only once between them.
 ///
 /// `image` is the qcow2 file of the tiny image, whose kernel the probe boots.
 ///
 /// # Errors
-/// With [`AcceleratorPreference::Kvm`], fails if `/dev/kvm` cannot be opened. An explicit choice is never silently
-/// overridden.
+/// With [`AcceleratorPreference::Kvm`], fails if `/dev/kvm` cannot be opened. An explicit choice is never
+/// silently overridden.
 pub async fn decide(
     preference: AcceleratorPreference,
     image: Option<&Path>,
     cache_dir: &Path,
 ) -> Result<Accelerator, HypervisorError> {
-    let device = File::options().read(true).write(true).open("/dev/kvm");
-    match (preference, device) {
-        (AcceleratorPreference::Tcg, _) => Ok(tcg("set in the configuration")),
-        (AcceleratorPreference::Kvm, Ok(_)) => Ok(Accelerator {
-            kind: AcceleratorKind::Kvm,
-            reason: "set in the configuration; not probed".to_owned(),
-        }),
-        (AcceleratorPreference::Kvm, Err(error)) => Err(HypervisorError::io("open", "/dev/kvm")(error)),
-        (AcceleratorPreference::Auto, Err(error)) => Ok(tcg(format!("/dev/kvm cannot be opened: {error}"))),
-        (AcceleratorPreference::Auto, Ok(_)) => cached_or_probed(image, cache_dir).await,
+    let kvm_device = File::options().read(true).write(true).open("/dev/kvm");
+    match preference {
+        AcceleratorPreference::Tcg => Ok(tcg("set in the configuration")),
+        AcceleratorPreference::Kvm => {
+            kvm_device.map_err(HypervisorError::io("open", "/dev/kvm"))?;
+            Ok(Accelerator {
+                kind: AcceleratorKind::Kvm,
+                reason: "set in the configuration; not probed".to_owned(),
+            })
+        }
+        AcceleratorPreference::Auto => match kvm_device {
+            Ok(_) => cached_or_probed(image, cache_dir).await,
+            Err(error) => Ok(tcg(format!("/dev/kvm cannot be opened: {error}"))),
+        },
     }
 }
 
@@ -88,19 +93,20 @@ async fn cached_or_probed(image: Option<&Path>, cache_dir: &Path) -> Result<Acce
     if let Some(cached) = read_cached_result(cache_dir) {
         return Ok(cached.accelerator);
     }
-    let Some(image) = image.filter(|i| i.is_file()) else {
+    let Some(image) = image.filter(|image| image.is_file()) else {
         // This guess is not cached, so that a later start with an image can run a real probe.
-        return Ok(choose_without_probe(
-            &fs::read_to_string("/proc/cpuinfo").unwrap_or_default(),
-        ));
+        let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        return Ok(choose_without_probe(&cpuinfo));
     };
     probe_when_due(image, cache_dir).await
 }
 
 /// Chooses without a probe. KVM is trusted on physical hardware, because only nested hosts are known to hang.
 fn choose_without_probe(cpuinfo: &str) -> Accelerator {
+    // The CPU of a virtual machine has the flag `hypervisor`. A host without a list of flags is not trusted.
     let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
-    if flags.is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "hypervisor")) {
+    let is_physical = flags.is_some_and(|flags| flags.split_whitespace().all(|flag| flag != "hypervisor"));
+    if is_physical {
         return Accelerator {
             kind: AcceleratorKind::Kvm,
             reason: "the host is a physical machine; not probed".to_owned(),
@@ -109,15 +115,20 @@ fn choose_without_probe(cpuinfo: &str) -> Accelerator {
     tcg("/dev/kvm exists, but no image is configured to probe it with (`probe_image`)")
 }
 
-/// Returns the KVM accelerator if it works now, for a host on which [`AcceleratorPreference::Auto`] fell back to TCG.
-/// The call is cheap unless a new probe is due.
+/// Retries the probe on a host where [`AcceleratorPreference::Auto`] fell back to TCG. Returns the KVM
+/// accelerator if KVM works now, and `None` if it still fails or cannot be probed. The call is cheap unless a
+/// new probe is due.
 pub async fn retry(image: Option<&Path>, cache_dir: &Path) -> Option<Accelerator> {
+    // A probe needs access to the device, the cache directory and an image.
     File::options().read(true).write(true).open("/dev/kvm").ok()?;
     fs::create_dir_all(cache_dir).ok()?;
-    let result = probe_when_due(image.filter(|image| image.is_file())?, cache_dir).await;
-    result
-        .ok()
-        .filter(|accelerator| accelerator.kind == AcceleratorKind::Kvm)
+    let image = image.filter(|image| image.is_file())?;
+
+    let accelerator = probe_when_due(image, cache_dir).await.ok()?;
+    if accelerator.kind != AcceleratorKind::Kvm {
+        return None;
+    }
+    Some(accelerator)
 }
 
 /// Returns the cached result, or probes if there is none or a failure is due for a retry.
@@ -159,8 +170,8 @@ async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, H
 
 /// Reads the cached result, if it is from the host's current boot.
 fn read_cached_result(cache_dir: &Path) -> Option<ProbeResult> {
-    let probe_result: ProbeResult =
-        serde_json::from_slice(&fs::read(cache_dir.join(RESULT_FILE)).ok()?).ok()?;
+    let bytes = fs::read(cache_dir.join(RESULT_FILE)).ok()?;
+    let probe_result: ProbeResult = serde_json::from_slice(&bytes).ok()?;
     let boot_id = host_boot_id();
     let is_from_this_boot = !boot_id.is_empty() && probe_result.boot_id == boot_id;
     if probe_result.format != RESULT_FORMAT || !is_from_this_boot {
@@ -169,8 +180,8 @@ fn read_cached_result(cache_dir: &Path) -> Option<ProbeResult> {
     Some(probe_result)
 }
 
-/// Waits for the lock that keeps several processes from probing at once. It only avoids duplicate work, so
-/// after a timeout the caller continues without it.
+/// Waits for the lock that keeps several processes from probing at once. Returns `None` after a timeout or an
+/// error. The lock only avoids duplicate work, so the caller then continues without it.
 async fn wait_for_lock(cache_dir: &Path) -> Option<Flock<File>> {
     let path: PathBuf = cache_dir.join("kvm-verdict.lock");
     let started = Instant::now();
@@ -199,8 +210,8 @@ async fn try_kvm(image: &Path, cache_dir: &Path) -> Result<Accelerator, Hypervis
     // Wait until the kernel boots, QEMU exits or the time is up.
     let started = Instant::now();
     let accelerator = loop {
-        let has_booted =
-            fs::read(&serial_log).is_ok_and(|t| t.windows(MARKER.len()).any(|w| w == MARKER.as_bytes()));
+        let console = fs::read(&serial_log).unwrap_or_default();
+        let has_booted = String::from_utf8_lossy(&console).contains(MARKER);
         if has_booted {
             let ms = started.elapsed().as_millis();
             break Accelerator {
@@ -210,12 +221,12 @@ async fn try_kvm(image: &Path, cache_dir: &Path) -> Result<Accelerator, Hypervis
         }
         if let Ok(Some(status)) = child.try_wait() {
             let stderr_text = fs::read_to_string(&stderr_path).unwrap_or_default();
-            let last = stderr_text
+            let last_line = stderr_text
                 .lines()
-                .rfind(|l| !l.trim().is_empty())
+                .rfind(|line| !line.trim().is_empty())
                 .unwrap_or("no message");
             break tcg(format!(
-                "/dev/kvm opens, but QEMU exited under KVM: {last} ({status})"
+                "/dev/kvm opens, but QEMU exited under KVM: {last_line} ({status})"
             ));
         }
         if started.elapsed() > BOOT_TIMEOUT {
@@ -239,33 +250,17 @@ fn spawn_test_guest(image: &Path, serial_log: &Path, stderr: File) -> Result<Chi
         "file": { "driver": "file", "filename": image },
     });
     let child = command_killed_with_parent(default_program())
-        .args([
-            "-nodefaults",
-            "-no-user-config",
-            "-display",
-            "none",
-            "-machine",
-            "q35",
-            "-accel",
-            "kvm",
-        ])
-        .args([
-            "-cpu",
-            "host",
-            "-m",
-            "256",
-            "-sandbox",
-            "on",
-            "-blockdev",
-            &drive.to_string(),
-        ])
-        .args([
-            "-device",
-            "virtio-blk-pci,drive=root,bootindex=0",
-            "-no-reboot",
-            "-serial",
-        ])
-        .arg(format!("file:{}", serial_log.display()))
+        .args(["-nodefaults", "-no-user-config"])
+        .args(["-display", "none"])
+        .args(["-machine", "q35"])
+        .args(["-accel", "kvm"])
+        .args(["-cpu", "host"])
+        .args(["-m", "256"])
+        .args(["-sandbox", "on"])
+        .args(["-blockdev", &drive.to_string()])
+        .args(["-device", "virtio-blk-pci,drive=root,bootindex=0"])
+        .arg("-no-reboot")
+        .args(["-serial", &format!("file:{}", serial_log.display())])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(stderr)
@@ -320,19 +315,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_probe_is_repeated_with_back_off() {
-        if Command::new("qemu-system-x86_64")
-            .arg("--version")
-            .output()
-            .await
-            .is_err()
-        {
+        let version = Command::new("qemu-system-x86_64").arg("--version").output().await;
+        if version.is_err() {
             return test_env::skip("qemu-system-x86_64 is not installed");
         }
         let dir = tempfile::tempdir().unwrap();
         // QEMU exits at once without its image, whether or not the host has KVM.
         let missing = dir.path().join("missing.qcow2");
         let mut retries = Vec::new();
-        // The first retry is due when the result is 5 minutes old, and the second at 10 minutes.
+        // Before each call, backdate the cached result, if there is any. The first retry is due when the
+        // result is 5 minutes old. It writes a new result, whose retry is due at an age of 10 minutes.
         for age_min in [0, 4, 6, 6, 11] {
             if let Ok(file) = File::open(dir.path().join(RESULT_FILE)) {
                 file.set_modified(std::time::SystemTime::now() - Duration::from_secs(age_min * 60))

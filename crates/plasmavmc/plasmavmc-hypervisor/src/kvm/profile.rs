@@ -22,8 +22,9 @@ use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
 pub(super) const IOTHREAD: &str = "io0";
 /// More queue pairs cost memory and interrupts, and gain little.
 const MAX_NET_QUEUES: u32 = 8;
-/// The largest product of memory and vCPUs for which [`needs_padding`] applies. QEMU's slower path blocks its
-/// monitor in proportion to that product.
+/// The largest product of memory and vCPUs for which a guest's memory is padded; see [`needs_padding`].
+/// Padding makes QEMU track dirty pages in a slower way, which blocks its monitor in proportion to that
+/// product.
 const MAX_PADDED_VCPU_MIB: u64 = 4096;
 
 /// The options that are visible to the guest. The target of a migration must reproduce them exactly.
@@ -37,13 +38,13 @@ pub(crate) struct GuestProfile {
     pub(super) pvpanic: bool,
     /// The number of queue pairs of the network card; 0 and 1 both mean no multiqueue.
     pub(super) net_queues: u32,
-    /// This is guest-visible, because QEMU's own backend offers virtio features that the kernel's backend may
-    /// lack.
+    /// Whether the kernel (vhost-net) instead of QEMU moves the network packets. The guest can see this,
+    /// because QEMU offers virtio features that the kernel may lack.
     pub(super) vhost_net: bool,
     /// Whether the guest's memory is 8 KiB larger than specified; see [`needs_padding`].
     pub(super) padded_memory: bool,
-    /// The limit on the guest's physical address bits under KVM. Without a limit, the model `host` has as
-    /// many as the host, and other models have 40.
+    /// The limit on the guest's physical address bits under KVM. Without a limit, the CPU model named `host`
+    /// has as many bits as the host's CPU, and other models have 40.
     pub(super) address_bits: Option<u32>,
     /// Whether the guest was started on a host that gives Windows guests no Hyper-V enlightenments.
     pub(super) no_hyper_v: bool,
@@ -54,20 +55,24 @@ pub(crate) struct GuestProfile {
 #[serde(default)]
 pub(crate) struct Profile {
     pub(super) guest: GuestProfile,
+    /// Whether virtio disks are served by their own thread.
     pub(super) iothread: bool,
+    /// Whether writable disk files bypass the host's page cache.
     pub(super) direct_io: bool,
     /// Whether QEMU runs in a sandbox, as a user of its own.
     pub(super) confined: bool,
     pub(super) cgroup: Option<Cgroup>,
-    /// Whether frozen layers were opened with small caches. Older releases did not do that.
+    /// Whether the read-only backing files of the disks were opened with small caches. Older releases did not
+    /// do that.
     pub(super) bounded_caches: bool,
 }
 
 /// Whether a guest's memory size must be padded for the guest to survive a live migration.
 ///
-/// Before 9.0, QEMU clears the dirty bits of a memory block whose size is a multiple of 256 KiB without resetting the emulator's
-/// TLBs, and so misses later writes to those pages (`cpu_physical_memory_sync_dirty_bitmap`). The guest arrives with some stale
-/// pages, and loses a device or crashes. Any other size takes a slower path that is correct.
+/// Before 9.0, an emulating QEMU (TCG) has a bug in its fast path for dirty pages, which it takes if the
+/// memory size is a multiple of 256 KiB. It clears the dirty bits without resetting the emulator's TLBs, and
+/// so misses later writes to those pages (`cpu_physical_memory_sync_dirty_bitmap`). The guest arrives with
+/// some stale pages, and loses a device or crashes. Any other size takes a slower path that is correct.
 ///
 /// Only BIOS guests are padded, because OVMF with Secure Boot crashes with such a size.
 fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
@@ -76,8 +81,8 @@ fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     is_affected && is_small && spec.hardware.firmware == Firmware::Bios
 }
 
-/// Returns the guest's address bits under KVM. A guest cannot migrate to a host with fewer bits, so a guest
-/// with a portable CPU model gets no more than it needs.
+/// Returns the guest's address bits under KVM, or `None` under emulation. A guest cannot migrate to a host
+/// with fewer bits. So a guest gets no more bits than it needs, unless it uses the CPU model `host`.
 fn address_bits(spec: &MachineSpec, host: &HostInfo) -> Option<u32> {
     let host_bits = kvm_address_bits(host)?;
     let model = spec.platform.cpu_model.as_deref().unwrap_or(cpu_model::HOST);
@@ -97,17 +102,25 @@ fn kvm_address_bits(host: &HostInfo) -> Option<u32> {
 }
 
 impl GuestProfile {
-    /// Returns the profile for booting a q35 guest. `pinned` is the machine type of its last start on this
-    /// host.
-    pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
-        let machine_type = spec.platform.machine_type.clone().or(pinned);
+    /// Returns the profile for booting a q35 guest.
+    ///
+    /// The machine type is the one in `spec`, or else that of the guest's last start on this host, or else
+    /// the newest that the host has.
+    pub(super) fn for_boot(spec: &MachineSpec, last_machine_type: Option<String>, host: &HostInfo) -> Self {
+        let newest_machine_type = host.machine_types.last().cloned();
+        let machine_type = spec
+            .platform
+            .machine_type
+            .clone()
+            .or(last_machine_type)
+            .or(newest_machine_type);
         let queues = if host.has_feature(features::MULTIQUEUE) {
             spec.vcpus
         } else {
             1
         };
         Self {
-            machine_type: machine_type.or_else(|| host.machine_types.last().cloned()),
+            machine_type,
             cpu_model: spec.platform.cpu_model.clone(),
             balloon: host.has_feature(features::BALLOON),
             watchdog: host.has_feature(features::WATCHDOG),
@@ -139,18 +152,18 @@ impl GuestProfile {
                 operation,
             })
         };
-        if let Some(name) = self
-            .machine_type
-            .as_ref()
-            .filter(|name| !host.machine_types.contains(name))
+        if let Some(name) = &self.machine_type
+            && !host.machine_types.contains(name)
         {
             return unsupported(format!(
                 "run the machine type `{name}` with QEMU {}; choose another with `hearth vm update --machine-type`",
                 host.qemu_version
             ));
         }
-        let explicit_model = self.cpu_model.as_ref().filter(|name| *name != cpu_model::HOST);
-        if let Some(name) = explicit_model.filter(|name| !host.cpu_models.contains(name)) {
+        if let Some(name) = &self.cpu_model
+            && name != cpu_model::HOST
+            && !host.cpu_models.contains(name)
+        {
             return unsupported(format!(
                 "run the CPU model `{name}`; `hearth node show` lists its models"
             ));
@@ -184,8 +197,8 @@ impl Profile {
         }
     }
 
-    /// Makes a writable qcow2 file bypass the host's page cache, where its file system allows it. Backing files stay cached,
-    /// because guests share them.
+    /// Makes a writable qcow2 file bypass the host's page cache, where its file system allows it. Backing
+    /// files stay cached, because guests share them.
     pub(super) fn tune_blockdev(&self, node: &mut Value) {
         let is_writable_qcow2 = node["driver"] == "qcow2" && node["read-only"] != true;
         let path = node["file"]["filename"].as_str().map(Path::new);
@@ -210,6 +223,7 @@ mod tests {
 
     #[test]
     fn only_the_model_host_gets_more_address_bits_than_it_needs() {
+        // The host has 46 bits, which is also the most that a guest gets.
         for (model, memory_gib, expected) in [
             ("host", 4, 46),
             ("x86-64-v2", 4, 36),
@@ -235,7 +249,7 @@ mod tests {
 
     #[test]
     fn only_small_guests_of_an_old_emulator_are_padded() {
-        for (version, kvm, vcpus, memory_mib, expected) in [
+        for (version, has_kvm, vcpus, memory_mib, expected) in [
             ("7.2.22", false, 2, 2048, true),
             ("8.2.0", false, 1, 96, true),
             ("7.2.22", false, 4, 2048, false), // too large
@@ -246,7 +260,8 @@ mod tests {
                 qemu_version: version.to_owned(),
                 features: vec![crate::HostFeature {
                     name: features::KVM,
-                    missing: (!kvm).then(String::new),
+                    // `missing` holds the reason why the host lacks a feature.
+                    missing: if has_kvm { None } else { Some(String::new()) },
                 }],
                 ..HostInfo::default()
             };
@@ -255,7 +270,7 @@ mod tests {
                 "disk": { "image": "/i", "format": "raw", "size_bytes": 0 },
             });
             let profile = GuestProfile::for_boot(&serde_json::from_value(spec.clone()).unwrap(), None, &host);
-            assert_eq!(profile.padded_memory, expected, "{version} {kvm} {spec}");
+            assert_eq!(profile.padded_memory, expected, "{version} {has_kvm} {spec}");
         }
     }
 
@@ -273,9 +288,12 @@ mod tests {
             ..Profile::default()
         };
         assert_eq!(profile(json!({})).unwrap(), default_profile);
+
+        // The host lacks vhost-net, which is turned off instead of causing an error.
         let supported =
             profile(json!({ "machine_type": "pc-q35-7.2", "cpu_model": "Nehalem", "vhost_net": true }));
         assert!(!supported.unwrap().guest.vhost_net);
+
         for (guest, expected) in [
             (
                 json!({ "machine_type": "pc-q35-10.0" }),

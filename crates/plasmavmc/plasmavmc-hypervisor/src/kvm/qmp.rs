@@ -43,7 +43,7 @@ fn monitor_error(message: impl Into<String>) -> HypervisorError {
 
 impl Qmp {
     /// Performs the handshake on a new connection: reads the greeting and leaves negotiation mode.
-    pub(crate) async fn negotiate(stream: UnixStream, limit: Duration) -> Result<Self, HypervisorError> {
+    pub(crate) async fn negotiate(stream: UnixStream, time_limit: Duration) -> Result<Self, HypervisorError> {
         let mut qmp = Self {
             stream: BufReader::new(stream),
             partial_line: Vec::new(),
@@ -51,13 +51,13 @@ impl Qmp {
             next_id: 0,
             closed: false,
         };
-        let greeting = timeout(limit, qmp.read_message())
+        let greeting = timeout(time_limit, qmp.read_message())
             .await
-            .map_err(|_| timed_out("the greeting", limit))??;
+            .map_err(|_| timed_out("the greeting", time_limit))??;
         if greeting.get("QMP").is_none() {
             return Err(monitor_error("this is not a QMP socket"));
         }
-        qmp.execute("qmp_capabilities", json!({}), limit).await?;
+        qmp.execute("qmp_capabilities", json!({}), time_limit).await?;
         Ok(qmp)
     }
 
@@ -66,7 +66,7 @@ impl Qmp {
         &mut self,
         command: &'static str,
         arguments: Value,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<Value, HypervisorError> {
         if self.closed {
             return Err(monitor_error("the connection is closed"));
@@ -92,16 +92,20 @@ impl Qmp {
                 // Otherwise this is a late response to a command that timed out, and it is discarded.
             }
         };
-        timeout(limit, exchange)
+        timeout(time_limit, exchange)
             .await
-            .map_err(|_| timed_out("a monitor command", limit))?
+            .map_err(|_| timed_out("a monitor command", time_limit))?
     }
 
     /// Sends a file descriptor for the next `getfd`. It is attached to a space character, which the monitor's
     /// parser skips.
-    pub(crate) async fn send_file(&mut self, file: &File, limit: Duration) -> Result<(), HypervisorError> {
+    pub(crate) async fn send_file(
+        &mut self,
+        file: &File,
+        time_limit: Duration,
+    ) -> Result<(), HypervisorError> {
         let stream = self.stream.get_ref();
-        let result = stream.async_io(Interest::WRITABLE, || {
+        let send = stream.async_io(Interest::WRITABLE, || {
             let descriptors = [file.as_raw_fd()];
             let control_messages = [ControlMessage::ScmRights(&descriptors)];
             sendmsg::<()>(
@@ -113,12 +117,11 @@ impl Qmp {
             )
             .map_err(io::Error::from)
         });
-        let result = timeout(limit, result)
+        let sent = timeout(time_limit, send)
             .await
-            .map_err(|_| timed_out("a monitor command", limit))?;
-        result
-            .map(drop)
-            .map_err(|error| monitor_error(format!("send a file descriptor: {error}")))
+            .map_err(|_| timed_out("a monitor command", time_limit))?;
+        sent.map_err(|error| monitor_error(format!("send a file descriptor: {error}")))?;
+        Ok(())
     }
 
     /// Returns the name of the next event, or `None` once the connection is closed. This method is
@@ -173,6 +176,7 @@ impl Qmp {
                     return Err(monitor_error(format!("read: {error}")));
                 }
             }
+            // A line without a newline means that the stream has ended, which the next read reports.
             if self.partial_line.last() != Some(&b'\n') {
                 continue;
             }
@@ -215,6 +219,7 @@ mod tests {
         let server = async move {
             let mut stream = BufReader::new(server_end);
             stream.get_mut().write_all(GREETING).await.unwrap();
+            // The handshake is the command with ID 1, so the test's first command has ID 2.
             let mut replies = vec!["{\"return\":{},\"id\":1}\n"];
             replies.extend(script);
             for reply in replies {
@@ -227,6 +232,7 @@ mod tests {
         let mut set = tokio::task::JoinSet::new();
         set.spawn(async move {
             let mut stream = server.await;
+            // Keep the connection open until the client closes it.
             let mut rest = Vec::new();
             let _ = stream.read_to_end(&mut rest).await;
         });
@@ -236,6 +242,7 @@ mod tests {
 
     #[tokio::test]
     async fn events_before_a_response_are_queued_in_order() {
+        // The monitor sends two events and a response to some other command before the real response.
         let mut qmp = with_script(vec![
             "{\"event\":\"RESET\",\"data\":{},\"timestamp\":{}}\n{\"event\":\"FROM_THE_FUTURE\"}\n\
              {\"return\":{\"late\":true},\"id\":999}\n{\"return\":{\"status\":\"running\"},\"id\":2}\n",
@@ -264,18 +271,19 @@ mod tests {
     async fn cancelled_read_loses_nothing_and_disconnect_is_detected() {
         let (client_end, mut server_end) = UnixStream::pair().unwrap();
         server_end.write_all(GREETING).await.unwrap();
+        // Send the response to the handshake, and the first half of an event.
         server_end
             .write_all(b"{\"return\":{},\"id\":1}\n{\"event\":\"SHUT")
             .await
             .unwrap();
         let mut qmp = Qmp::negotiate(client_end, TIMEOUT).await.unwrap();
-        assert!(
-            timeout(Duration::from_millis(50), qmp.next_event())
-                .await
-                .is_err()
-        );
+
+        // The timeout cancels the read in the middle of the event.
+        let cancelled = timeout(Duration::from_millis(50), qmp.next_event()).await;
+        assert!(cancelled.is_err());
         server_end.write_all(b"DOWN\"}\n").await.unwrap();
         assert_eq!(qmp.next_event().await.as_deref(), Some("SHUTDOWN"));
+
         drop(server_end);
         assert_eq!(qmp.next_event().await, None);
         assert!(qmp.is_closed());

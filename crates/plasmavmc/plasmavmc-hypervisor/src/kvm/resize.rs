@@ -1,17 +1,20 @@
 //! Growing a running guest: vCPUs, memory modules and the root disk.
 //!
-//! QEMU is the only record of what was added, so every step can be repeated after a crash. The target of a live migration
-//! starts with the source's original size and adds the same devices before the guest arrives.
+//! QEMU is the only record of what was added, so every step can be repeated after a crash. The target of a
+//! live migration starts with the source's original size and adds the same devices before the guest arrives.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::address_space::MEMORY_SLOTS;
 use super::machine::KvmMachine;
-use crate::{HotplugLimits, HypervisorError, MachineSize, MachineSpec};
+use crate::{DiskId, HotplugLimits, HypervisorError, MachineSize, MachineSpec};
 
 /// Linux adds memory in blocks of this size, and ignores a module that does not fill them.
 const MEMORY_BLOCK_MIB: u64 = 128;
+const SECTOR_BYTES: u64 = 512;
+/// Selects the VM's root disk in calls that otherwise take a volume.
+const ROOT_DISK: Option<&DiskId> = None;
 
 /// A guest's size at boot and the resources that were hot-plugged since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +54,11 @@ impl Topology {
     fn module_for(&self, memory_mib: u64) -> Option<u64> {
         let extra_mib = memory_mib.saturating_sub(self.size().memory_mib);
         let fits = memory_mib <= self.limits.max_memory_mib && self.modules_mib.len() < MEMORY_SLOTS;
-        (fits && extra_mib > 0 && extra_mib.is_multiple_of(MEMORY_BLOCK_MIB)).then_some(extra_mib)
+        let is_whole_blocks = extra_mib > 0 && extra_mib.is_multiple_of(MEMORY_BLOCK_MIB);
+        if !fits || !is_whole_blocks {
+            return None;
+        }
+        Some(extra_mib)
     }
 }
 
@@ -61,8 +68,8 @@ impl KvmMachine {
         let modules = self.qmp_command("query-memory-devices", json!({})).await?;
         let mut modules: Vec<&Value> = items(&modules).map(|module| &module["data"]).collect();
         modules.sort_by_key(|module| module["slot"].as_u64());
-        let root = self.active_node(None).await?;
-        let disk_bytes = match root {
+        let root_node = self.active_node(ROOT_DISK).await?;
+        let disk_bytes = match root_node {
             Some(node) if self.has_root_overlay() => node["image"]["virtual-size"].as_u64().unwrap_or(0),
             _ => 0,
         };
@@ -81,7 +88,7 @@ impl KvmMachine {
     }
 
     /// Grows the guest to the requested size, as far as the limits allow. A failure to add one resource does
-    /// not prevent the others.
+    /// not prevent the others; the first such failure is returned at the end.
     pub(super) async fn grow_to(&mut self, desired: MachineSize) -> Result<(), HypervisorError> {
         let current = self.topology().await?;
         let mut outcome = Ok(());
@@ -125,10 +132,12 @@ impl KvmMachine {
     }
 
     async fn grow_root(&mut self, size_bytes: u64) -> Result<(), HypervisorError> {
+        // A job that merges the disk's snapshot files would block the resize.
         self.cancel_merges().await?;
         // Round up, because the requested size need not be a whole number of sectors.
-        let size = size_bytes.next_multiple_of(512);
-        let resize = json!({ "node-name": self.active_name(None).await?, "size": size });
+        let size = size_bytes.next_multiple_of(SECTOR_BYTES);
+        let node = self.active_name(ROOT_DISK).await?;
+        let resize = json!({ "node-name": node, "size": size });
         self.qmp_command("block_resize", resize).await.map(drop)
     }
 
@@ -172,6 +181,7 @@ mod tests {
 
     #[test]
     fn memory_is_added_in_whole_blocks_within_the_limit_and_the_slots() {
+        // The guest has 1128 MiB, and may grow to 8192 MiB.
         let mut topology = Topology {
             boot_vcpus: 1,
             boot_memory_mib: 1000,
@@ -189,7 +199,10 @@ mod tests {
         ] {
             assert_eq!(topology.module_for(desired), module, "{desired}");
         }
+
+        // With all slots in use, not even a single block can be added.
         topology.modules_mib = vec![128; MEMORY_SLOTS];
-        assert_eq!(topology.module_for(1000 + 17 * 128), None);
+        let one_block_more = topology.size().memory_mib + MEMORY_BLOCK_MIB;
+        assert_eq!(topology.module_for(one_block_more), None);
     }
 }

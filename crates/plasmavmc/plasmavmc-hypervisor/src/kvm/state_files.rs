@@ -1,7 +1,7 @@
 //! Firmware state of a VM: UEFI variables and the TPM's persistent state.
 //!
-//! Snapshots, backups and offline moves carry these as opaque named files. A live migration carries their contents in its own
-//! stream. A file exists once the VM has started with the device that it belongs to.
+//! Snapshots, backups and offline moves carry these as opaque named files. A live migration carries their
+//! contents in its own stream. A file exists once the VM has started with the device that it belongs to.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -136,8 +136,9 @@ pub(super) fn sync(vm_directory: &Path) -> io::Result<()> {
     let files = list(vm_directory).into_iter().map(|file| file.path);
     for path in files.chain([vm_directory.join(TPM_DIRECTORY), vm_directory.to_owned()]) {
         match open(&path) {
+            Ok(file) => durable::sync_file(&file)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            file => durable::sync_file(&file?)?,
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -174,6 +175,7 @@ mod tests {
         read_limited(&path).unwrap_err();
         fs::remove_file(&path).unwrap();
 
+        // A file of exactly the maximum size is accepted. One more byte is refused when writing and reading.
         let oversized = vec![0; MAX_BYTES + 1];
         write(vm, UEFI_VARS, &oversized[1..]).unwrap();
         write(vm, UEFI_VARS, &oversized).unwrap_err();
@@ -188,6 +190,7 @@ mod tests {
             let files = required_files(Path::new("vm"), uefi, secure_boot, tpm);
             Vec::from_iter(files.iter().map(|file| file.name))
         };
+        // The arguments are UEFI, Secure Boot and TPM.
         assert!(names(false, false, false).is_empty());
         assert_eq!(names(true, false, false), [UEFI_VARS]);
         assert_eq!(names(true, true, true), [SECURE_BOOT_VARS, TPM_STATE]);

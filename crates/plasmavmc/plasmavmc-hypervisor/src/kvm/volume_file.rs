@@ -21,6 +21,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for copying an image.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// Joins options and paths into an argument list for `qemu-img`.
 fn args<'a>(options: &[&'a str], paths: &[&'a Path]) -> Vec<&'a OsStr> {
     let options = options.iter().map(|option| OsStr::new(*option));
     options.chain(paths.iter().map(|path| path.as_os_str())).collect()
@@ -83,22 +84,25 @@ pub async fn create_empty(file: &Path, size_bytes: u64) -> Result<(), Hypervisor
     write_volume(file, size_bytes, None).await
 }
 
-/// Copies the volume at `from`, with all its layers, into the single file `to`, overwriting any existing
-/// file.
+/// Copies the volume at `from`, with all its backing files, into the single file `to`, overwriting any
+/// existing file.
 ///
 /// # Errors
 /// Fails if another process has the volume open or the copy cannot be written.
 pub async fn copy(from: &Path, to: &Path) -> Result<(), HypervisorError> {
     remove_file(to)?;
-    Reserve::new(to).check(super::layers::largest_layer_bytes(from)?)?;
-    // Open the source as an explicit block graph, because that limits the cache size of each layer.
-    let mut source = super::layers::blockdev("source", from, None)?;
+    // Fail early if the free space would not even hold the largest file of the source.
+    let largest_file_bytes = super::layers::largest_layer_bytes(from)?;
+    Reserve::new(to).check(largest_file_bytes)?;
+    // Open the source as an explicit block graph, because that limits the cache size of each backing file.
+    let no_base_image = None;
+    let mut source = super::layers::blockdev("source", from, no_base_image)?;
     source["read-only"] = true.into();
     convert(Path::new(&format!("json:{source}")), ImageFormat::Qcow2, to).await
 }
 
-/// Converts `from` to a qcow2 file. Aborts when free space falls to the reserve, and removes the partial copy
-/// on failure.
+/// Converts `from` to a qcow2 file. Aborts when the free space falls to the minimum that the host keeps, and
+/// removes the partial copy on failure.
 async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), HypervisorError> {
     let options = ["convert", "-q", "-f", format.as_str(), "-O", "qcow2", "--"];
     let result = qemu_img_until(

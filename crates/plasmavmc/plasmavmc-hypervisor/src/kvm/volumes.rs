@@ -4,7 +4,7 @@
 //! without a device (the agent exited between adding the two), or a device that the guest has not released
 //! yet.
 
-use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -19,17 +19,14 @@ use crate::{DiskId, HypervisorError, PluggedDisk, QmpErrorKind, VolumeDisk};
 const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
 
-/// The name of a volume's block node.
+/// Returns the name of a volume's block node: `v`, followed by the volume's ID in base 32.
 pub(super) fn node_name(id: &DiskId) -> String {
     let mut number = id.to_u128();
     let mut digits = Vec::with_capacity(NAME_CHARS);
     for _ in 1..NAME_CHARS {
-        let digit = BASE_32
-            .get(usize::try_from(number & 31).unwrap_or(0))
-            .copied()
-            .unwrap_or(b'0');
+        let digit = BASE_32[(number % 32) as usize];
         digits.push(char::from(digit));
-        number >>= 5;
+        number /= 32;
     }
     std::iter::once('v').chain(digits.into_iter().rev()).collect()
 }
@@ -49,6 +46,16 @@ pub(super) fn parse_volume_id(name: &str, prefix: char) -> Option<DiskId> {
     Some(DiskId::from_u128(number))
 }
 
+/// Splits a block node's name into the volume and a counter. Each snapshot puts a new node on top of the
+/// volume, whose name ends in the next counter. Returns `None` for a node that is not a volume's.
+fn parse_node_name(name: &str) -> Option<(DiskId, u16)> {
+    let volume_name = name.get(..NAME_CHARS)?;
+    let id = parse_volume_id(volume_name, 'v')?;
+    let counter = layers::counter(name, volume_name)?;
+    Some((id, counter))
+}
+
+/// Returns the ID of a volume's guest device, which is its node name with the prefix `d`.
 pub(super) fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
@@ -58,9 +65,11 @@ pub(super) fn blockdev(volume: &VolumeDisk, vm_dir: &Path) -> Result<Value, Hype
     if let Some(image) = &volume.rbd {
         return image.guest_blockdev(&node_name(&volume.id), vm_dir);
     }
-    layers::blockdev(&node_name(&volume.id), &volume.path, None)
+    let no_base_image = None;
+    layers::blockdev(&node_name(&volume.id), &volume.path, no_base_image)
 }
 
+/// Returns the `device_add` arguments for a volume.
 pub(super) fn device(disk: &VolumeDisk, port: &str) -> Value {
     let id = &disk.id;
     let serial = disk.serial.as_deref().unwrap_or_else(|| id.serial());
@@ -90,23 +99,20 @@ impl KvmMachine {
         let nodes = self
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
-        let nodes = nodes.as_array().into_iter().flatten().filter_map(|node| {
-            let name = node.get("node-name")?.as_str()?;
-            // A node's name is the volume's, followed by a counter that grows with each snapshot.
-            let disk = name.get(..NAME_CHARS)?;
-            let size = node.pointer("/image/virtual-size").and_then(Value::as_u64);
-            Some((
-                parse_volume_id(disk, 'v')?,
-                Reverse(layers::counter(name, disk)?),
-                size.unwrap_or(0),
-            ))
-        });
-        // A volume has a node for each snapshot; the guest writes to the newest. Sort that one first, and
-        // drop the others.
-        let mut nodes: Vec<_> = nodes.collect();
-        nodes.sort();
-        nodes.dedup_by(|(id, ..), (previous_id, ..)| id == previous_id);
-        Ok(nodes.into_iter().map(|(id, _, size)| (id, size)).collect())
+        // A volume can have several nodes. Its current size is that of the node with the highest counter.
+        let mut newest: BTreeMap<DiskId, (u16, u64)> = BTreeMap::new();
+        for node in nodes.as_array().into_iter().flatten() {
+            let Some((id, counter)) = node["node-name"].as_str().and_then(parse_node_name) else {
+                continue;
+            };
+            let size_bytes = node["image"]["virtual-size"].as_u64().unwrap_or(0);
+            let is_newest = newest.get(&id).is_none_or(|(highest, _)| counter > *highest);
+            if is_newest {
+                newest.insert(id, (counter, size_bytes));
+            }
+        }
+        let sizes = newest.into_iter().map(|(id, (_, size_bytes))| (id, size_bytes));
+        Ok(sizes.collect())
     }
 
     async fn query_volume_devices(&mut self) -> Result<Vec<DiskId>, HypervisorError> {
@@ -117,11 +123,8 @@ impl KvmMachine {
             .collect();
         // A root disk that was converted to a volume keeps its old device, which is not named after the
         // volume.
-        if let Some(boot) = self
-            .spec()
-            .boot_volume
-            .as_ref()
-            .filter(|boot| !devices.contains(&boot.id))
+        if let Some(boot) = &self.spec().boot_volume
+            && !devices.contains(&boot.id)
         {
             devices.push(boot.id.clone());
         }
@@ -148,9 +151,10 @@ impl KvmMachine {
         free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
 
+    /// Opens a volume's block node without giving the guest a device, and adjusts QEMU's cgroup limits.
     pub(super) async fn add_node(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
         // For an RBD volume, `blockdev` writes a Ceph key, which QEMU needs only to open the node.
-        let _key = EraseKeyOnDrop(self.dir().to_owned());
+        let _erase_key_on_drop = EraseKeyOnDrop(self.dir().to_owned());
         let node = blockdev(disk, self.dir())?;
         self.qmp_command("blockdev-add", node).await?;
         self.refresh_limits().await
@@ -166,13 +170,7 @@ impl KvmMachine {
         if !inventory.nodes.iter().any(|(id, _)| *id == disk.id) {
             self.add_node(disk).await?;
         }
-        let result = match self.free_port(&inventory.devices).await {
-            Ok(port) => self
-                .qmp_command("device_add", device(disk, &port))
-                .await
-                .map(drop),
-            Err(error) => Err(error),
-        };
+        let result = self.add_disk_device(disk, &inventory.devices).await;
         if result.is_err() {
             // Close the node again. Ignore a cleanup failure so that the original error is reported.
             let _ = self
@@ -182,30 +180,42 @@ impl KvmMachine {
         result
     }
 
+    async fn add_disk_device(
+        &mut self,
+        disk: &VolumeDisk,
+        plugged: &[DiskId],
+    ) -> Result<(), HypervisorError> {
+        let port = self.free_port(plugged).await?;
+        self.qmp_command("device_add", device(disk, &port))
+            .await
+            .map(drop)
+    }
+
     /// Performs the next step of an unplug: requests removal of the device or, once the device is gone,
     /// closes the block nodes and revokes QEMU's access to the files. `Ok` does not mean that the unplug is
     /// complete.
     pub(super) async fn unplug_disk(&mut self, id: &DiskId) -> Result<(), HypervisorError> {
         let inventory = self.query_volumes().await?;
         if inventory.devices.contains(id) {
+            // QEMU would remove a SCSI disk without asking the guest, so a paused guest keeps it for now.
             if self.must_keep_scsi_disk(id).await? {
                 return Ok(());
             }
-            return match self
+            let requested = self
                 .qmp_command("device_del", json!({ "id": device_name(id) }))
-                .await
-            {
+                .await;
+            return match requested {
                 Err(error) if error.is_qmp(QmpErrorKind::UnplugPending) => Ok(()),
                 // A SATA disk stays attached, as if the guest had not released it.
                 Err(error) if error.is_qmp(QmpErrorKind::HotplugUnsupported) => Ok(()),
                 result => result.map(drop),
             };
         }
+
+        // The guest has released the device.
         for node in self.nodes_of(Some(id)).await? {
-            match self
-                .qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
-                .await
-            {
+            let arguments = json!({ "node-name": node["node-name"] });
+            match self.qmp_command("blockdev-del", arguments).await {
                 Ok(_) => {}
                 // The device was removed only a moment ago. A later call closes the node.
                 Err(error) if error.is_qmp(QmpErrorKind::NodeInUse) => return Ok(()),

@@ -37,6 +37,7 @@ pub struct CephConfig {
 }
 
 // `remote = "Self"` turns the derived code into inherent methods, so that deserialization can also validate.
+// `Self::serialize` and `Self::deserialize` below call those methods; they do not recurse.
 impl Serialize for CephConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Self::serialize(self, serializer)
@@ -67,11 +68,8 @@ impl CephConfig {
         if self.monitors.is_empty() && self.config_file.is_none() {
             return Err("the Ceph settings need `monitors` or `config_file`".to_owned());
         }
-        if let Some(monitor) = self
-            .monitors
-            .iter()
-            .find(|address| !consists_of(address, "._-:[]/,"))
-        {
+        let is_valid_address = |address: &str| consists_of(address, "._-:[]/,");
+        if let Some(monitor) = self.monitors.iter().find(|address| !is_valid_address(address)) {
             return Err(format!("invalid Ceph monitor {monitor:?}; use HOST or HOST:PORT"));
         }
         let names = [
@@ -80,7 +78,9 @@ impl CephConfig {
             ("user", Some(&self.user)),
         ];
         for (key, name) in names {
-            if let Some(name) = name.filter(|name| !is_safe_name(name)) {
+            if let Some(name) = name
+                && !is_safe_name(name)
+            {
                 return Err(format!(
                     "invalid Ceph {key} {name:?}; use letters, digits, `.`, `_` and `-`"
                 ));
@@ -108,7 +108,8 @@ impl CephConfig {
         let key = fs::read_to_string(&self.keyring)
             .and_then(|keyring| extract_key(&keyring, &self.user))
             .map_err(HypervisorError::io("read the Ceph keyring", &self.keyring))?;
-        // The `[client.USER]` section overrides `[client]` and `[global]`.
+        // The `[client.USER]` section overrides `[client]` and `[global]`. The empty values turn off the
+        // keyring, the log file and the admin socket.
         text.push_str(&format!(
             "\n[client.{}]\nkey = {key}\nkeyring =\nauth_client_required = cephx\n\
              client_mount_timeout = {CONNECT_TIMEOUT_S}\nlog_file =\nadmin_socket =\n",
@@ -160,11 +161,12 @@ fn extract_key(keyring: &str, user: &str) -> io::Result<String> {
         .skip_while(|line| *line != section)
         .skip(1)
         .take_while(|line| !line.starts_with('['));
-    let key = section_body
+    let value = section_body
         .filter_map(|line| line.split_once('='))
         .find(|(name, _)| name.trim() == "key")
-        .map(|(_, key)| key.trim().trim_matches('"'))
-        .filter(|key| consists_of(key, "+/="));
+        .map(|(_, value)| value.trim().trim_matches('"'));
+    // A key is in base64.
+    let key = value.filter(|value| consists_of(value, "+/="));
     key.map(str::to_owned).ok_or_else(|| {
         let message =
             format!("it has no key for `client.{user}`; export it with `ceph auth get client.{user}`");
@@ -201,6 +203,7 @@ mod tests {
     #[test]
     fn only_the_configured_users_key_is_read() {
         let keyring = "[client.hearth]\n\tkey = AQB+/1==\n\tcaps mon = \"profile rbd\"\n[client.empty]\n[client.admin]\n\tkey = AQA=\n";
+        // The same keyring with a byte order mark, with CRLF, with comments, and with a quoted key.
         let variants = [
             keyring.to_owned(),
             format!("\u{feff}{keyring}"),

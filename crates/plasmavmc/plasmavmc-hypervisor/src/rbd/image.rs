@@ -1,7 +1,8 @@
 //! One RBD image: its contents, snapshots and clients.
 //!
-//! An *epoch* is a number that grows whenever a volume gets a new holder. It keeps the work of a node that has
-//! lost the volume apart from that of its successor.
+//! An image is created under a temporary name, `NAME.partEPOCH`, and renamed when it is complete. The *epoch*
+//! is a number that grows whenever the volume passes to another node. A node that has lost the volume
+//! therefore never writes to the same temporary image as its successor.
 //!
 //! Every operation fails if Ceph is unreachable or rejects the command.
 
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::RbdPool;
 use super::config::is_safe_name;
-use super::pool::TIMEOUT;
+use super::pool::{IGNORE_EXISTING, IGNORE_MISSING, IGNORE_NOTHING, TIMEOUT};
 use crate::kvm::disk::qemu_img;
 use crate::{HypervisorError, ImageFormat};
 
@@ -81,6 +82,7 @@ impl RbdImage {
         Ok(format!("{}@{snapshot}", self.spec()))
     }
 
+    /// Runs a quick `rbd` command. A failure with `ignored_errno` counts as success.
     async fn rbd(&self, args: &[&str], ignored_errno: Option<Errno>) -> Result<(), HypervisorError> {
         self.pool.run("rbd", args, ignored_errno, TIMEOUT).await.map(drop)
     }
@@ -98,7 +100,7 @@ impl RbdImage {
     /// The size in bytes; `None` if the image does not exist.
     pub async fn size(&self) -> Result<Option<u64>, HypervisorError> {
         let args = ["info", &self.spec()];
-        let info: Option<Info> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        let info: Option<Info> = self.pool.query(&args, IGNORE_MISSING, TIMEOUT).await?;
         Ok(info.map(|info| info.size))
     }
 
@@ -108,7 +110,7 @@ impl RbdImage {
             return Ok(());
         }
         let size = format!("{size_bytes}B");
-        self.slow_rbd(&["resize", &self.spec(), "--size", &size], None)
+        self.slow_rbd(&["resize", &self.spec(), "--size", &size], IGNORE_NOTHING)
             .await
     }
 
@@ -119,46 +121,52 @@ impl RbdImage {
         contents: Option<(&Path, ImageFormat)>,
         epoch: u64,
     ) -> Result<(), HypervisorError> {
-        let Some(part) = self.begin_creation(epoch).await? else {
+        let Some(partial) = self.begin_creation(epoch).await? else {
+            // The image exists already.
             return Ok(());
         };
-        let spec = part.spec();
+        let partial_spec = partial.spec();
         let size = format!("{size_bytes}B");
-        let create = [&["create", &spec, "--size", &size], &FEATURES[..]].concat();
-        self.rbd(&create, None).await?;
+        let mut create_args: Vec<&str> = vec!["create", &partial_spec, "--size", &size];
+        create_args.extend(FEATURES);
+        self.rbd(&create_args, IGNORE_NOTHING).await?;
         if let Some((file, format)) = contents {
-            let target = part.uri(None)?;
+            let no_snapshot = None;
+            let target = partial.uri(no_snapshot)?;
             // `-n` writes into the existing image, and `-W` allows writes out of order.
-            let options = ["convert", "-q", "-n", "--target-is-zero", "-W", "-O", "raw", "-f"];
+            let options = ["convert", "-q", "-n", "--target-is-zero", "-W", "-O", "raw"];
             let mut args = options.map(OsStr::new).to_vec();
-            args.extend([format.as_str(), "--"].map(OsStr::new));
+            args.extend(["-f", format.as_str(), "--"].map(OsStr::new));
             args.extend([file.as_os_str(), OsStr::new(&target)]);
             qemu_img(&args, DATA_TIMEOUT).await?;
         }
-        self.rbd(&["rename", &spec, &self.spec()], None).await
+        self.rbd(&["rename", &partial_spec, &self.spec()], IGNORE_NOTHING)
+            .await
     }
 
-    /// Creates the image, unless it exists, as a copy-on-write clone of a snapshot. Snapshot and source may be removed afterwards.
+    /// Creates the image, unless it exists, as a copy-on-write clone of a snapshot. The snapshot and its
+    /// image may be removed afterwards.
     pub async fn create_clone(
         &self,
         source: &Self,
         snapshot: &str,
         epoch: u64,
     ) -> Result<(), HypervisorError> {
-        let Some(part) = self.begin_creation(epoch).await? else {
+        let Some(partial) = self.begin_creation(epoch).await? else {
+            // The image exists already.
             return Ok(());
         };
         let from = source.snapshot_spec(snapshot)?;
-        let to = part.spec();
+        let to = partial.spec();
         // Format 2 needs no protected snapshot.
-        let clone = ["clone", &from, &to, "--rbd-default-clone-format", "2"];
-        self.rbd(&[&clone[..], &FEATURES].concat(), None).await?;
-        self.rbd(&["rename", &to, &self.spec()], None).await
+        let mut clone_args: Vec<&str> = vec!["clone", &from, &to, "--rbd-default-clone-format", "2"];
+        clone_args.extend(FEATURES);
+        self.rbd(&clone_args, IGNORE_NOTHING).await?;
+        self.rbd(&["rename", &to, &self.spec()], IGNORE_NOTHING).await
     }
 
     /// Removes leftovers of earlier attempts and returns the temporary image to write, or `None` if this
-    /// image already exists. The temporary name includes the epoch, so that a stale holder cannot write to
-    /// it.
+    /// image already exists.
     async fn begin_creation(&self, epoch: u64) -> Result<Option<Self>, HypervisorError> {
         if self.size().await?.is_some() {
             return Ok(None);
@@ -172,35 +180,38 @@ impl RbdImage {
     async fn remove_partial_images(&self, epoch: u64) -> Result<(), HypervisorError> {
         let prefix = format!("{}.part", self.name);
         for name in self.pool.names().await? {
-            let part_epoch = name.strip_prefix(&prefix).and_then(|epoch| epoch.parse().ok());
-            if part_epoch.is_some_and(|part_epoch: u64| part_epoch <= epoch) {
-                let part = Self::new(&self.pool, name);
-                for watcher in part.watchers().await? {
+            let partial_epoch = name
+                .strip_prefix(&prefix)
+                .and_then(|text| text.parse::<u64>().ok());
+            if partial_epoch.is_some_and(|partial_epoch| partial_epoch <= epoch) {
+                let partial = Self::new(&self.pool, name);
+                for watcher in partial.watchers().await? {
                     self.pool.blocklist(&watcher).await?;
                 }
-                part.remove_image().await?;
+                partial.remove_image().await?;
             }
         }
         Ok(())
     }
 
-    /// Removes the image and its snapshots. If it has clones, Ceph keeps it in the trash until the last of them is removed.
+    /// Removes the image and its snapshots. If it has clones, Ceph keeps it in the trash until the last of
+    /// them is removed.
     pub async fn remove(&self, epoch: u64) -> Result<(), HypervisorError> {
         self.remove_partial_images(epoch).await?;
-        self.slow_rbd(&["snap", "purge", &self.spec()], Some(Errno::ENOENT))
+        self.slow_rbd(&["snap", "purge", &self.spec()], IGNORE_MISSING)
             .await?;
         self.remove_image().await
     }
 
     async fn remove_image(&self) -> Result<(), HypervisorError> {
         let args = ["rm", &self.spec(), "--rbd-move-parent-to-trash-on-remove", "true"];
-        self.slow_rbd(&args, Some(Errno::ENOENT)).await
+        self.slow_rbd(&args, IGNORE_MISSING).await
     }
 
     /// Takes a crash-consistent snapshot, unless one of that name exists. A guest may be writing.
     pub async fn create_snapshot(&self, name: &str) -> Result<(), HypervisorError> {
         let args = ["snap", "create", &self.snapshot_spec(name)?];
-        self.rbd(&args, Some(Errno::EEXIST)).await
+        self.rbd(&args, IGNORE_EXISTING).await
     }
 
     /// Removes a snapshot, if it exists. Its clones keep their data.
@@ -209,13 +220,13 @@ impl RbdImage {
             return Ok(());
         }
         let args = ["snap", "rm", &self.snapshot_spec(name)?];
-        self.slow_rbd(&args, Some(Errno::ENOENT)).await
+        self.slow_rbd(&args, IGNORE_MISSING).await
     }
 
     /// The names of the snapshots, oldest first.
     pub async fn snapshots(&self) -> Result<Vec<String>, HypervisorError> {
         let args = ["snap", "ls", &self.spec()];
-        let snapshots: Option<Vec<Snapshot>> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        let snapshots: Option<Vec<Snapshot>> = self.pool.query(&args, IGNORE_MISSING, TIMEOUT).await?;
         Ok(snapshots
             .into_iter()
             .flatten()
@@ -228,14 +239,15 @@ impl RbdImage {
         // Check that Ceph responds before running the command with the long timeout.
         self.size().await?;
         let args = ["snap", "rollback", &self.snapshot_spec(snapshot)?];
-        self.slow_rbd(&args, None).await
+        self.slow_rbd(&args, IGNORE_NOTHING).await
     }
 
     /// Copies a snapshot into a new qcow2 file.
     pub async fn export(&self, snapshot: &str, file: &Path) -> Result<(), HypervisorError> {
         let source = self.uri(Some(snapshot))?;
         let options = ["convert", "-q", "-f", "raw", "-O", "qcow2", "--", &source];
-        let args = [&options.map(OsStr::new)[..], &[file.as_os_str()]].concat();
+        let mut args = options.map(OsStr::new).to_vec();
+        args.push(file.as_os_str());
         qemu_img(&args, DATA_TIMEOUT).await.map(drop)
     }
 
@@ -243,12 +255,13 @@ impl RbdImage {
     /// silent for 30 s.
     pub async fn watchers(&self) -> Result<Vec<String>, HypervisorError> {
         let args = ["status", &self.spec()];
-        let status: Option<Status> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        let status: Option<Status> = self.pool.query(&args, IGNORE_MISSING, TIMEOUT).await?;
         let watchers = status.into_iter().flat_map(|status| status.watchers);
         Ok(watchers.map(|watcher| watcher.address).collect())
     }
 
-    /// The file name by which `qemu-img` and `qemu-nbd` open the image or a snapshot of it, with the format `raw`.
+    /// The file name by which `qemu-img` and `qemu-nbd` open the image or a snapshot of it, with the format
+    /// `raw`.
     pub fn uri(&self, snapshot: Option<&str>) -> Result<String, HypervisorError> {
         let file = self.options(self.pool.client_config()?, snapshot);
         Ok(format!("json:{}", json!({ "driver": "raw", "file": file })))
@@ -262,10 +275,12 @@ impl RbdImage {
         Ok(node)
     }
 
-    /// Returns the block node options for the QEMU of the VM in `directory`, and writes the key there. The
-    /// caller must hold a [`super::EraseKeyOnDrop`] until QEMU has opened the node.
+    /// Returns the block node options for the QEMU of the VM in `directory`, and writes the Ceph key there.
+    /// The caller must hold a [`super::EraseKeyOnDrop`] until QEMU has opened the node.
     pub(crate) fn guest_blockdev(&self, node_name: &str, directory: &Path) -> Result<Value, HypervisorError> {
-        let mut node = self.options(&self.pool.config.write_guest_config(directory)?, None);
+        let config_file = self.pool.config.write_guest_config(directory)?;
+        let no_snapshot = None;
+        let mut node = self.options(&config_file, no_snapshot);
         node["node-name"] = node_name.into();
         node["discard"] = "unmap".into();
         Ok(node)

@@ -1,5 +1,5 @@
-//! A Ceph pool, and the commands that are run against it. The pool also stores the *owner records*, from which
-//! node agents decide who may open a volume.
+//! A Ceph pool, and the commands that are run against it. The pool also stores the *owner records*, from
+//! which node agents decide who may open a volume.
 //!
 //! Every command fails if Ceph is unreachable or rejects it.
 
@@ -31,10 +31,16 @@ const PREFIX: &str = "hearth-";
 /// the exclusive lock, and therefore the cooperation of the client that is being fenced.
 const OWNERS_OBJECT: &str = "hearth_owners";
 
+// Values for `ignored_errno`, the failure of a command that counts as success.
+pub(super) const IGNORE_NOTHING: Option<Errno> = None;
+pub(super) const IGNORE_MISSING: Option<Errno> = Some(Errno::ENOENT);
+pub(super) const IGNORE_EXISTING: Option<Errno> = Some(Errno::EEXIST);
+
 /// One row of `rbd ls --long`.
 #[derive(Deserialize)]
 struct ImageListRow {
     image: String,
+    /// Set if the row describes a snapshot of the image.
     snapshot: Option<String>,
     size: u64,
 }
@@ -67,22 +73,28 @@ impl RbdPool {
     /// Lists the volumes that have an image, with their sizes in bytes. This opens every image.
     pub async fn volumes(&self) -> Result<Vec<(DiskId, u64)>, HypervisorError> {
         let args = ["ls", "--long", &self.spec()];
-        let rows: Option<Vec<ImageListRow>> = self.query(&args, None, LIST_TIMEOUT).await?;
-        let images = rows.into_iter().flatten().filter(|row| row.snapshot.is_none());
-        let id = |row: &ImageListRow| DiskId::try_from(row.image.strip_prefix(PREFIX)?.to_owned()).ok();
-        Ok(images.filter_map(|row| Some((id(&row)?, row.size))).collect())
+        let rows: Option<Vec<ImageListRow>> = self.query(&args, IGNORE_NOTHING, LIST_TIMEOUT).await?;
+        let mut volumes = Vec::new();
+        for row in rows.unwrap_or_default() {
+            if row.snapshot.is_none()
+                && let Some(id) = volume_id_of(&row.image)
+            {
+                volumes.push((id, row.size));
+            }
+        }
+        Ok(volumes)
     }
 
     /// Lists the volumes that have an image, without opening any image.
     pub async fn volume_ids(&self) -> Result<Vec<DiskId>, HypervisorError> {
-        let id = |name: &String| DiskId::try_from(name.strip_prefix(PREFIX)?.to_owned()).ok();
-        Ok(self.names().await?.iter().filter_map(id).collect())
+        let names = self.names().await?;
+        Ok(names.iter().filter_map(|name| volume_id_of(name)).collect())
     }
 
     /// Returns the owner records of all volumes, sorted. Each record is one line of text.
     pub async fn owner_records(&self) -> Result<Vec<String>, HypervisorError> {
         let output = self
-            .rados(&["listomapkeys", OWNERS_OBJECT], Some(Errno::ENOENT))
+            .rados(&["listomapkeys", OWNERS_OBJECT], IGNORE_MISSING)
             .await?;
         Ok(String::from_utf8_lossy(&output)
             .lines()
@@ -93,21 +105,21 @@ impl RbdPool {
     /// Adds an owner record durably.
     pub async fn add_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
         // The record is the key. The value is never read.
-        self.rados(&["setomapval", OWNERS_OBJECT, record, "1"], None)
+        self.rados(&["setomapval", OWNERS_OBJECT, record, "1"], IGNORE_NOTHING)
             .await
             .map(drop)
     }
 
     /// Removes an owner record, if it exists.
     pub async fn remove_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
-        self.rados(&["rmomapkey", OWNERS_OBJECT, record], None)
+        self.rados(&["rmomapkey", OWNERS_OBJECT, record], IGNORE_NOTHING)
             .await
             .map(drop)
     }
 
     /// Succeeds if a monitor and one of the pool's OSDs respond.
     pub async fn probe(&self) -> Result<(), HypervisorError> {
-        self.rados(&["stat", OWNERS_OBJECT], Some(Errno::ENOENT))
+        self.rados(&["stat", OWNERS_OBJECT], IGNORE_MISSING)
             .await
             .map(drop)
     }
@@ -125,12 +137,13 @@ impl RbdPool {
     pub async fn blocklist(&self, address: &str) -> Result<(), HypervisorError> {
         let seconds = BLOCKLIST_SECONDS.to_string();
         let args = ["osd", "blocklist", "add", address, &seconds];
-        self.run("ceph", &args, None, TIMEOUT).await.map(drop)
+        self.run("ceph", &args, IGNORE_NOTHING, TIMEOUT).await.map(drop)
     }
 
+    /// Lists the names of all images, including those that are not volumes.
     pub(super) async fn names(&self) -> Result<Vec<String>, HypervisorError> {
         Ok(self
-            .query(&["ls", &self.spec()], None, TIMEOUT)
+            .query(&["ls", &self.spec()], IGNORE_NOTHING, TIMEOUT)
             .await?
             .unwrap_or_default())
     }
@@ -150,7 +163,8 @@ impl RbdPool {
         let path = &self.client_config;
         let text = self.config.render()?;
         let _guard = WRITE_LOCK.lock();
-        if fs::read_to_string(path).ok().as_ref() != Some(&text) {
+        let is_current = fs::read_to_string(path).is_ok_and(|stored| stored == text);
+        if !is_current {
             let part = path.with_extension("part");
             let result = write_private(&part, &text).and_then(|()| durable::rename_volatile(&part, path));
             result.map_err(HypervisorError::io("write", path))?;
@@ -158,7 +172,8 @@ impl RbdPool {
         Ok(path)
     }
 
-    /// Runs `rbd` and parses its JSON output. Returns `None` if it printed nothing or failed with `ignored_errno`.
+    /// Runs `rbd` and parses its JSON output. Returns `None` if it printed nothing or failed with
+    /// `ignored_errno`.
     pub(super) async fn query<T: DeserializeOwned>(
         &self,
         args: &[&str],
@@ -176,8 +191,8 @@ impl RbdPool {
         })
     }
 
-    /// Runs a Ceph command and returns its standard output. A failure with `ignored_errno` counts as success with
-    /// empty output.
+    /// Runs a Ceph command and returns its standard output. A failure with `ignored_errno` counts as success
+    /// with empty output.
     pub(super) async fn run(
         &self,
         program: &'static str,
@@ -215,6 +230,7 @@ impl RbdPool {
         // `rbd` also exits with ENOENT when the pool or namespace is missing, which must not be mistaken for
         // a missing image.
         let is_pool_missing = stderr.contains("error opening pool") || stderr.contains("rbd: namespace '");
+        // `rbd` exits with the errno. The other programs only print it.
         let errno = match program {
             "rbd" => output.status.code(),
             _ => parse_errno(&stderr),
@@ -232,12 +248,16 @@ impl RbdPool {
     }
 }
 
-/// The command's own messages, without the library's log lines, which start with a date.
+/// Returns the volume that an image belongs to, or `None` if the image is not a volume.
+fn volume_id_of(image_name: &str) -> Option<DiskId> {
+    let id = image_name.strip_prefix(PREFIX)?;
+    DiskId::try_from(id.to_owned()).ok()
+}
+
+/// Returns the command's own messages, without the library's log lines, which start with a date.
 fn summary(stderr: &str) -> String {
-    let messages = stderr.lines().map(str::trim);
-    let messages: Vec<_> = messages
-        .filter(|line| line.starts_with(|c: char| !c.is_ascii_digit()))
-        .collect();
+    let is_message = |line: &&str| line.starts_with(|first: char| !first.is_ascii_digit());
+    let messages: Vec<_> = stderr.lines().map(str::trim).filter(is_message).collect();
     if messages.is_empty() {
         return stderr.lines().next_back().unwrap_or("it was killed").to_owned();
     }
@@ -251,10 +271,12 @@ fn parse_errno(stderr: &str) -> Option<i32> {
     if last.starts_with("failed to fetch mon config") {
         // This message has no errno. Only an earlier log line tells a wrong key from unreachable monitors.
         let denied = stderr.contains("handle_auth_bad_method");
-        return Some(if denied { Errno::EACCES } else { Errno::ETIMEDOUT } as i32);
+        let errno = if denied { Errno::EACCES } else { Errno::ETIMEDOUT };
+        return Some(errno as i32);
     }
-    let (_, rest) = last.rsplit_once(": (").or_else(|| last.split_once("[errno "))?;
-    rest.split([')', ']']).next()?.parse().ok()
+    let (_, from_number) = last.rsplit_once(": (").or_else(|| last.split_once("[errno "))?;
+    let number = from_number.split([')', ']']).next()?;
+    number.parse().ok()
 }
 
 #[cfg(test)]
@@ -265,6 +287,7 @@ mod tests {
     fn parses_ceph_16_error_messages() {
         let denied = "2026-12-26T09:35:41.013+0000 7efc -1 monclient(hunting): handle_auth_bad_method server allowed_methods [2]\n\n";
         let no_config = "failed to fetch mon config (--no-mon-config to skip)\n";
+        // 2 is ENOENT, 13 is EACCES, and 110 is ETIMEDOUT.
         for (stderr, errno) in [
             (" error stat-ing vms/x: (2) No such file or directory\n", Some(2)),
             (

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use super::pool::TIMEOUT;
+use super::pool::{IGNORE_NOTHING, TIMEOUT};
 use super::{RbdImage, RbdPool};
 use crate::HypervisorError;
 
@@ -27,17 +27,13 @@ impl RbdPool {
 
     /// Returns the used fraction (0 to 1) of the pool's capacity or of its quota, whichever is higher.
     pub async fn fullness(&self) -> Result<f64, HypervisorError> {
-        let output = self
-            .run("ceph", &["df", "detail", "--format", "json"], None, TIMEOUT)
-            .await?;
+        let args = ["df", "detail", "--format", "json"];
+        let output = self.run("ceph", &args, IGNORE_NOTHING, TIMEOUT).await?;
         let report: Value = serde_json::from_slice(&output).unwrap_or_default();
-        let mut pools = report
-            .get("pools")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten();
-        let pool = pools.find(|pool| pool.get("name").and_then(Value::as_str) == Some(&self.config.pool));
-        let stat = |name| pool?.get("stats")?.get(name)?.as_f64();
+        let mut pools = report["pools"].as_array().into_iter().flatten();
+        let pool = pools.find(|pool| pool["name"] == self.config.pool);
+        let stat = |name: &str| pool.and_then(|pool| pool["stats"][name].as_f64());
+        // Despite its name, `percent_used` is a fraction.
         let capacity_used = stat("percent_used").ok_or_else(|| HypervisorError::Program {
             program: "ceph",
             message: format!("it reports no usage of pool `{}`", self.config.pool),
@@ -53,19 +49,27 @@ impl RbdPool {
 impl RbdImage {
     /// Renames the image with its snapshots.
     pub async fn rename(&self, to: &Self) -> Result<(), HypervisorError> {
+        let args = ["rename", &self.spec(), &to.spec()];
         self.pool()
-            .run("rbd", &["rename", &self.spec(), &to.spec()], None, TIMEOUT)
+            .run("rbd", &args, IGNORE_NOTHING, TIMEOUT)
             .await
             .map(drop)
     }
 
-    /// Returns whether the image has no data and no parent.
+    /// Returns whether the image has no data and is not a clone, which would read data from its parent.
     pub async fn is_blank(&self) -> Result<bool, HypervisorError> {
-        let info: Option<Value> = self.pool().query(&["info", &self.spec()], None, TIMEOUT).await?;
+        let info: Option<Value> = self
+            .pool()
+            .query(&["info", &self.spec()], IGNORE_NOTHING, TIMEOUT)
+            .await?;
         if info.is_some_and(|info| info.get("parent").is_some()) {
             return Ok(false);
         }
-        let usage: Option<Value> = self.pool().query(&["du", &self.spec()], None, TIMEOUT).await?;
+        // `rbd du` lists the image and each of its snapshots.
+        let usage: Option<Value> = self
+            .pool()
+            .query(&["du", &self.spec()], IGNORE_NOTHING, TIMEOUT)
+            .await?;
         let images = usage.as_ref().and_then(|usage| usage.get("images")?.as_array());
         let is_unused = |image: &Value| image.get("used_size").and_then(Value::as_u64) == Some(0);
         Ok(images.is_some_and(|images| images.iter().all(is_unused)))

@@ -1,4 +1,7 @@
 //! Inspects and reconfigures the block nodes of a running guest's layers.
+//!
+//! A disk is a chain of qcow2 files (*layers*). The guest writes the top, *active* one; the others are
+//! *frozen*. The parameter `active` is always the name of the active layer's node.
 
 use serde_json::{Value, json};
 
@@ -20,23 +23,23 @@ impl KvmMachine {
     pub(super) async fn chain_nodes(&mut self, active: &str) -> Result<Vec<BlockNode>, HypervisorError> {
         // In this response, `backing` is the next lower layer, and `parent` is the node's own file.
         let devices = self.qmp_command("query-blockstats", json!({})).await?;
-        let name = |node: &Value| node["node-name"].as_str().map(str::to_owned);
-        let chains = devices.as_array().into_iter().flatten().map(|device| {
-            let chain = std::iter::successors(Some(device), |node| node.get("backing"));
-            let nodes = chain
+        let name_of = |node: &Value| node["node-name"].as_str().map(str::to_owned);
+        let chain_per_device = devices.as_array().into_iter().flatten().map(|device| {
+            let top_to_bottom = std::iter::successors(Some(device), |node| node.get("backing"));
+            let nodes = top_to_bottom
                 .skip_while(|node| node["node-name"] != active)
                 .map(|node| BlockNode {
-                    name: name(node).unwrap_or_default(),
-                    file: name(&node["parent"]).unwrap_or_default(),
-                    backing: name(&node["backing"]),
+                    name: name_of(node).unwrap_or_default(),
+                    file: name_of(&node["parent"]).unwrap_or_default(),
+                    backing: name_of(&node["backing"]),
                 });
             nodes.collect::<Vec<_>>()
         });
-        // The chain is empty for each device that does not use `active`.
-        Ok(chains.max_by_key(Vec::len).unwrap_or_default())
+        // The chain is empty for each device that does not use `active`, so the longest chain is the disk's.
+        Ok(chain_per_device.max_by_key(Vec::len).unwrap_or_default())
     }
 
-    /// Like [`super::largest_layer_bytes`], but for a disk that QEMU has open.
+    /// Returns the space that the largest layer of the disk takes on the host.
     pub(in crate::kvm) async fn largest_layer_bytes(&mut self, active: &str) -> Result<u64, HypervisorError> {
         let chain = self.chain_nodes(active).await?;
         let nodes = self
@@ -70,7 +73,8 @@ impl KvmMachine {
         let Some(node) = chain.get(1) else {
             return Ok(());
         };
-        // Nodes with generated names were frozen from the start, and QEMU does not reopen them.
+        // QEMU generates a name for a node that was frozen when QEMU started. Such a node needs no change,
+        // and QEMU would not reopen it.
         let has_generated_name = node.name.starts_with('#');
         if has_generated_name {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Pins, which record that a snapshot needs a layer.
+//! Pins, which record that a snapshot needs a layer, one of the qcow2 files that make up a disk.
 //!
 //! A pin is stored in the disk's own directory, so it stays with a shared volume when the VM moves. Only an
 //! explicit deletion removes it.
@@ -14,7 +14,7 @@ use crate::files::{remove_file, write_durably};
 use crate::{DiskId, HypervisorError, MachineId};
 
 pub(super) const SNAPSHOTS: &str = "snapshots";
-const PIN: &str = "pin.json";
+const PIN_FILE: &str = "pin.json";
 const VERSION: u32 = 1;
 
 /// A disk's record of one snapshot.
@@ -60,8 +60,8 @@ impl LayeredDisk {
         let dir = self.create_snapshot_dir(snapshot)?;
         serde_json::to_vec(pin)
             .map_err(io::Error::other)
-            .and_then(|bytes| write_durably(&dir, PIN, &bytes))
-            .map_err(HypervisorError::io("write", dir.join(PIN)))
+            .and_then(|bytes| write_durably(&dir, PIN_FILE, &bytes))
+            .map_err(HypervisorError::io("write", dir.join(PIN_FILE)))
     }
 
     /// Returns the pin of a snapshot, or `None` if this disk has none.
@@ -69,14 +69,15 @@ impl LayeredDisk {
     /// # Errors
     /// Fails if the pin is unreadable or has a newer format version.
     pub fn read_pin(&self, snapshot: &DiskId) -> Result<Option<Pin>, HypervisorError> {
-        let path = self.snapshot_dir(snapshot).join(PIN);
+        let path = self.snapshot_dir(snapshot).join(PIN_FILE);
         let result = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Pin>(&bytes)?));
         match result {
             Ok(pin) if pin.version > VERSION => {
-                Err(HypervisorError::io("read", path)(io::Error::other(format!(
+                let too_new = io::Error::other(format!(
                     "it has format version {}, but this build of Hearth reads only up to version {VERSION}",
                     pin.version
-                ))))
+                ));
+                Err(HypervisorError::io("read", path)(too_new))
             }
             Ok(pin) => Ok(Some(pin)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -84,14 +85,15 @@ impl LayeredDisk {
         }
     }
 
-    /// Deletes a snapshot's pin and files. Its layer is freed by later steps.
+    /// Deletes a snapshot's pin and files. The layer stays until it is removed or merged as an unpinned
+    /// layer.
     pub fn unpin(&self, snapshot: &DiskId) -> Result<(), HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         let snapshots_dir = self.dir().join(SNAPSHOTS);
         if !dir.exists() {
             return Ok(());
         }
-        remove_file(&dir.join(PIN))?;
+        remove_file(&dir.join(PIN_FILE))?;
         // The removal must be durable: a pin that reappeared after a power loss could name a layer that has
         // since been merged.
         durable::remove_dir_all(&dir).map_err(HypervisorError::io("remove", &dir))?;

@@ -1,7 +1,8 @@
 //! Chooses the direction of a merge, and checks that there is space for it.
 //!
-//! A merge joins two neighbouring qcow2 files (*layers*) of a disk: a child, and the parent that backs it.
-//! `qemu-img` calls a stream a *rebase*.
+//! A merge joins two neighbouring qcow2 files (*layers*) of a disk: a child, and the parent that backs it. A
+//! *commit* copies the child down, and a *stream* copies the parent up; `qemu-img` calls a stream a *rebase*.
+//! The guest writes the top, *active* layer; the others are *frozen*.
 
 use std::path::PathBuf;
 
@@ -51,7 +52,8 @@ impl LayeredDisk {
         layer.map_or_else(|| self.active.clone(), |layer| self.path(layer))
     }
 
-    /// Chooses the cheaper merge direction or, if that may not fit, the direction that needs less new space.
+    /// Chooses the direction that copies faster. If the free space may not suffice for it, chooses the
+    /// direction that needs less new space.
     pub(super) async fn plan(&self, step: &Step, mode: MergeMode) -> Result<Plan, HypervisorError> {
         let reserve = Reserve::new(self.dir());
         let (parent, child) = match step {
@@ -82,36 +84,43 @@ impl LayeredDisk {
         // Estimate each direction's cost from the size of the layer that it copies.
         let parent_path = self.path(parent);
         let child_path = self.path_or_active(child.as_ref());
-        let Header { backing, size_bytes } = Header::read(&parent_path)?;
+        let Header {
+            backing,
+            size_bytes: parent_size_bytes,
+        } = Header::read(&parent_path)?;
         let stream_bytes = allocated_bytes(&parent_path)?;
         let commit_bytes = allocated_bytes(&child_path)?;
         let stream_cost = match (mode, &backing) {
             (MergeMode::Live, _) => stream_bytes,
-            (MergeMode::Offline, Backing::None) => stream_bytes * REBASE_SLOWDOWN + size_bytes / HOLE_SPEEDUP,
+            (MergeMode::Offline, Backing::None) => {
+                stream_bytes * REBASE_SLOWDOWN + parent_size_bytes / HOLE_SPEEDUP
+            }
             (MergeMode::Offline, _) => stream_bytes * REBASE_SLOWDOWN,
         };
-        // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's buffer.
-        // The guest would read garbage, so such a parent is streamed only offline.
-        let can_stream = mode == MergeMode::Offline || size_bytes >= Header::read(&child_path)?.size_bytes;
-        let mut stream = can_stream && stream_cost < commit_bytes;
+        // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's
+        // buffer. The guest would read garbage, so such a parent is streamed only offline.
+        let can_stream =
+            mode == MergeMode::Offline || parent_size_bytes >= Header::read(&child_path)?.size_bytes;
+        let mut use_stream = can_stream && stream_cost < commit_bytes;
 
-        let estimated_bytes = if stream { stream_bytes } else { commit_bytes };
+        let estimated_bytes = if use_stream { stream_bytes } else { commit_bytes };
         if reserve.check(estimated_bytes).is_err() {
-            // Compute the exact growth. Clusters that both layers have need no new space, and merges with
-            // many such clusters free the most.
-            let growth =
-                tokio::task::spawn_blocking(move || clusters::growth(&parent_path, &child_path)).await;
-            let growth = growth.map_err(std::io::Error::other).flatten();
-            let growth = growth.map_err(HypervisorError::io("read the layers in", self.dir()))?;
-            stream = can_stream && growth.child_bytes < growth.parent_bytes;
-            reserve.check(if stream {
+            // The estimate does not fit, but it is too high if the layers overlap: a cluster that both have
+            // needs no new space. Such merges free the most, so compute the exact growth before giving up.
+            let task = tokio::task::spawn_blocking(move || clusters::growth(&parent_path, &child_path));
+            let result = task.await.map_err(std::io::Error::other).flatten();
+            let growth = result.map_err(HypervisorError::io("read the layers in", self.dir()))?;
+            // A stream makes the child grow, and a commit the parent.
+            use_stream = can_stream && growth.child_bytes < growth.parent_bytes;
+            let needed_bytes = if use_stream {
                 growth.child_bytes
             } else {
                 growth.parent_bytes
-            })?;
+            };
+            reserve.check(needed_bytes)?;
         }
 
-        let direction = if stream {
+        let direction = if use_stream {
             Direction::Stream(backing)
         } else {
             Direction::Commit(parent.clone())
@@ -143,16 +152,17 @@ mod tests {
         volume_file::create_empty(&disk.path(&parent), 1 << 20)
             .await
             .unwrap();
-        for (size_bytes, streams) in [(1 << 20, true), (8 << 20, false)] {
-            disk.create_active(&parent, size_bytes).await.unwrap();
-            // Enlarge the active layer so that the parent is cheaper to copy.
+        // The active layer first has the parent's size, and then is larger.
+        for (active_size_bytes, expects_stream) in [(1 << 20, true), (8 << 20, false)] {
+            disk.create_active(&parent, active_size_bytes).await.unwrap();
+            // Append to the active layer's file, so that the parent is cheaper to copy.
             let mut active = fs::File::options().append(true).open(&disk.active).unwrap();
             active.write_all(&vec![1; 1 << 20]).unwrap();
             let plan = disk
                 .plan(&Step::MergeActive(parent.clone()), MergeMode::Live)
                 .await
                 .unwrap();
-            assert_eq!(matches!(plan.direction, Direction::Stream(_)), streams);
+            assert_eq!(matches!(plan.direction, Direction::Stream(_)), expects_stream);
         }
     }
 }

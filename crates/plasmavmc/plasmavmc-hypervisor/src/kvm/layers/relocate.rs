@@ -7,6 +7,9 @@
 //!
 //! While the job is pending, both copies have the same contents and QEMU blocks the guest's I/O, so either
 //! copy may be chosen.
+//!
+//! A disk is a chain of qcow2 files (*layers*). It is either a volume or the VM's *root disk*, which has no
+//! ID. A root disk that is moved becomes a volume, the VM's boot volume.
 
 use std::time::Duration;
 
@@ -47,13 +50,14 @@ impl KvmMachine {
         to: &VolumeDisk,
     ) -> Result<(), HypervisorError> {
         let source_node = self.active_name(from.volume.as_ref()).await?;
-        let name = disk_name(Some(&to.id));
-        // A volume keeps its ID, so its new node needs the next counter in its name. A root disk becomes a new
-        // volume, whose name is unused.
-        let target_node = if from.volume.is_some() {
-            graph::next_name(&source_node, &name)?
+        let volume_name = disk_name(Some(&to.id));
+        // A node's name is the disk's name plus a counter. A volume keeps its ID when it moves, so the new
+        // node takes the next counter. A root disk becomes a new volume, whose name no node has yet.
+        let is_volume = from.volume.is_some();
+        let target_node = if is_volume {
+            graph::next_name(&source_node, &volume_name)?
         } else {
-            name
+            volume_name
         };
         // A volume has no base image, so an active layer that is backed directly by an image is copied
         // together with the image's data.
@@ -67,16 +71,16 @@ impl KvmMachine {
             "job-id": RELOCATE, "device": source_node, "target": target_node, "sync": sync,
             "auto-finalize": false, "auto-dismiss": false,
         });
-        let target = graph::blockdev(&target_node, &to.path, None)?;
-        self.write_record(
-            RECORD_FILE,
-            &Relocation {
-                from: from.volume.clone(),
-                to: to.clone(),
-                source_node,
-                target_node,
-            },
-        )?;
+        let no_base_image = None;
+        let target = graph::blockdev(&target_node, &to.path, no_base_image)?;
+
+        let record = Relocation {
+            from: from.volume.clone(),
+            to: to.clone(),
+            source_node,
+            target_node,
+        };
+        self.write_record(RECORD_FILE, &record)?;
         self.qmp_command("blockdev-add", target).await?;
         self.qmp_command("blockdev-mirror", job).await.map(drop)
     }
@@ -97,11 +101,7 @@ impl KvmMachine {
         self.qmp_command("job-complete", json!({ "id": RELOCATE }))
             .await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while self
-            .query_job(RELOCATE)
-            .await?
-            .is_none_or(|job| job["status"] != "pending")
-        {
+        while !self.is_relocation_pending().await? {
             // Called only for its error, which reports a job that has failed.
             self.progress().await?;
             if Instant::now() > deadline {
@@ -110,6 +110,11 @@ impl KvmMachine {
             sleep(JOB_POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    async fn is_relocation_pending(&mut self) -> Result<bool, HypervisorError> {
+        let job = self.query_job(RELOCATE).await?;
+        Ok(job.is_some_and(|job| job["status"] == "pending"))
     }
 
     /// Ends the relocation. The guest switches to the new copy if `switch` is set, and keeps the old one
@@ -128,11 +133,7 @@ impl KvmMachine {
 
     /// Finalizes the job and closes the old copy. Skips steps that are done, so that it can be repeated.
     async fn switch_to_copy(&mut self, record: Relocation) -> Result<(), HypervisorError> {
-        if self
-            .query_job(RELOCATE)
-            .await?
-            .is_some_and(|job| job["status"] == "pending")
-        {
+        if self.is_relocation_pending().await? {
             self.qmp_command("job-finalize", json!({ "id": RELOCATE }))
                 .await?;
         }
@@ -146,13 +147,17 @@ impl KvmMachine {
             }
             self.qmp_command("job-dismiss", json!({ "id": RELOCATE })).await?;
         }
+
+        // Close the nodes of the old copy. A moved volume's new node is listed too, because it has the same
+        // ID.
         for node in self.nodes_of(record.from.as_ref()).await? {
             if node["node-name"] != record.target_node {
                 self.qmp_command("blockdev-del", json!({ "node-name": node["node-name"] }))
                     .await?;
             }
         }
-        if record.from.is_none() {
+        let was_root_disk = record.from.is_none();
+        if was_root_disk {
             self.set_boot_volume(record.to)?;
         }
         Ok(())

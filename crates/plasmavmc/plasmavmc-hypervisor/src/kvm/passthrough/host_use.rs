@@ -1,4 +1,7 @@
-//! The disks and network interfaces that the host itself depends on.
+//! Finds the disks and network interfaces that the host itself depends on. Their controllers must not be
+//! passed through to a guest.
+//!
+//! The parameter `root` is `/`, except in tests.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,7 +15,8 @@ const IFF_UP: u32 = 1;
 /// A snapshot of the disks and interfaces that the host uses.
 ///
 /// Paths are canonical paths below `/sys/devices`, where a disk or interface is nested in the directories of
-/// all its controllers. A prefix test therefore shows whether it depends on a device.
+/// all its controllers. A disk or interface therefore depends on a device if its path starts with the
+/// device's.
 pub(super) struct HostUse {
     /// Each disk or interface in use, with the reason to report.
     used: Vec<(PathBuf, String)>,
@@ -24,14 +28,15 @@ impl HostUse {
     pub(super) fn read(root: &Path) -> Self {
         let mut used = Vec::new();
         let mut interfaces = Vec::new();
-        let canonical_path = |class, name: &str| root.join(class).join(name).canonicalize().ok();
+        let canonical_path = |class_dir, name: &str| root.join(class_dir).join(name).canonicalize().ok();
         let mounted = mounted_devices(root);
         let disks = list_dir(root.join(BLOCK));
         for name in disks.iter().filter(|name| is_disk_used(root, name, &mounted)) {
-            // A multipath NVMe disk reaches its controllers through other block devices, which count too.
-            for other in &disks {
-                let is_same_disk = other == name || is_nvme_path(other, name);
-                if is_same_disk && let Some(path) = canonical_path(BLOCK, other) {
+            // Record the disk itself. A multipath NVMe disk is not nested in its controllers, so also record
+            // the hidden block devices through which it reaches them.
+            for candidate in &disks {
+                let is_same_disk = candidate == name || is_nvme_path(candidate, name);
+                if is_same_disk && let Some(path) = canonical_path(BLOCK, candidate) {
                     used.push((path, format!("the host uses its disk {name}")));
                 }
             }
@@ -43,15 +48,16 @@ impl HostUse {
                 continue;
             };
             // To be safe, an interface with unreadable flags counts as up.
-            let flags = u32::from_str_radix(read_text(path.join("flags")).trim_start_matches("0x"), 16)
-                .unwrap_or(IFF_UP);
+            let hex_flags = read_text(path.join("flags"));
+            let flags = u32::from_str_radix(hex_flags.trim_start_matches("0x"), 16).unwrap_or(IFF_UP);
+            let is_up = flags & IFF_UP != 0;
             // An upper device is a bridge, bond or VLAN.
             let has_upper_device = || {
                 list_dir(path.clone())
                     .iter()
                     .any(|entry| entry.starts_with("upper_"))
             };
-            if flags & IFF_UP != 0 || has_upper_device() {
+            if is_up || has_upper_device() {
                 used.push((path.clone(), format!("the host uses its interface {name}")));
             }
             interfaces.push(path);
@@ -75,31 +81,27 @@ impl HostUse {
     }
 }
 
-/// Returns the names and device numbers of the block devices that hold a mounted file system or swap.
-/// `/sys/fs` is read too, because it covers all mount namespaces.
+/// Returns a set that contains the name or the device number of each block device that holds a mounted file
+/// system or swap. The set also contains unrelated words, which is harmless because it is only searched.
 fn mounted_devices(root: &Path) -> BTreeSet<String> {
     let tables =
         ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read_text(root.join(path)));
-    // All words of the tables are kept, because the set is only searched for device names and numbers.
-    // bcachefs separates its devices with colons.
-    let words = tables
-        .iter()
-        .flat_map(|table| table.split_whitespace())
-        .flat_map(|word| word.split(":/dev/"));
+    // Keep all words of the tables instead of parsing them.
+    let words = tables.iter().flat_map(|table| table.split_whitespace());
+    // A bcachefs mount lists its devices in one word: `/dev/sda:/dev/sdb`.
     let mut devices: BTreeSet<_> = words
+        .flat_map(|word| word.split(":/dev/"))
         .map(|word| word.trim_start_matches("/dev/").to_owned())
         .collect();
-    devices.extend(
-        ["ext4", "xfs", "f2fs"]
-            .iter()
-            .flat_map(|kind| list_dir(root.join("sys/fs").join(kind))),
-    );
+
+    // The tables cover only two mount namespaces. `/sys/fs` lists the devices that are mounted in any.
+    for file_system in ["ext4", "xfs", "f2fs"] {
+        devices.extend(list_dir(root.join("sys/fs").join(file_system)));
+    }
     let btrfs = root.join("sys/fs/btrfs");
-    devices.extend(
-        list_dir(btrfs.clone())
-            .iter()
-            .flat_map(|id| list_dir(btrfs.join(id).join("devices"))),
-    );
+    for id in list_dir(btrfs.clone()) {
+        devices.extend(list_dir(btrfs.join(id).join("devices")));
+    }
     devices
 }
 
@@ -110,28 +112,35 @@ fn is_disk_used(root: &Path, name: &str, mounted: &BTreeSet<String>) -> bool {
     if mounted.contains(name) || mounted.contains(&number) || !list_dir(path.join("holders")).is_empty() {
         return true;
     }
-    // ZFS and Ceph leave no trace in sysfs. Without udev, any disk may belong to an imported pool.
-    let udev = read_text(root.join(format!("run/udev/data/b{number}")));
-    let property = |prefix| udev.lines().find_map(|line| line.strip_prefix(prefix));
-    let pools = root.join("proc/spl/kstat/zfs");
-    let has_pools = || {
-        list_dir(pools.clone())
-            .iter()
-            .any(|name| pools.join(name).is_dir())
-    };
-    match (property("E:ID_FS_TYPE="), property("E:ID_FS_LABEL=")) {
-        (Some("ceph_bluestore"), _) => true,
-        (Some("zfs_member"), Some(pool)) => pools.join(pool).is_dir(),
-        (Some("zfs_member"), None) => has_pools(),
-        _ => !root.join("run/udev/data").exists() && has_pools(),
+
+    // ZFS and Ceph leave no trace in sysfs, so use the file system type and label that udev has recorded.
+    let udev_record = read_text(root.join(format!("run/udev/data/b{number}")));
+    let property = |prefix| udev_record.lines().find_map(|line| line.strip_prefix(prefix));
+    // Each imported ZFS pool has a directory here.
+    let pools_dir = root.join("proc/spl/kstat/zfs");
+    let is_imported = |pool: &str| pools_dir.join(pool).is_dir();
+    let has_imported_pool = || list_dir(pools_dir.clone()).iter().any(|pool| is_imported(pool));
+    match property("E:ID_FS_TYPE=") {
+        Some("ceph_bluestore") => true,
+        // The label of a ZFS member is the name of its pool.
+        Some("zfs_member") => match property("E:ID_FS_LABEL=") {
+            Some(pool) => is_imported(pool),
+            None => has_imported_pool(),
+        },
+        _ => {
+            // Without udev, any disk may belong to an imported pool.
+            let has_udev = root.join("run/udev/data").exists();
+            !has_udev && has_imported_pool()
+        }
     }
 }
 
 /// Returns whether `hidden` is a path to the multipath NVMe device `disk`. With multipath, `nvme0n1p2` is a
 /// virtual device, and each controller has a hidden device such as `nvme0c1n1`.
 fn is_nvme_path(hidden: &str, disk: &str) -> bool {
-    hidden.starts_with("nvme")
-        && hidden
-            .split_once('c')
-            .is_some_and(|(subsystem, _)| disk.starts_with(&format!("{subsystem}n")))
+    // The part before the `c`, such as `nvme0`, names the subsystem that both devices belong to.
+    let Some((subsystem, _)) = hidden.split_once('c') else {
+        return false;
+    };
+    hidden.starts_with("nvme") && disk.starts_with(&format!("{subsystem}n"))
 }

@@ -1,6 +1,7 @@
 //! Discovers the host's PCI and USB devices and prepares them for passthrough to a guest.
 //!
-//! A PCI device stays bound to `vfio-pci` until the node reboots, so that the host does not scan a stopped guest's disks.
+//! A PCI device stays bound to `vfio-pci` until the node reboots, so that the host does not scan the disks of
+//! a stopped guest.
 
 mod discovery;
 mod host_use;
@@ -48,7 +49,9 @@ pub(super) async fn prepare(requested: &[Functions]) -> Result<Vec<PreparedDevic
         let devices = check(Path::new("/"), &requested)?;
         for device in &devices {
             if let PreparedDevice::Pci(functions) = device {
-                functions.iter().try_for_each(|(address, _)| bind(address))?;
+                for (address, _) in functions {
+                    bind(address)?;
+                }
             }
         }
         Ok(devices)
@@ -61,54 +64,62 @@ pub(super) async fn prepare(requested: &[Functions]) -> Result<Vec<PreparedDevic
         })
 }
 
-/// Returns how much memory QEMU must be allowed to lock. VFIO pins all guest memory and accounts it once per
-/// container, of which each PCI device may have its own. Returns `None` if there is no PCI device.
+/// Returns how much memory QEMU must be allowed to lock, or `None` if there is no PCI device.
+///
+/// VFIO pins all guest memory, and counts it once per VFIO container. Each PCI device may have its own
+/// container, so the memory is counted once per device.
 pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[PreparedDevice]) -> Option<u64> {
-    let count = devices
-        .iter()
-        .filter(|device| matches!(device, PreparedDevice::Pci(_)))
-        .count() as u64;
-    let mib = spec.memory_mib.max(spec.hotplug.max_memory_mib) + LOCKED_OVERHEAD_MIB;
-    (count > 0).then_some((count * mib) << 20)
+    let is_pci = |device: &&PreparedDevice| matches!(device, PreparedDevice::Pci(_));
+    let pci_count = devices.iter().filter(is_pci).count() as u64;
+    if pci_count == 0 {
+        return None;
+    }
+    let mib_per_device = spec.memory_mib.max(spec.hotplug.max_memory_mib) + LOCKED_OVERHEAD_MIB;
+    Some((pci_count * mib_per_device) << 20)
 }
 
 /// Verifies each requested device against the sysfs below `root`. A request is either one USB device or the
 /// functions of one PCI device.
 fn check(root: &Path, requested: &[Functions]) -> Result<Vec<PreparedDevice>, String> {
     let host_devices = discovery::devices(root, &[]);
-    let check_device = |functions| {
+    let mut prepared = Vec::new();
+    for functions in requested {
         device::verify(&host_devices, functions)?;
-        let matching = host_devices
+        let matching: Vec<&HostDevice> = host_devices
             .iter()
-            .filter(|device| functions.contains_key(&device.address));
-        Ok(match matching.clone().find(|device| device.is_usb()) {
-            Some(usb) => {
-                let [bus, number] =
-                    ["busnum", "devnum"].map(|name| read_text(root.join(USB).join(&usb.address).join(name)));
-                PreparedDevice::Usb(format!("/dev/bus/usb/{bus:0>3}/{number:0>3}").into())
-            }
-            None => PreparedDevice::Pci(
-                matching
-                    .filter_map(|device| Some((device.address.clone(), device.iommu_group?)))
-                    .collect(),
-            ),
-        })
-    };
-    requested.iter().map(check_device).collect()
+            .filter(|device| functions.contains_key(&device.address))
+            .collect();
+        if let Some(usb) = matching.iter().find(|device| device.is_usb()) {
+            prepared.push(PreparedDevice::Usb(usb_device_node(root, usb)));
+        } else {
+            let addresses_and_groups = matching
+                .iter()
+                .filter_map(|device| Some((device.address.clone(), device.iommu_group?)));
+            prepared.push(PreparedDevice::Pci(addresses_and_groups.collect()));
+        }
+    }
+    Ok(prepared)
+}
+
+fn usb_device_node(root: &Path, usb: &HostDevice) -> PathBuf {
+    let sysfs_dir = root.join(USB).join(&usb.address);
+    let bus = read_text(sysfs_dir.join("busnum"));
+    let number = read_text(sysfs_dir.join("devnum"));
+    format!("/dev/bus/usb/{bus:0>3}/{number:0>3}").into()
 }
 
 /// Binds a PCI function to `vfio-pci`. If the driver does not accept it, returns the function to its default
 /// driver.
 fn bind(address: &str) -> Result<(), String> {
     let device = Path::new("/").join(PCI).join(address);
-    let driver = || link_name(device.join("driver"));
-    if driver().as_deref() == Some(VFIO) {
+    let current_driver = || link_name(device.join("driver"));
+    if current_driver().as_deref() == Some(VFIO) {
         return Ok(());
     }
     let is_loaded = || Path::new("/sys/bus/pci/drivers").join(VFIO).exists();
     if !is_loaded() {
-        // Success is checked below. Under systemd the agent is not allowed to load modules, but its unit has
-        // already loaded them.
+        // The result is ignored, because success is checked below. Under systemd the agent may not load
+        // modules, so its unit loads them before it starts.
         let _ = Command::new("modprobe")
             .args(["-a", "vfio_iommu_type1", "vfio_pci"])
             .output();
@@ -120,23 +131,26 @@ fn bind(address: &str) -> Result<(), String> {
         );
     }
 
+    // Make `vfio-pci` the only driver that may take the function, detach the current driver, and let the
+    // kernel attach a driver again.
     let write = |path: PathBuf, text| {
         fs::write(&path, text).map_err(|error| format!("cannot write `{}`: {error}", path.display()))
     };
-    let probe = || write("/sys/bus/pci/drivers_probe".into(), address);
+    let attach_driver = || write("/sys/bus/pci/drivers_probe".into(), address);
     write(device.join("driver_override"), VFIO)?;
-    let bind_result = if driver().is_some() {
-        write(device.join("driver/unbind"), address).and_then(|()| probe())
+    let bind_result = if current_driver().is_some() {
+        write(device.join("driver/unbind"), address).and_then(|()| attach_driver())
     } else {
-        probe()
+        attach_driver()
     };
-    if driver().as_deref() == Some(VFIO) {
+    if current_driver().as_deref() == Some(VFIO) {
         return Ok(());
     }
 
     // Clear the override, so that the default driver takes the function back.
     write(device.join("driver_override"), "\n")?;
-    probe()?;
+    attach_driver()?;
+    // Report the failed write if there was one, because it is the more specific error.
     bind_result?;
     Err(format!("vfio-pci does not accept {address}; see `dmesg`"))
 }
@@ -148,6 +162,7 @@ fn read_text(path: PathBuf) -> String {
         .to_owned()
 }
 
+/// Returns the last component of a symbolic link's target.
 fn link_name(path: PathBuf) -> Option<String> {
     Some(fs::read_link(path).ok()?.file_name()?.to_str()?.to_owned())
 }

@@ -22,7 +22,7 @@ const CONTROLLERS: [&str; 4] = ["cpu", "memory", "io", "pids"];
 const CPU_PERIOD_US: u64 = 100_000;
 /// Fixed memory allowance for QEMU itself, its translation cache and helper processes.
 const OVERHEAD_MIB: u64 = 512;
-/// Page tables and bitmaps are allowed the guest's memory size divided by this number.
+/// The allowance for page tables and bitmaps is the guest's memory size divided by this number.
 const OVERHEAD_DIVISOR: u64 = 32;
 /// Threads allowed in addition to the vCPU threads, for QEMU's worker pools and those of librbd for each
 /// volume.
@@ -42,7 +42,8 @@ impl<'a> Cgroups<'a> {
     }
 
     /// Creates the parent cgroup and enables its controllers. The error explains why that is impossible.
-    /// `vms_dir` is the directory of the VMs.
+    ///
+    /// `vms_dir` holds the VMs' directories. It is only used to warn if the disk limits cannot take effect.
     pub(crate) fn enable(&self, vms_dir: &Path) -> Result<(), String> {
         let parent = &self.settings.cgroup;
         let grandparent = parent.parent().unwrap_or(parent);
@@ -53,18 +54,22 @@ impl<'a> Cgroups<'a> {
             ));
         }
         let available = fs::read_to_string(grandparent.join("cgroup.controllers")).unwrap_or_default();
-        let is_available = |name: &&str| available.split_whitespace().any(|controller| controller == *name);
-        if let Some(name) = CONTROLLERS.iter().find(|name| !is_available(name)) {
+        let is_available = |name: &str| available.split_whitespace().any(|controller| controller == name);
+        if let Some(name) = CONTROLLERS.into_iter().find(|name| !is_available(name)) {
             return Err(format!(
                 "`{}` does not have the controller `{name}`",
                 grandparent.display()
             ));
         }
+
+        // A cgroup has only the controllers that its parent enables for its children, so enable them on both
+        // levels above the guests.
         let controllers = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
-        let enable = |group: &Path| fs::write(group.join("cgroup.subtree_control"), &controllers);
-        let result = enable(grandparent)
+        let enable_for_children =
+            |group: &Path| fs::write(group.join("cgroup.subtree_control"), &controllers);
+        let result = enable_for_children(grandparent)
             .and_then(|()| fs::create_dir_all(parent))
-            .and_then(|()| enable(parent));
+            .and_then(|()| enable_for_children(parent));
         result.map_err(|error| format!("cannot set up `{}`: {error}", parent.display()))?;
         if self.io_limits().is_some() && disk_of(vms_dir).is_none() {
             tracing::warn!("the disk limits have no effect: the data directory is not on a block device");
@@ -76,11 +81,8 @@ impl<'a> Cgroups<'a> {
     /// same host do not collide.
     pub(crate) fn for_vm(&self, vm_dir: &Path) -> Cgroup {
         let id = vm_dir.file_name().unwrap_or_default().to_string_lossy();
-        Cgroup(
-            self.settings
-                .cgroup
-                .join(format!("{id}-{:08x}", stable_hash(vm_dir.as_os_str()))),
-        )
+        let name = format!("{id}-{:08x}", stable_hash(vm_dir.as_os_str()));
+        Cgroup(self.settings.cgroup.join(name))
     }
 
     /// Creates the cgroup of the VM in `vm_dir`.
@@ -100,6 +102,7 @@ impl<'a> Cgroups<'a> {
         Ok(group)
     }
 
+    /// Returns the configured disk limits in the syntax of `io.max`, or `None` if there are none.
     fn io_limits(&self) -> Option<String> {
         let mut limits = Vec::new();
         if let Some(limit) = self.settings.disk_bytes_per_second {
@@ -116,7 +119,7 @@ impl<'a> Cgroups<'a> {
     }
 }
 
-/// The cgroup of one guest.
+/// The cgroup of one guest, identified by its directory.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Cgroup(PathBuf);
 
@@ -171,6 +174,7 @@ fn disk_of(path: &Path) -> Option<String> {
     let number = fs::metadata(path).ok()?.dev();
     let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
     let file = if device.join("partition").exists() {
+        // In sysfs, a partition's directory is inside that of its disk.
         "../dev"
     } else {
         "dev"
@@ -211,6 +215,7 @@ mod tests {
             assert!(!test_env::is_in_guest(), "{reason}");
             let test = "kvm::sandbox::cgroup::tests::the_kernel_accepts_the_limits_and_the_cgroup_is_removed_with_its_processes";
             if let Some(console) = test_env::run_in_guest(test) {
+                // The first text comes from the `println!` below, and shows that a disk limit was in effect.
                 assert!(
                     console.contains("riops=50") && console.contains("ok. 1 passed"),
                     "{console}"
@@ -218,6 +223,8 @@ mod tests {
             }
             return;
         }
+
+        // Start a process in a new cgroup.
         let vcpus = 2;
         let memory_mib = 1024;
         let disks = 2;
@@ -228,24 +235,30 @@ mod tests {
             .unwrap()
             .install(&mut command);
         let mut child = command.spawn().unwrap();
+
+        // Read the cgroup's files and clean up before asserting, so that a failure leaves no cgroup behind.
         let read = |name: &str| fs::read_to_string(group.0.join(name)).unwrap().trim().to_owned();
         let actual = ["cgroup.procs", "cpu.max", "memory.max", "io.max"].map(read);
         let pid = child.id().unwrap();
         group.remove().await;
         fs::remove_dir(&settings.cgroup).unwrap();
-        let io =
+
+        // There is no I/O limit unless the directory is on a block device.
+        let io_max =
             disk_of(dir.path()).map(|disk| format!("{disk} rbps=1048576 wbps=1048576 riops=50 wiops=50"));
         println!("{actual:?}");
         assert_eq!(
             actual,
             [
                 pid.to_string(),
+                // Three CPUs: one more than the guest has.
                 "300000 100000".into(),
                 // In MiB: 1024 for the guest, 32 + 512 of overhead, and 160 for each disk's caches.
                 (1888_u64 << 20).to_string(),
-                io.unwrap_or_default()
+                io_max.unwrap_or_default()
             ]
         );
+        // Removing the cgroup has killed the process.
         assert!(!child.wait().await.unwrap().success());
     }
 }

@@ -13,8 +13,8 @@ pub(crate) enum Access {
     Write,
     /// Like `Write`, but the file is created empty if it is missing.
     Create,
-    /// Own a directory inside the VM's directory, which is created if it is missing. Its contents are untrusted afterwards:
-    /// open them with `O_NOFOLLOW`.
+    /// Own a directory inside the VM's directory, which is created if it is missing. Its contents are
+    /// untrusted afterwards: open them with `O_NOFOLLOW`.
     Directory,
     /// Use a character device through a private device node. This can be granted only when the process
     /// starts.
@@ -41,11 +41,13 @@ impl Grant {
     /// read-only, as they are in QEMU.
     pub(crate) fn for_blockdev(node: &Value) -> Vec<Self> {
         let mut grants = Vec::new();
-        collect(node, false, &mut grants);
+        let inherited_read_only = false;
+        collect(node, inherited_read_only, &mut grants);
         grants
     }
 }
 
+/// Adds the grants for `node` and for all nodes nested in it.
 fn collect(node: &Value, inherited_read_only: bool, grants: &mut Vec<Grant>) {
     let Some(options) = node.as_object() else { return };
     let read_only = node["read-only"].as_bool().unwrap_or(inherited_read_only);
@@ -53,8 +55,8 @@ fn collect(node: &Value, inherited_read_only: bool, grants: &mut Vec<Grant>) {
         let access = if read_only { Access::Read } else { Access::Write };
         grants.push(Grant::new(Path::new(path), access));
     }
-    // The configuration file of an RBD node holds a key. Grant `Write`, because `Read` would expose it to the
-    // group that all VMs share.
+    // The configuration file of an RBD node holds a key. Grant `Write`, which keeps a file private to this
+    // VM. `Read` would expose the file to the group that all VMs share.
     if let Some(path) = node["conf"].as_str() {
         grants.push(Grant::new(Path::new(path), Access::Write));
     }

@@ -1,7 +1,8 @@
 //! Starts a VM's processes in a sandbox and gives them access to host files.
 //!
-//! A confined process runs as the VM's own user, without capabilities, in a mount namespace that holds the system's
-//! programs, the VM's directory and the files that it was granted. It can create files only in its socket directory.
+//! A confined process runs as the VM's own user, without capabilities, in a mount namespace that holds the
+//! system's programs, the VM's directory and the files that it was granted. It can create files only in its
+//! socket directory, a subdirectory of the VM's directory.
 //!
 //! If the agent lacks the privileges for this, the processes run unconfined as the agent's user, and granting
 //! a file has no effect.
@@ -50,6 +51,7 @@ const CAPABILITIES: [(&str, u32); 10] = [
     ("CAP_SYS_ADMIN", 21),
     ("CAP_MKNOD", 27),
 ];
+const SOCKET_NAMES: [&str; 3] = [MONITOR, CONSOLE, SCREEN];
 
 /// Resources and privileges that a process inherits from the agent.
 #[derive(Debug, Default)]
@@ -79,23 +81,16 @@ impl Sandbox {
         profile: &Profile,
         accelerator: AcceleratorKind,
     ) -> Result<Self, HypervisorError> {
-        let sockets = vm_dir.join(SOCKETS_DIR);
-        remove_dir_tree(&sockets)?;
-        let socket_names = [MONITOR, CONSOLE, SCREEN];
-        socket_names
-            .iter()
-            .try_for_each(|name| remove_file(&vm_dir.join(name)))?;
+        // Remove the sockets of the previous run, whether or not it was confined.
+        let sockets_dir = vm_dir.join(SOCKETS_DIR);
+        remove_dir_tree(&sockets_dir)?;
+        for name in SOCKET_NAMES {
+            remove_file(&vm_dir.join(name))?;
+        }
+
         let user = profile.confined.then(|| machine_user_id(vm_dir));
-        if user.is_some() {
-            let create = || {
-                DirBuilder::new().mode(0o700).create(&sockets)?;
-                chown(&sockets, user, user)?;
-                // After a rollback to an older release, the agent finds the sockets through these links.
-                socket_names
-                    .iter()
-                    .try_for_each(|name| symlink(Path::new(SOCKETS_DIR).join(name), vm_dir.join(name)))
-            };
-            create().map_err(HypervisorError::io("make", &sockets))?;
+        if let Some(user) = user {
+            create_sockets_dir(vm_dir, user).map_err(HypervisorError::io("make", &sockets_dir))?;
         }
         Ok(Self {
             vm_dir: vm_dir.to_owned(),
@@ -105,7 +100,8 @@ impl Sandbox {
         })
     }
 
-    /// A command that runs `program` as the VM's user, detached, in the VM's socket directory. Its standard error goes to `log`.
+    /// Returns a command that runs `program` detached from the agent, with its standard error in `log`. A
+    /// confined program runs as the VM's user in the socket directory, and any other in the VM's directory.
     pub(crate) fn command(
         &self,
         program: &str,
@@ -135,12 +131,11 @@ impl Sandbox {
         command.arg0(program).args(args).current_dir(&self.vm_dir);
         if let Some(user) = self.user {
             let paths = permissions::apply(&self.vm_dir, user, grants).map_err(grant_error)?;
-            let directory = self.vm_dir.join(SOCKETS_DIR);
-            let confined = confine(&executable, paths, grants, &directory, user, self.accelerator);
-            hook.confined = Some(Confined {
-                binds_low_ports: inherited.binds_low_ports,
-                ..confined.map_err(HypervisorError::io("create the sandbox of", &self.vm_dir))?
-            });
+            let working_dir = self.vm_dir.join(SOCKETS_DIR);
+            let mut confined = confine(&executable, paths, grants, &working_dir, user, self.accelerator)
+                .map_err(HypervisorError::io("create the sandbox of", &self.vm_dir))?;
+            confined.binds_low_ports = inherited.binds_low_ports;
+            hook.confined = Some(confined);
             command.env_clear();
         }
         let stderr = File::create(log).map_err(HypervisorError::io("make", log))?;
@@ -148,6 +143,18 @@ impl Sandbox {
         hook.install(&mut command);
         Ok(command)
     }
+}
+
+/// Creates the socket directory of a confined VM, which the VM's user owns.
+fn create_sockets_dir(vm_dir: &Path, user: u32) -> io::Result<()> {
+    let sockets_dir = vm_dir.join(SOCKETS_DIR);
+    DirBuilder::new().mode(0o700).create(&sockets_dir)?;
+    chown(&sockets_dir, Some(user), Some(user))?;
+    // An older release expects the sockets in the VM's directory. After a rollback, it follows these links.
+    for name in SOCKET_NAMES {
+        symlink(Path::new(SOCKETS_DIR).join(name), vm_dir.join(name))?;
+    }
+    Ok(())
 }
 
 /// Returns a command that runs `program` confined like a guest's QEMU, but without any granted files. The
@@ -160,20 +167,23 @@ pub(super) fn probe_command(
     let user = machine_user_id(vms_dir);
     check_privileges(user)?;
     let executable = find_program(program).map_err(|error| format!("cannot find `{program}`: {error}"))?;
-    let build = || {
+    let build_hook = || -> io::Result<PreExecHook> {
         let no_cgroup = None;
+        let no_paths = Vec::new();
+        let no_grants: &[Grant] = &[];
+        let working_dir = Path::new("/");
         let mut hook = PreExecHook::new(no_cgroup)?;
         hook.confined = Some(confine(
             &executable,
-            Vec::new(),
-            &[],
-            Path::new("/"),
+            no_paths,
+            no_grants,
+            working_dir,
             user,
             accelerator,
         )?);
-        Ok::<_, io::Error>(hook)
+        Ok(hook)
     };
-    let hook = build().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
+    let hook = build_hook().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     let mut command = Command::new(executable);
     hook.install(command.env_clear());
     Ok(command)
@@ -189,13 +199,16 @@ fn check_privileges(user: u32) -> Result<(), String> {
 
 fn check_capabilities() -> Result<(), String> {
     let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
-    let effective = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    let missing = CAPABILITIES
+    // `CapEff` is the bit mask of the effective capabilities, in hexadecimal.
+    let mask_text = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let effective_mask = mask_text
+        .and_then(|text| u64::from_str_radix(text.trim(), 16).ok())
+        .unwrap_or(0);
+    let missing: Vec<&str> = CAPABILITIES
         .iter()
-        .filter(|(_, bit)| effective.unwrap_or(0) & (1 << bit) == 0);
-    let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
+        .filter(|(_, bit)| effective_mask & (1 << bit) == 0)
+        .map(|(name, _)| *name)
+        .collect();
     if !missing.is_empty() {
         return Err(format!("the agent lacks {}", missing.join(", ")));
     }
@@ -209,7 +222,10 @@ fn check_user_is_mapped(user: u32) -> Result<(), String> {
             .split_whitespace()
             .filter_map(|number| number.parse().ok())
             .collect();
-        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&user.into()))
+        let [first_inside, _first_outside, count] = numbers[..] else {
+            return false;
+        };
+        (first_inside..first_inside + count).contains(&u64::from(user))
     };
     match fs::read_to_string("/proc/self/uid_map") {
         Ok(map) if !map.lines().any(maps_user) => {
@@ -225,18 +241,11 @@ fn confine(
     executable: &Path,
     mut paths: Vec<PathBuf>,
     grants: &[Grant],
-    directory: &Path,
+    working_dir: &Path,
     user: u32,
     accelerator: AcceleratorKind,
 ) -> io::Result<Confined> {
-    // A program in `PREFIX/bin` needs the libraries and firmware below `PREFIX`, so all of that is mounted. If
-    // that would expose the VMs' directories too, only the program is mounted.
-    let prefix = executable
-        .parent()
-        .filter(|parent| parent.ends_with("bin"))
-        .and_then(Path::parent);
-    let prefix = prefix.filter(|prefix| !directory.starts_with(prefix));
-    paths.insert(0, prefix.unwrap_or(executable).to_owned());
+    paths.insert(0, path_to_mount_for(executable, working_dir).to_owned());
     let mut devices: BTreeSet<&Path> = grants
         .iter()
         .filter(|grant| grant.access == Access::Device)
@@ -247,10 +256,26 @@ fn confine(
     }
     Ok(Confined {
         namespace: namespace::create(&paths, &devices, user)?,
-        directory: namespace::c_path(directory)?,
+        directory: namespace::c_path(working_dir)?,
         binds_low_ports: false,
         user,
     })
+}
+
+/// Returns the path that must be mounted for `executable` to run.
+///
+/// A program in `PREFIX/bin` needs the libraries and firmware below `PREFIX`, so all of that is mounted. But
+/// if `working_dir` is below `PREFIX` too, that would expose other VMs' directories, so only the program is
+/// mounted.
+fn path_to_mount_for<'a>(executable: &'a Path, working_dir: &Path) -> &'a Path {
+    if let Some(program_dir) = executable.parent()
+        && program_dir.ends_with("bin")
+        && let Some(prefix) = program_dir.parent()
+        && !working_dir.starts_with(prefix)
+    {
+        return prefix;
+    }
+    executable
 }
 
 /// Gives the running process `pid` of the VM in `vm_dir` access to more files.
@@ -271,7 +296,10 @@ pub(super) fn grant_running(
             .map(|metadata| (metadata.dev(), metadata.ino()))
     };
     // Skip the files that are already visible in the process's mount namespace.
-    paths.retain(|path| inode(path) != inode(Path::new(&format!("/proc/{pid}/root{}", path.display()))));
+    paths.retain(|path| {
+        let path_in_namespace = format!("/proc/{pid}/root{}", path.display());
+        inode(path) != inode(Path::new(&path_in_namespace))
+    });
     if paths.is_empty() {
         return Ok(());
     }

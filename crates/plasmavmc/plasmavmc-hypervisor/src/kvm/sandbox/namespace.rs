@@ -1,4 +1,5 @@
-//! The mount namespace of a confined process: an empty root with the system's programs and the paths that it was granted.
+//! The mount namespace of a confined process: an empty root with the system's programs and the paths that the
+//! process was granted.
 //!
 //! Every path has the same name inside as on the host. Only short-lived threads enter a namespace, so the
 //! agent's other threads stay in the original one.
@@ -91,10 +92,10 @@ impl DetachedMount {
         let source = self.mount.metadata()?;
         match fs::metadata(&self.path) {
             Ok(existing) if (existing.dev(), existing.ino()) == (source.dev(), source.ino()) => return Ok(()),
-            // The path is a stale mount of an earlier file with that name, or a directory that was created
-            // for a mount below it.
+            // Something else is at the path: a stale mount of an earlier file with that name, or a directory
+            // that was created for a mount below it.
             Ok(_) => {
-                // A plain directory cannot be unmounted, and need not be.
+                // The error is ignored: a plain directory cannot be unmounted, and need not be.
                 let _ = umount2(&self.path, MntFlags::MNT_DETACH);
             }
             // Create the missing mount point.
@@ -118,57 +119,59 @@ impl DetachedMount {
                 flags,
             )
         };
-        Ok(Errno::result(result).map(drop)?)
+        Errno::result(result)?;
+        Ok(())
     }
 }
 
-/// Creates a namespace that holds the system paths, `paths`, and nodes for the character `devices`, which
-/// `user` owns.
+/// Creates a namespace that holds the system paths, `paths`, and nodes for the character `devices`. `user`
+/// owns those nodes. The returned file keeps the namespace alive, and a process enters it with `setns`.
 pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) -> io::Result<File> {
     in_private_namespace(|| {
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
 
         // Open everything while the host's file system is still visible.
-        let mut mounts = Vec::new();
-        let mut links = Vec::new();
-        for path in SYSTEM_PATHS
-            .map(Path::new)
-            .into_iter()
-            .filter(|path| path.exists())
-        {
+        let mut system_mounts = Vec::new();
+        let mut system_links = Vec::new();
+        for path in SYSTEM_PATHS.map(Path::new) {
+            if !path.exists() {
+                continue;
+            }
             match fs::read_link(path) {
                 // Keep links such as `/lib` -> `usr/lib` as links, because programs find their modules by
                 // relative paths.
-                Ok(target) if target.starts_with("usr") => links.push((target, path)),
-                // In a user namespace, a mount cannot be cloned without its submounts, so fall back to a
-                // recursive clone.
-                _ => mounts.push(
-                    DetachedMount::open(path, Submounts::Exclude)
-                        .or_else(|_| DetachedMount::open(path, Submounts::Include))?,
-                ),
+                Ok(target) if target.starts_with("usr") => system_links.push((target, path)),
+                _ => system_mounts.push(open_system_path(path)?),
             }
         }
-        let granted = open_all(paths)?;
-        let device_numbers = devices.iter().map(|path| Ok(fs::metadata(path)?.rdev()));
-        let device_numbers = device_numbers.collect::<io::Result<Vec<_>>>()?;
+        let granted_mounts = open_all(paths)?;
+        let mut device_numbers = Vec::new();
+        for &path in devices {
+            device_numbers.push((path, fs::metadata(path)?.rdev()));
+        }
 
         // Switch to the empty root, and populate it.
         replace_root()?;
-        links
-            .iter()
-            .try_for_each(|(target, path)| symlink(target, path))?;
-        mounts
-            .iter()
-            .chain(&granted)
-            .try_for_each(DetachedMount::attach)?;
-        for (&path, device) in devices.iter().zip(device_numbers) {
+        for (target, path) in &system_links {
+            symlink(target, path)?;
+        }
+        for detached in system_mounts.iter().chain(&granted_mounts) {
+            detached.attach()?;
+        }
+        for (path, device_number) in device_numbers {
             fs::create_dir_all(path.parent().unwrap_or(path))?;
             // Create a private node, so that the permissions of the host's node do not matter.
-            mknod(path, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
+            mknod(path, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device_number)?;
             chown(path, Some(user), Some(user))?;
         }
         Ok(namespace)
     })
+}
+
+/// Clones the mount of a system path, without its submounts if possible. In a user namespace, a mount cannot
+/// be cloned without them.
+fn open_system_path(path: &Path) -> io::Result<DetachedMount> {
+    DetachedMount::open(path, Submounts::Exclude).or_else(|_| DetachedMount::open(path, Submounts::Include))
 }
 
 /// Adds `paths` to the namespace of a process.
@@ -184,11 +187,12 @@ pub(super) fn extend(namespace: &File, paths: &[PathBuf]) -> io::Result<()> {
 /// files stay mounted: an outdated `resolv.conf` is better than none.
 pub(crate) fn release_deleted(pid: u32) -> io::Result<()> {
     unmount(pid, &|source, mount_point| {
+        // The kernel appends this suffix to the source of a mount whose file has been deleted.
         source.ends_with("//deleted") && !SYSTEM_PATHS.contains(&mount_point)
     })
 }
 
-/// Unmounts the directory of a volume that was detached.
+/// Unmounts the directory of a volume that was detached. The directory is named after the volume's ID.
 pub(crate) fn release_volume(pid: u32, id: &DiskId) -> io::Result<()> {
     unmount(pid, &|_, mount_point| {
         Path::new(mount_point).ends_with(id.as_str())
@@ -209,9 +213,10 @@ fn unmount(pid: u32, predicate: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
     in_private_namespace(|| {
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
-        Ok(mounts
-            .iter()
-            .try_for_each(|(_, mount_point)| umount2(mount_point.as_str(), flags))?)
+        for (_, mount_point) in &mounts {
+            umount2(mount_point.as_str(), flags)?;
+        }
+        Ok(())
     })
 }
 
@@ -219,7 +224,8 @@ pub(super) fn of_process(pid: u32) -> io::Result<File> {
     File::open(format!("/proc/{pid}/ns/mnt"))
 }
 
-/// Parses the source and mount point from a line of `proc_pid_mountinfo(5)`.
+/// Parses a line of `proc_pid_mountinfo(5)`. Returns the source, which is the mounted path within its file
+/// system, and the mount point.
 fn parse_mountinfo_line(line: &str) -> Option<(&str, String)> {
     let mut fields = line.split(' ').skip(3);
     let source = fields.next()?;
@@ -242,7 +248,8 @@ fn open_all(paths: &[PathBuf]) -> io::Result<Vec<DetachedMount>> {
 
 /// Switches to an empty root that has only `/proc`.
 fn replace_root() -> io::Result<()> {
-    // Any directory that exists will do, since only this namespace sees the mount.
+    // The new root is built here. Any directory that exists will do, since only this namespace sees the
+    // mount.
     const STAGING_DIR: &str = "/sys";
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     mount(
@@ -254,24 +261,19 @@ fn replace_root() -> io::Result<()> {
     )?;
     chdir(STAGING_DIR)?;
     fs::create_dir("proc")?;
-    // Before Linux 5.8, and in most containers, a new procfs instance with different options cannot be
-    // mounted. Fall back to a bind mount.
-    mount(
+    // Mount a procfs that hides the processes of other users. That fails before Linux 5.8 and in most
+    // containers; the host's `/proc` is then bind-mounted instead.
+    let private_proc = mount(
         Some("proc"),
         "proc",
         Some("proc"),
         flags,
         Some("hidepid=invisible"),
-    )
-    .or_else(|_| {
-        mount(
-            Some("/proc"),
-            "proc",
-            NONE,
-            MsFlags::MS_BIND | MsFlags::MS_REC,
-            NONE,
-        )
-    })?;
+    );
+    if private_proc.is_err() {
+        let bind_flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+        mount(Some("/proc"), "proc", NONE, bind_flags, NONE)?;
+    }
     // This stacks the old root on top of the new one, from where it is unmounted; see `pivot_root(2)`.
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;

@@ -1,8 +1,8 @@
 //! File permissions for a VM's user.
 //!
 //! The agent remains the owner of the files, and access is granted by group: the VM's own group for files
-//! that it writes, and [`READERS_GID`] for files that several VMs may read. Outside the directories that it owns,
-//! a confined process therefore cannot create, rename or replace anything that the agent opens later.
+//! that it writes, and [`READERS_GID`] for files that several VMs may read. Outside the directories that it
+//! owns, a confined process therefore cannot create, rename or replace anything that the agent opens later.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -22,39 +22,32 @@ const READ: u32 = 0o4;
 const READ_SEARCH: u32 = 0o5;
 const READ_WRITE: u32 = 0o6;
 
-/// Sets the permissions for `grants` and returns the paths to mount, directories first. `user` is the VM's uid,
-/// which is also its gid.
+/// Sets the permissions for `grants` and returns the paths to mount into the sandbox, directories first.
+/// `user` is the VM's uid, which is also its gid. An error comes with the path that caused it.
 pub(super) fn apply(
     vm_dir: &Path,
     user: u32,
     grants: &[Grant],
 ) -> Result<Vec<PathBuf>, (PathBuf, io::Error)> {
+    // The VM's directory and the directories of writable volumes are mounted whole.
     let mut directories = vec![vm_dir.to_owned()];
     let writable = grants.iter().filter(|grant| grant.access != Access::Read);
     directories.extend(writable.filter_map(|grant| volume_directory(&grant.path, vm_dir)));
-    let mut files = Vec::new();
     for directory in &directories {
         grant_to_group(directory, user, READ_SEARCH).map_err(|error| (directory.clone(), error))?;
     }
+
+    let mut files = Vec::new();
     for grant in grants.iter().filter(|grant| grant.access != Access::Device) {
         let with_path = |error| (grant.path.clone(), error);
         allow(grant, user).map_err(with_path)?;
 
         // A file inside a mounted directory only has to be reachable. Any other is mounted by itself.
-        match directories
+        let mounted_dir = directories
             .iter()
-            .find(|directory| grant.path.starts_with(directory))
-        {
-            Some(mounted_dir) => {
-                let mut intermediate_dirs = grant
-                    .path
-                    .ancestors()
-                    .skip(1)
-                    .take_while(|directory| directory != mounted_dir);
-                intermediate_dirs
-                    .try_for_each(|directory| grant_to_group(directory, user, READ_SEARCH))
-                    .map_err(with_path)?;
-            }
+            .find(|directory| grant.path.starts_with(directory));
+        match mounted_dir {
+            Some(mounted_dir) => make_reachable(&grant.path, mounted_dir, user).map_err(with_path)?,
             None => files.push(grant.path.clone()),
         }
     }
@@ -62,11 +55,24 @@ pub(super) fn apply(
     Ok(directories)
 }
 
+/// Lets `group` pass through the directories between `mounted_dir` and `file`.
+fn make_reachable(file: &Path, mounted_dir: &Path, group: u32) -> io::Result<()> {
+    let parents = file.ancestors().skip(1);
+    for directory in parents.take_while(|directory| *directory != mounted_dir) {
+        grant_to_group(directory, group, READ_SEARCH)?;
+    }
+    Ok(())
+}
+
 /// Returns the directory of `file` if that is a volume's directory, which is named after the volume's id. The
-/// whole directory is mounted, because layers are added and removed while the guest runs.
+/// whole directory is mounted, because snapshots add and remove files in it while the guest runs.
 fn volume_directory(file: &Path, vm_dir: &Path) -> Option<PathBuf> {
-    let directory = file.parent().filter(|directory| !directory.starts_with(vm_dir))?;
-    DiskId::try_from(directory.file_name()?.to_str()?.to_owned()).ok()?;
+    let directory = file.parent()?;
+    let name = directory.file_name()?.to_str()?;
+    let is_named_after_volume = DiskId::try_from(name.to_owned()).is_ok();
+    if directory.starts_with(vm_dir) || !is_named_after_volume {
+        return None;
+    }
     Some(directory.to_owned())
 }
 
@@ -79,7 +85,8 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
         Access::Read => {
             let metadata = fs::metadata(path)?;
             if metadata.gid() == user {
-                // The file belongs to this VM alone, like a disk layer that it used to write. Keep it private.
+                // The file belongs to this VM alone, like a disk file that a snapshot has made read-only.
+                // Keep it private.
                 grant_to_group(path, user, READ)
             } else if metadata.mode() & OTHERS_READ == 0 {
                 grant_to_group(path, READERS_GID, READ)
@@ -100,10 +107,10 @@ fn grant_to_group(path: &Path, group: u32, bits: u32) -> io::Result<()> {
     if metadata.gid() == group && current_non_owner_bits == group_bits {
         return Ok(());
     }
-    let granted = match chown(path, None, Some(group)) {
+    let non_owner_bits = match chown(path, None, Some(group)) {
         Ok(()) => group_bits,
-        // On NFS with `root_squash`, `chown` fails. Grant the bits to all users instead, and rely on a
-        // private ancestor directory to keep them out.
+        // On NFS with `root_squash`, `chown` fails. Grant the bits to all users instead; unshifted, they are
+        // those of "others". A private ancestor directory still keeps other users out.
         Err(error)
             if error.kind() == io::ErrorKind::PermissionDenied && is_behind_private_directory(path) =>
         {
@@ -111,7 +118,8 @@ fn grant_to_group(path: &Path, group: u32, bits: u32) -> io::Result<()> {
         }
         Err(error) => return Err(error),
     };
-    fs::set_permissions(path, Permissions::from_mode(metadata.mode() & 0o700 | granted))
+    let owner_bits = metadata.mode() & 0o700;
+    fs::set_permissions(path, Permissions::from_mode(owner_bits | non_owner_bits))
 }
 
 fn is_behind_private_directory(path: &Path) -> bool {
@@ -125,7 +133,7 @@ fn chown_directory(directory: &Path, user: u32) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
-        // A file with a second hard link may also be one outside this directory.
+        // Skip a file with a second hard link, because that link may be outside this directory.
         if metadata.is_file() && metadata.nlink() == 1 {
             lchown(entry.path(), Some(user), Some(user))?;
         }

@@ -41,6 +41,7 @@ pub(super) struct PreExecHook {
     pub(super) confined: Option<Confined>,
     /// Descriptors that the program inherits with their current numbers.
     pub(super) inherited: Vec<OwnedFd>,
+    /// The memory that the program may lock, if it needs more than the default.
     pub(super) locked_bytes: Option<u64>,
 }
 
@@ -56,8 +57,8 @@ impl PreExecHook {
 
     #[expect(unsafe_code, reason = "a hook between fork and exec")]
     pub(super) fn install(self, command: &mut Command) {
-        // SAFETY: `enter` only makes system calls on descriptors and strings that exist already. It takes no lock and does
-        // not allocate.
+        // SAFETY: `enter` only makes system calls on descriptors and strings that exist already. It takes no
+        // lock and does not allocate.
         unsafe { command.pre_exec(move || self.enter()) };
     }
 
@@ -80,6 +81,7 @@ impl PreExecHook {
             }
         };
         setrlimit(Resource::RLIMIT_MEMLOCK, memlock_limit, memlock_limit)?;
+
         let Some(confined) = &self.confined else {
             return Ok(());
         };
@@ -110,8 +112,10 @@ fn keep_only_net_bind_service() -> io::Result<()> {
     let sets = [mask, mask, mask, 0, 0, 0];
     // SAFETY: both arrays have the layout of the kernel's structs and outlive the call.
     Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), sets.as_ptr()) })?;
-    let [raise, capability, unused] =
-        [libc::PR_CAP_AMBIENT_RAISE.cast_unsigned(), NET_BIND_SERVICE, 0].map(libc::c_ulong::from);
+    // `prctl` is variadic, so each argument must already have the type `unsigned long`.
+    let raise = libc::c_ulong::from(libc::PR_CAP_AMBIENT_RAISE.cast_unsigned());
+    let capability = libc::c_ulong::from(NET_BIND_SERVICE);
+    let unused: libc::c_ulong = 0;
     // SAFETY: the arguments are plain numbers.
     Errno::result(unsafe { libc::prctl(libc::PR_CAP_AMBIENT, raise, capability, unused, unused) })?;
     Ok(())
