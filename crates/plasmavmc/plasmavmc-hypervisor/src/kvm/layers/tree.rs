@@ -1,8 +1,9 @@
 //! The tree of a disk's layers, and the choice of the next step that frees space in it. This module does no
 //! I/O.
 //!
-//! A *layer* is a qcow2 file that is backed by its parent. The guest writes only the *active* layer; all others
-//! are *frozen*. The tree branches where the disk was rolled back to a snapshot.
+//! A *layer* is a qcow2 file that is backed by its parent. The guest writes only the *active* layer; all
+//! others are *frozen*. A layer is *pinned* if a snapshot needs it, and *shared* if a clone of the disk uses
+//! it too. The tree branches where the disk was rolled back to a snapshot.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -116,7 +117,8 @@ impl Tree {
                 continue;
             }
             if backs_active_layer {
-                // This step has the lowest priority, because it is the most expensive while the guest runs.
+                // Merging the active layer is the most expensive step while the guest runs. So it never
+                // replaces another merge, and any commit that is found later replaces it.
                 if children.is_empty() && merge.is_none() {
                     merge = Some(Step::MergeActive(name.clone()));
                 }
