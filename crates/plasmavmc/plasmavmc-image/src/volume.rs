@@ -49,6 +49,8 @@ struct MapEntry {
 fn volume_format(content: Content) -> Result<DiskFormat, ImportError> {
     match content {
         Content::Disk(format) => Ok(format),
+        // LZMA data is only a guess from a short magic number, but it is still refused rather than written
+        // raw.
         Content::Other(_) | Content::Packed(_) | detect::LZMA_DATA => Err(not_a_disk(content)),
         _ => Ok(DiskFormat::Raw),
     }
@@ -79,11 +81,11 @@ pub fn needs_conversion(head: &File) -> Result<bool, ImportError> {
 /// so only the footer identifies it.
 #[must_use]
 pub fn ends_with_vhd_footer(tail: &[u8]) -> bool {
-    let footer_start = |footer_bytes| tail.len().checked_sub(footer_bytes);
-    [footer_start(512), footer_start(511)]
+    // Virtual PC before 2004 wrote a footer of 511 bytes instead of 512.
+    [512, 511]
         .into_iter()
-        .flatten()
-        .any(|offset| has_magic(tail, offset, VHD_COOKIE))
+        .filter_map(|footer_bytes| tail.len().checked_sub(footer_bytes))
+        .any(|footer_start| has_magic(tail, footer_start, VHD_COOKIE))
 }
 
 /// Unpacks and converts an upload that is stored in the work directory.
@@ -92,11 +94,10 @@ pub fn ends_with_vhd_footer(tail: &[u8]) -> bool {
 /// The same as [`crate::prepare`].
 pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, ImportError> {
     let job = Job::new(options);
-    let unpacked = unpack::unpack(&job, upload.to_owned(), 0)?;
-    if unpacked
-        .appliance
-        .as_ref()
-        .is_some_and(|appliance| !appliance.data_disks.is_empty())
+    let nesting_depth = 0;
+    let unpacked = unpack::unpack(&job, upload.to_owned(), nesting_depth)?;
+    if let Some(appliance) = &unpacked.appliance
+        && !appliance.data_disks.is_empty()
     {
         return Err(ImportError::Archive(
             "the appliance has several disks, and a volume holds one".to_owned(),
@@ -113,7 +114,10 @@ pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::UnpackedFile) -> Res
     let size_bytes = match format {
         DiskFormat::Raw => file.metadata()?.len(),
         DiskFormat::Qcow2 => qcow2::check(&file)?,
-        _ => foreign::check(&file, format).and_then(|()| convert::check(job, &unpacked.path, format))?,
+        _ => {
+            foreign::check(&file, format)?;
+            convert::check(job, &unpacked.path, format)?
+        }
     };
     job.check_disk_size(size_bytes.next_multiple_of(SECTOR))?;
     if format == DiskFormat::Raw {
@@ -128,6 +132,7 @@ pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::UnpackedFile) -> Res
             extents: vec![whole_disk],
         });
     }
+
     // A qcow2 upload is converted too, so that the result has 64 KiB clusters and none of them is compressed.
     let path = convert::to_qcow2(job, &unpacked.path, format)?;
     let arguments = ["map", "--output=json", &convert::source(DiskFormat::Qcow2)];
@@ -135,18 +140,19 @@ pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::UnpackedFile) -> Res
     let damaged_error = |error: &dyn std::fmt::Display| ImportError::damaged(format.name(), error);
     let entries: Vec<MapEntry> =
         serde_json::from_reader(BufReader::new(map)).map_err(|error| damaged_error(&error))?;
-    let to_extent = |entry: MapEntry| {
-        Ok(MappedExtent {
+    let mut extents = Vec::new();
+    for entry in entries.into_iter().filter(|entry| !entry.zero) {
+        let Some(offset) = entry.offset else {
+            return Err(damaged_error(&"its data cannot be located"));
+        };
+        extents.push(MappedExtent {
             start: entry.start,
             length: entry.length,
-            offset: entry
-                .offset
-                .ok_or_else(|| damaged_error(&"its data cannot be located"))?,
-        })
-    };
-    let extents = entries.into_iter().filter(|entry| !entry.zero).map(to_extent);
+            offset,
+        });
+    }
     Ok(MappedDisk {
-        extents: extents.collect::<Result<_, ImportError>>()?,
+        extents,
         path,
         size_bytes,
     })

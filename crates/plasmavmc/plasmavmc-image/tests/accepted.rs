@@ -1,4 +1,7 @@
-//! Tests that every supported disk format and packing imports as the same disk.
+//! Tests that every supported disk format, compression and archive format imports as the same disk.
+//!
+//! The fixture's directory starts with the bootable disk `disk.raw`. Each script writes the file `out`, which
+//! is copied to `work/upload` and imported. `assert_same_disk` compares the result with `disk.raw`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,7 +18,9 @@ fn every_disk_format_imports_as_the_same_disk() {
         assert_eq!(prepared.layers, [format], "`{script}`");
         assert_eq!(prepared.format, StoredFormat::Qcow2);
         assert_eq!(prepared.warnings, Vec::<String>::new());
-        assert_eq!(prepared.path == fixture.path("work/upload"), format == "qcow2");
+        // Only a qcow2 upload is stored without conversion.
+        let is_stored_in_place = prepared.path == fixture.path("work/upload");
+        assert_eq!(is_stored_in_place, format == "qcow2");
     }
     let raw = fixture.assert_same_disk("cp disk.raw out");
     assert_eq!(raw.format, StoredFormat::Raw);
@@ -29,6 +34,7 @@ fn every_compression_and_archive_format_is_unpacked() {
         qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk.vmdk
         echo '<?xml version=\"1.0\"?><Envelope/>' > vm.ovf; sha256sum --tag vm.ovf > vm.mf
         head -c 300000 disk.qcow2 > one; tail -c +300001 disk.qcow2 > two");
+    // Each script is listed with the formats that the import must remove, outermost first.
     for (script, layers) in [
         ("xz < disk.qcow2 > out", "xz qcow2"),
         (
@@ -106,6 +112,7 @@ fn declaring_raw_accepts_unknown_data_but_known_formats_are_still_detected() {
     fixture.declared_format = Some(StoredFormat::Raw);
     let data = fixture.import("printf abc > out").unwrap();
     assert_eq!(data.format, StoredFormat::Raw);
+    // The three bytes are rounded up to one sector.
     assert_eq!(data.virtual_size_bytes, 512);
     let vmdk = fixture.assert_same_disk("qemu-img convert -O vmdk disk.raw out");
     assert_eq!(vmdk.layers, ["vmdk"]);
@@ -114,6 +121,7 @@ fn declaring_raw_accepts_unknown_data_but_known_formats_are_still_detected() {
         "qemu-img convert -O qcow2 disk.raw out",
         "declared as raw but is qcow2",
     );
+
     fixture.declared_format = Some(StoredFormat::Qcow2);
     fixture.assert_rejected("cp disk.raw out", "declared as qcow2 but is raw");
     fixture.assert_same_disk("qemu-img convert -O qcow2 disk.raw a; gzip < a > out");
@@ -124,13 +132,15 @@ fn a_gpt_disk_requires_uefi_unless_it_has_boot_code() {
     let fixture = Fixture::new();
 
     let mbr_partition_type_at = 450;
+    let mbr_signature_at = 510;
     let gpt_header_at = 512;
     let gpt_entry_at = 1024;
 
     // Build a disk with a protective MBR that has no boot code, and a GPT with one EFI system partition.
     fixture.sh("truncate -s 4M uefi");
     fixture.patch("uefi", mbr_partition_type_at, b"\xee");
-    fixture.patch("uefi", 510, b"\x55\xaaEFI PART");
+    // The MBR's signature is directly followed by that of the GPT header.
+    fixture.patch("uefi", mbr_signature_at, b"\x55\xaaEFI PART");
     // The table is at sector 2, and has 128 entries of 128 bytes.
     fixture.patch(
         "uefi",
@@ -151,6 +161,7 @@ fn a_gpt_disk_requires_uefi_unless_it_has_boot_code() {
             "{prepared:?}"
         );
     }
+    // The partition ends with sector 8000, so the disk needs 8001 * 512 bytes.
     fixture.assert_rejected("head -c 3000000 uefi > out", "its partition table needs 4096512");
 
     // With boot code, the same disk no longer requires UEFI.
@@ -173,17 +184,20 @@ fn unbootable_disks_import_with_a_warning() {
         );
     };
 
-    // A bare file system, a disk made from a truncated file, and an archive with a large extra member.
+    // A bare file system gets a warning, but is rejected if it is truncated.
     fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");
     assert_warns("cp ext4 out", "no BIOS boot code");
     fixture.assert_rejected(
         "head -c 3000000 ext4 > out",
         "its ext2/3/4 file system needs 4194304",
     );
+
+    // A disk that was converted from a truncated file.
     assert_warns(
         "head -c 3000000 disk.raw > cut; qemu-img convert -O vdi cut out",
         "made from a truncated file",
     );
+    // An archive with a large member that is not imported.
     assert_warns(
         "head -c 2000000 /dev/zero > blank; tar -cf out disk.raw blank",
         "not imported from the archive: `blank`",
@@ -193,18 +207,21 @@ fn unbootable_disks_import_with_a_warning() {
 #[test]
 fn holes_do_not_count_against_the_size_limit() {
     let mut fixture = Fixture::new();
+    // The limit is a quarter of the disk's size, but more than the disk's data.
     fixture.limits.max_file_bytes = 1 << 20;
     for script in [
         "gzip < disk.raw > out",
         "qemu-img convert -O qcow2 -o preallocation=metadata disk.raw d; tar -Scf out d",
     ] {
-        assert!(fixture.assert_same_disk(script).path.metadata().unwrap().len() <= 1 << 20);
+        let prepared = fixture.assert_same_disk(script);
+        assert!(prepared.path.metadata().unwrap().len() <= 1 << 20);
     }
 }
 
 #[test]
 fn lzop_files_of_every_method_are_unpacked() {
     let fixture = Fixture::new();
+    // The disk's random data does not compress, so add some data that does.
     fixture.sh("head -c 600000 /bin/bash | dd of=disk.raw seek=100 conv=notrunc");
     for options in ["-1", "-3", "-7 --crc32", "--no-checksum"] {
         fixture.assert_same_disk(&format!("lzop {options} -c disk.raw > out"));

@@ -1,4 +1,7 @@
 //! Tests of importing CD images and OVA appliances.
+//!
+//! The fixture's directory starts with the bootable disk `disk.raw`. Each script writes the file `out`, which
+//! is then imported. `assert_same_disk` compares the result with `disk.raw`.
 
 use std::fs;
 
@@ -65,6 +68,8 @@ fn fixture_with_vmdks() -> Fixture {
 #[test]
 fn an_ova_imports_with_its_settings_and_all_disks() {
     let fixture = fixture_with_vmdks();
+
+    // The same descriptor as plain UTF-8, as UTF-8 with a byte order mark and CRLF, and as UTF-16.
     let utf16 = "\u{feff}".encode_utf16().chain(VMWARE_OVF.encode_utf16());
     for bytes in [
         VMWARE_OVF.into(),
@@ -83,11 +88,11 @@ fn an_ova_imports_with_its_settings_and_all_disks() {
         };
         assert_eq!(prepared.requirements, expected);
         assert_eq!(prepared.warnings, Vec::<String>::new());
-        let [DataDisk::Image(data), DataDisk::Empty(empty)] = &prepared.data_disks[..] else {
+        let [DataDisk::Image(data), DataDisk::Empty(empty_bytes)] = &prepared.data_disks[..] else {
             panic!("{:?}", prepared.data_disks);
         };
         assert_eq!(data.virtual_size_bytes, 8 << 20);
-        assert_eq!(*empty, 16 << 20);
+        assert_eq!(*empty_bytes, 16 << 20);
     }
 
     fs::write(fixture.path("vm.ovf"), VIRTUALBOX_OVF).unwrap();
@@ -102,7 +107,8 @@ fn an_ova_imports_with_its_settings_and_all_disks() {
 #[test]
 fn an_unusable_descriptor_is_a_warning_with_one_disk_and_an_error_with_more() {
     let fixture = fixture_with_vmdks();
-    let nested = format!("<Envelope><VirtualSystem>{}", "<a b='/>'>".repeat(50_000));
+    // The `/>` in the attribute must not make these elements count as closed.
+    let deeply_nested = format!("<Envelope><VirtualSystem>{}", "<a b='/>'>".repeat(50_000));
     for (text, expected_message) in [
         (VMWARE_OVF.replace("</Envelope>", ""), "not valid XML"),
         (
@@ -117,7 +123,7 @@ fn an_unusable_descriptor_is_a_warning_with_one_disk_and_an_error_with_more() {
             VMWARE_OVF.replace("</Envelope>", "<VirtualSystem/></Envelope>"),
             "describes 2 VMs",
         ),
-        (nested, "nested more than"),
+        (deeply_nested, "nested more than"),
     ] {
         fs::write(fixture.path("vm.ovf"), text).unwrap();
         let prepared = fixture.import(PACK_ONE_DISK).unwrap();
@@ -133,12 +139,13 @@ fn an_unusable_descriptor_is_a_warning_with_one_disk_and_an_error_with_more() {
 #[test]
 fn cd_images_are_recognised_with_their_firmware() {
     let fixture = Fixture::new();
+    // The CD has a boot image for BIOS and a FAT image for UEFI. The options below say which it boots from.
     fixture.sh(
         "mkdir cd; cp disk.raw cd/; head -c 2048 disk.raw > cd/bios.img; mformat -C -f 1440 -i cd/efi.img ::",
     );
     let bios = "-b bios.img -no-emul-boot";
     let efi = "-e efi.img -no-emul-boot";
-    for (options, uefi) in [
+    for (options, needs_uefi) in [
         (String::new(), false),
         (bios.to_owned(), false),
         (efi.to_owned(), true),
@@ -148,11 +155,13 @@ fn cd_images_are_recognised_with_their_firmware() {
         for script in ["cp cd.iso out", "gzip -1 < cd.iso > out"] {
             let prepared = fixture.import(script).unwrap();
             assert_eq!(prepared.kind, Kind::Iso, "{options}: {script}");
-            assert_eq!(prepared.requirements.uefi, uefi, "{options}: {script}");
+            assert_eq!(prepared.requirements.uefi, needs_uefi, "{options}: {script}");
             assert_eq!(prepared.warnings, Vec::<String>::new(), "{options}: {script}");
         }
     }
     fixture.assert_rejected("head -c 3000000 cd.iso > out", "its ISO 9660 file system needs");
+
+    // With an MBR in its first sector, the CD can also boot as a disk.
     fixture.sh("dd if=disk.raw of=cd.iso count=1 conv=notrunc");
     assert_eq!(fixture.import("cp cd.iso out").unwrap().kind, Kind::HybridIso);
     assert_eq!(fixture.import("cp disk.raw out").unwrap().kind, Kind::Disk);
@@ -161,21 +170,26 @@ fn cd_images_are_recognised_with_their_firmware() {
 #[test]
 fn chunks_are_joined_and_the_manifest_is_verified() {
     let fixture = fixture_with_vmdks();
+
+    // Split `root.vmdk` into the three chunks `root.vmdk.000000000` to `root.vmdk.000000002`, and declare
+    // them in the descriptor.
     let size = fs::metadata(fixture.path("root.vmdk")).unwrap().len();
+    let chunk_size = size.div_ceil(3);
     let chunked = VIRTUALBOX_OVF.replace(
         "ovf:href",
-        &format!("ovf:size='{size}' ovf:chunkSize='{}' ovf:href", size.div_ceil(3)),
+        &format!("ovf:size='{size}' ovf:chunkSize='{chunk_size}' ovf:href"),
     );
     fs::write(fixture.path("vm.ovf"), chunked).unwrap();
-    fixture.sh(&format!(
-        "split -d -a 9 -b {} root.vmdk root.vmdk.",
-        size.div_ceil(3)
-    ));
+    fixture.sh(&format!("split -d -a 9 -b {chunk_size} root.vmdk root.vmdk."));
+
+    // The manifest `vm.mf` has the digests of the descriptor, the whole disk and each chunk.
     for digest in ["sha1sum --tag", "openssl sha256", "sha512sum --tag"] {
         fixture.assert_same_disk(&format!(
             "{digest} vm.ovf root.vmdk* > vm.mf; tar -cf out vm.ovf vm.mf root.vmdk.*"
         ));
     }
+
+    // The middle chunk is missing, and then the last one.
     fixture.assert_rejected(
         "tar -cf out vm.ovf root.vmdk.*[02]",
         "`root.vmdk.000000001` is missing",
@@ -184,6 +198,8 @@ fn chunks_are_joined_and_the_manifest_is_verified() {
         "tar -cf out vm.ovf root.vmdk.*[01]",
         "`root.vmdk.000000002` is missing",
     );
+
+    // A manifest with a weak digest, and one with a wrong digest of the joined disk.
     fixture.assert_rejected(
         "md5sum --tag vm.ovf > weak.mf; tar -cf out vm.ovf weak.mf root.vmdk.*",
         "is not a SHA1, SHA256 or SHA512 digest",
@@ -192,12 +208,15 @@ fn chunks_are_joined_and_the_manifest_is_verified() {
         "echo 'SHA256(root.vmdk)= 00' > joined.mf; tar -cf out vm.ovf joined.mf root.vmdk.*",
         "`root.vmdk` does not match its checksum",
     );
+
     // Without a declared size, only the manifest reveals that the last chunk is missing.
     fixture.assert_rejected(
         "sed \"s/ovf:size='[0-9]*' ovf:chunkSize/ovf:chunkSize/\" vm.ovf > sizeless.ovf; \
          tar -cf out sizeless.ovf vm.mf root.vmdk.*[01]",
         "`root.vmdk.000000002` is missing",
     );
+
+    // Another disk has taken the place of the one in the manifest.
     fixture.assert_rejected(
         "cp 'my data.vmdk' root.vmdk; tar -cf out vm.ovf root.vmdk vm.mf",
         "`root.vmdk` does not match its checksum",

@@ -1,8 +1,9 @@
 //! Tests that anything other than a complete, self-contained disk is rejected with a message that identifies
 //! the file.
 //!
-//! Each script writes the file `out`, which is then imported. A leading `: TEXT;` does nothing but label the
-//! case in a failure message.
+//! The fixture's directory starts with the bootable disk `disk.raw`. Each script writes the file `out`, which
+//! is then imported. Other files stay for the later scripts of the same test. A leading `: TEXT;` does
+//! nothing but label the case in a failure message.
 
 use std::fs;
 use std::sync::atomic::Ordering;
@@ -45,6 +46,7 @@ fn non_disk_files_are_rejected_with_their_type() {
             "cp disk.raw b; tar -cf out disk.raw b",
             "holds 2 disks: `disk.raw` (raw), `b` (raw)",
         ),
+        // `b` is the copy of the disk from the previous case.
         ("gzip -k b; tar -cf out disk.raw b.gz", "holds 2 disks"),
         ("zip -q -P password - disk.raw > out", "the zip file is encrypted"),
     ] {
@@ -72,10 +74,11 @@ fn a_truncated_file_of_any_format_is_rejected() {
         // Some writers pad their files with zeros. Losing the padding is harmless, so measure up to the last
         // non-zero byte.
         let size = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        // Cut in the header, in the data and near the end. A full-size run cuts at two more places in the
-        // data.
+        // Cut in the header, in the data and near the end. Only a thorough test run uses the last two
+        // lengths, which cut at more places in the data.
         let lengths = [600, size * 4 / 10, size - 1100, size / 10, size * 9 / 10];
-        for length in lengths.into_iter().take(test_env::size(3, lengths.len())) {
+        let cut_count = test_env::size(3, lengths.len());
+        for length in lengths.into_iter().take(cut_count) {
             fixture.assert_rejected(&format!(": {script}; head -c {length} whole > out"), "truncated");
         }
     }
@@ -139,7 +142,7 @@ fn images_that_refer_to_other_files_are_rejected() {
         // In both formats, the disk type 4 means "differencing".
         ("vpc", 63, &[4], "needs its parent disk"),
         ("vdi", 0x4c, &[4], "needs its parent disk"),
-        // The `HasParent` flag of the file parameters.
+        // The `HasParent` flag of the file parameters, which are 64 KiB into the metadata region at 3 MiB.
         ("vhdx", (3 << 20) + (64 << 10) + 4, &[2], "needs its parent disk"),
     ] {
         fixture.sh(&format!("rm -f child; qemu-img create -f {format} child 1M"));
@@ -151,6 +154,8 @@ fn images_that_refer_to_other_files_are_rejected() {
 #[test]
 fn limits_and_cancellation_are_enforced() {
     let mut fixture = Fixture::new();
+
+    // The fixture allows disks of up to 1 GiB.
     for format in ["qcow2", "vmdk"] {
         fixture.assert_rejected(
             &format!("qemu-img create -f {format} out 2G"),
@@ -172,6 +177,8 @@ fn limits_and_cancellation_are_enforced() {
         fixture.assert_rejected(script, "larger than 1073741824 bytes");
     }
 
+    // The unpacked or converted data exceeds the file limit. The tar has two members that do so only
+    // together.
     fixture.limits.max_file_bytes = 300_000;
     for script in [
         "gzip < disk.raw > out",
@@ -191,6 +198,8 @@ fn limits_and_cancellation_are_enforced() {
 #[test]
 fn only_local_files_in_the_disks_own_directory_are_flattened() {
     let fixture = Fixture::new();
+    // The disk to flatten is `vm/top`, an overlay on `backing`. Only `vm/disk.raw` is an acceptable backing
+    // file.
     fixture.sh("mkdir vm vm-other; cp disk.raw vm; cp disk.raw vm-other; ln -s ../disk.raw vm/link; mkdir vm/directory");
     let flatten = |backing: &str, format: &str| {
         fixture.sh(&format!(
@@ -198,6 +207,7 @@ fn only_local_files_in_the_disks_own_directory_are_flattened() {
         ));
         plasmavmc_image::flatten(&fixture.path("vm/top"), &fixture.path("flat"))
     };
+    // `vm/middle` is in the right directory, but its own backing file is not.
     fixture.sh("qemu-img create -f qcow2 -F raw -b ../disk.raw vm/middle");
     for (backing, format, expected) in [
         ("../vm-other/disk.raw", "raw", "outside the source's directory"),

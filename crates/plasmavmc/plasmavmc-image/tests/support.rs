@@ -66,6 +66,7 @@ impl Fixture {
             declared_format: None,
             cancelled: AtomicBool::new(false),
         };
+        // The boot code is only a jump instruction.
         fs::write(fixture.path("disk.raw"), b"\xeb\x63\x90").unwrap();
 
         // Write the MBR: one bootable Linux partition from sector 1, its length, and the boot signature.
@@ -81,11 +82,8 @@ impl Fixture {
                 state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
                 state.to_be_bytes()[0]
             };
-            fixture.patch(
-                "disk.raw",
-                offset,
-                &(0..20_000).map(|_| random_byte()).collect::<Vec<_>>(),
-            );
+            let data: Vec<u8> = (0..20_000).map(|_| random_byte()).collect();
+            fixture.patch("disk.raw", offset, &data);
         }
         fixture
     }
@@ -147,6 +145,7 @@ impl Fixture {
             StoredFormat::Raw => "raw",
         };
         let path = prepared.path.display();
+        // The shell comment puts the script into the failure message.
         self.sh(&format!(
             "qemu-img compare -f raw -F {format} disk.raw {path} # {script}"
         ));
@@ -171,6 +170,7 @@ impl Fixture {
             cancelled: &self.cancelled,
         };
         let path = self.path(if lookup.is_some() { name } else { "work/upload" });
+
         let (vm, mut stream) = Source::open(&path, &options, lookup)?.load()?;
         let mut stream_data = vec![0; vm.stream_bytes() as usize];
         while let Some((offset, data)) = stream.read()? {

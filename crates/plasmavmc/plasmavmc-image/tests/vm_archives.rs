@@ -1,4 +1,7 @@
 //! Tests of reading Proxmox backups (VMA) and writing OVA files.
+//!
+//! `read_vm` returns a VM's description and its parts: the data of each disk, the UEFI variables and the TPM
+//! state. It reads the file as the CLI does if it gets a `Lookup`, and as a server does otherwise.
 
 use std::fs::{self, File};
 
@@ -28,6 +31,7 @@ fn build_header(config: &str, disk: &[u8]) -> Vec<u8> {
     const HEADER_BYTES: u32 = BLOBS_START + BLOBS_BYTES;
     const CONFIG_NAME_AT: usize = 2044;
     const CONFIG_DATA_AT: usize = 3068;
+    // The entry of device 1, which follows the unused 32-byte entry of device 0.
     const DEVICE_NAME_AT: usize = 4096 + 32;
     const DEVICE_SIZE_AT: usize = 4096 + 40;
     const CHECKSUM_AT: usize = 32;
@@ -35,6 +39,7 @@ fn build_header(config: &str, disk: &[u8]) -> Vec<u8> {
 
     // The first blob starts at offset 1, because 0 marks an unused entry.
     let mut header = vec![0; BLOBS_START as usize + 1];
+    // The magic, version 1, and the 16-byte UUID that each extent repeats.
     write_at(&mut header, 0, b"VMA\0\0\0\0\x01an archive's id!");
     for (pointer, blob) in [
         (CONFIG_NAME_AT, "qemu-server.conf\0"),
@@ -43,17 +48,13 @@ fn build_header(config: &str, disk: &[u8]) -> Vec<u8> {
     ] {
         let offset = header.len() as u32 - BLOBS_START;
         write_at(&mut header, pointer, &offset.to_be_bytes());
-        header.extend((blob.len() as u16).to_le_bytes().into_iter().chain(blob.bytes()));
+        header.extend((blob.len() as u16).to_le_bytes());
+        header.extend(blob.bytes());
     }
     header.resize(HEADER_BYTES as usize, 0);
     write_at(&mut header, DEVICE_SIZE_AT, &(disk.len() as u64).to_be_bytes());
-    write_at(
-        &mut header,
-        LAYOUT_AT,
-        &[BLOBS_START, BLOBS_BYTES, HEADER_BYTES]
-            .map(u32::to_be_bytes)
-            .concat(),
-    );
+    let layout = [BLOBS_START, BLOBS_BYTES, HEADER_BYTES].map(u32::to_be_bytes);
+    write_at(&mut header, LAYOUT_AT, &layout.concat());
     let digest = Md5::digest(&header);
     write_at(&mut header, CHECKSUM_AT, &digest);
     header
@@ -66,21 +67,20 @@ fn build_extent(clusters: &[(usize, &[u8])]) -> Vec<u8> {
     const BLOCK_COUNT_AT: usize = 6;
     const CHECKSUM_AT: usize = 24;
     const ENTRIES_AT: usize = 40;
+    const DEVICE_ID: u64 = 1;
 
     let mut extent = vec![0; HEADER_BYTES];
     write_at(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
     for (slot, (number, cluster)) in clusters.iter().enumerate() {
-        // An entry has the mask of stored blocks from bit 48, the device ID from bit 32, and the cluster number.
-        let mut info = 1 << 32 | *number as u64;
-        for (bit, block) in cluster
-            .chunks(BLOCK_BYTES)
-            .enumerate()
-            .filter(|(_, block)| *block != [0; BLOCK_BYTES])
-        {
-            info |= 1 << (48 + bit);
-            extent.extend(block);
+        let mut stored_blocks_mask = 0_u64;
+        for (bit, block) in cluster.chunks(BLOCK_BYTES).enumerate() {
+            if *block != [0; BLOCK_BYTES] {
+                stored_blocks_mask |= 1 << bit;
+                extent.extend(block);
+            }
         }
-        write_at(&mut extent, ENTRIES_AT + 8 * slot, &info.to_be_bytes());
+        let entry = (stored_blocks_mask << 48) | (DEVICE_ID << 32) | *number as u64;
+        write_at(&mut extent, ENTRIES_AT + 8 * slot, &entry.to_be_bytes());
     }
     let blocks = (extent.len() / BLOCK_BYTES) as u16;
     write_at(&mut extent, BLOCK_COUNT_AT, &blocks.to_be_bytes());
@@ -103,6 +103,8 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
     );
     let archive = pieces.concat();
     fs::write(fixture.path("vma"), &archive).unwrap();
+
+    // With every compression, the archive is read in full, and is rejected once it lacks its last two bytes.
     for packer in ["cat", "zstd", "gzip", "lzop"] {
         fixture.sh(&format!("{packer} < vma > out"));
         for lookup in [Some(&Lookup::default()), None] {
@@ -122,6 +124,7 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
     for (bytes, expected_message) in [
         // The header and the first extent, which has 59 of the 64 clusters.
         (pieces[..2].concat(), "5 clusters of `drive-virtio0` are missing"),
+        // The whole archive, and the second extent again.
         ([&archive[..], &pieces[2]].concat(), "is repeated"),
         // The archive's header ends at byte 12 800, where the first extent begins.
         (corrupted_at(12_320), "checksum of its header"),
@@ -136,9 +139,10 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
 #[test]
 fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     let fixture = Fixture::new();
-    // The second disk has an empty grain table, and ends inside a grain.
+    // The second disk's first 32 MiB, which one vmdk grain table covers, are all zeros. The disk also ends in
+    // the middle of a 64 KiB grain.
     let large = [vec![0; 33 << 20], vec![9; 512]].concat();
-    // The three disks, the UEFI variables and the TPM state.
+    // The VM's parts: the three disks, the UEFI variables and the TPM state.
     let contents = [
         fixture.read("disk.raw"),
         large,
@@ -146,7 +150,10 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         fixture.read("/usr/share/OVMF/OVMF_VARS_4M.fd"),
         Vec::new(),
     ];
-    let [disk1, disk2, uefi_variables] = [0, 1, 3];
+    // Indexes into `contents`.
+    let disk1 = 0;
+    let disk2 = 1;
+    let uefi_variables = 3;
     let vm: Description = serde_json::from_value(json!({
         "name": "web", "vcpus": 2, "memory_bytes": 1 << 30, "uefi": true, "uuid": "7b10d7af-b932-4c66-b2c3-3996152ec465",
         "disks": [
@@ -165,7 +172,11 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         writer.write(vm.parts()[index].start, &contents[index]).unwrap();
     }
     writer.finish().unwrap();
-    fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]; tar -xf web.ova; sha256sum --strict -c web.mf; qemu-img compare disk.raw web-disk1.vmdk");
+
+    // Other tools agree: the descriptor is the first member, the manifest matches, and QEMU reads the disk.
+    fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]");
+    fixture.sh("tar -xf web.ova; sha256sum --strict -c web.mf");
+    fixture.sh("qemu-img compare disk.raw web-disk1.vmdk");
 
     // Import it as a server does, and as the CLI does.
     let server_lookup = None;
@@ -180,7 +191,8 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         assert!(parts == contents, "{file}");
     }
 
-    // Replace a disk with one that refers to another file.
+    // Replace a disk with one that refers to another file. The unpacked package fails on its manifest. The
+    // archive `out` has no manifest, so it fails on the backing file.
     fixture.sh("qemu-img create -f qcow2 -F raw -b $PWD/disk.raw web-disk1.vmdk; tar -cf out web.ovf web-*");
     fixture.assert_vm_rejected("web.ovf", "`web-disk1.vmdk` does not match its checksum");
     for lookup in [server_lookup, cli_lookup] {

@@ -1,4 +1,7 @@
 //! Tests of importing Proxmox, libvirt and VMware configurations and the files that they refer to.
+//!
+//! The fixture's directory starts with the 4 MiB disk `disk.raw`. Reading a VM returns its description and
+//! its parts: the data of each disk, the UEFI variables and the TPM state.
 
 use std::fs;
 
@@ -47,8 +50,8 @@ ethernet0.generatedAddress = "00:0c:29:0c:0d:0e"
 ethernet0.networkName = "VM Network"
 "#;
 
-/// Formats a VM as `NAME VCPUS MIB UUID`, then `NAME BUS SERIAL` for each disk, `MODEL MAC NETWORK` for each NIC,
-/// and the warnings.
+/// Formats a VM as `NAME VCPUS MIB UUID`, then `NAME BUS SERIAL` for each disk, `MODEL MAC NETWORK` for each
+/// NIC, and the warnings.
 fn summary(vm: &Description) -> String {
     let mut lines = vec![format!(
         "{} {} {} {}",
@@ -76,17 +79,21 @@ fn summary(vm: &Description) -> String {
 #[test]
 fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let fixture = Fixture::new();
-    // The raw disk `vm-100-disk-1` starts with a qcow2 header, as if the guest had written one. It must still
-    // be read as raw.
+    // Create the four volumes that `PROXMOX` names:
+    // - `disk-0` is a qcow2 overlay on `disk.raw`.
+    // - `disk-1` is a raw disk that starts with a qcow2 header, as if the guest had written one. It must
+    //   still be read as raw.
+    // - `disk-2` has UEFI variables in OVMF's older 2 MB layout.
+    // - `disk-3` has a TPM state. swtpm writes it at startup, and then exits because its input (fd 3) is
+    //   empty.
     fixture.sh("qemu-img create -f qcow2 -F raw -b disk.raw vm-100-disk-0.qcow2
         cp vm-100-disk-0.qcow2 vm-100-disk-1; cp /usr/share/OVMF/OVMF_VARS.fd vm-100-disk-2
         truncate -s 4M vm-100-disk-1 vm-100-disk-2 vm-100-disk-3
         : | swtpm chardev --tpm2 --tpmstate backend-uri=file://$PWD/vm-100-disk-3 --fd 3 --flags not-need-init,startup-clear 3<&0");
-    fs::write(
-        fixture.path("100.conf"),
-        format!("\u{feff}{}", PROXMOX.replace('\n', "\r\n")),
-    )
-    .unwrap();
+    // The configuration has a byte order mark and CRLF line endings.
+    let config = format!("\u{feff}{}", PROXMOX.replace('\n', "\r\n"));
+    fs::write(fixture.path("100.conf"), config).unwrap();
+
     let (vm, parts) = fixture.load_vm("100.conf");
     assert_eq!(
         summary(&vm),
@@ -97,11 +104,9 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     );
     assert!(vm.uefi && vm.tpm && !vm.secure_boot);
     // The parts are the two disks, the UEFI variables (converted to the 4 MB layout), and the TPM state.
-    assert!(
-        parts[..3]
-            == ["disk.raw", "vm-100-disk-1", "/usr/share/OVMF/OVMF_VARS_4M.fd"]
-                .map(|name| fixture.read(name))
-    );
+    let expected_parts =
+        ["disk.raw", "vm-100-disk-1", "/usr/share/OVMF/OVMF_VARS_4M.fd"].map(|name| fixture.read(name));
+    assert!(parts[..3] == expected_parts);
 
     // swtpm accepts the converted TPM state.
     let tpm_state = &parts[3];
@@ -114,9 +119,12 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     let (vm_with_keys, _) = fixture.load_vm("100.conf");
     assert!(vm_with_keys.secure_boot);
 
-    // A server refuses a bare configuration, and the CLI refuses damaged or missing files.
+    // A server, which reads without a `Lookup`, refuses a bare configuration.
     let server_error = fixture.read_vm("100.conf", None).map(drop).unwrap_err();
     assert!(server_error.to_string().contains("has no disks in it"));
+
+    // The CLI refuses damaged or missing files. The damage adds up, so each script breaks something that is
+    // checked earlier than what the previous one broke.
     for (damage_script, expected_message) in [
         ("truncate -s 500K vm-100-disk-2", "UEFI variables are truncated"),
         (
@@ -135,8 +143,13 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
 #[test]
 fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
     let fixture = Fixture::new();
-    // `base.vmdk` has each half of `disk.raw` in a sparse extent, and `top.vmdk` is a snapshot of it with one
-    // changed sector. `esx.vmdk` is a flat copy, whose descriptor QEMU rewrites with stale bytes at its end.
+    // The script builds the two disks that `VMX` names:
+    // - `top.vmdk` is a snapshot of `base.vmdk`, with the sector at 1 MiB filled with sevens. `base.vmdk` has
+    //   the halves of `disk.raw` in the extent files `0-s001.vmdk` and `1-s001.vmdk`. `sed` makes its
+    //   descriptor from that of the first half, by repeating the extent line (`RW ...`) for the second half.
+    // - `esx.vmdk` is a flat copy of `disk.raw`, with its data in `esx-flat.vmdk`. The last line lengthens
+    //   the descriptor's content ID (CID) and has QEMU rewrite it, which leaves stale bytes at the
+    //   descriptor's end.
     fixture.sh(r#"mkdir vm; cd vm
         for half in 0 1; do dd if=../disk.raw of=half bs=2M count=1 skip=$half; qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse half $half.vmdk; done
         sed '/^RW/{p;s/0-s/1-s/}' 0.vmdk > base.vmdk
@@ -152,16 +165,19 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
          E1000e 00:0c:29:0c:0d:0e VM Network; disk nvme0:0 moves from nvme to sata"
     );
 
-    // The first disk includes the write to its snapshot.
-    let mut disk = fixture.read("disk.raw");
     assert!(vm.windows);
+
+    // The second disk equals `disk.raw`. The first also has the write to its snapshot.
+    let mut disk = fixture.read("disk.raw");
     assert!(parts[1] == disk);
     disk[1 << 20..][..512].fill(7);
     assert!(parts[0] == disk);
+
     check_damaged_vmdks_are_rejected(&fixture);
 }
 
-/// Each script adds to the damage of the earlier ones.
+/// Damages the files that the VMware test has created in `vm/`. Each script adds to the damage of the earlier
+/// ones.
 fn check_damaged_vmdks_are_rejected(fixture: &Fixture) {
     for (damage_script, expected_message) in [
         (
@@ -198,6 +214,7 @@ fn check_damaged_vmdks_are_rejected(fixture: &Fixture) {
 #[test]
 fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
     let fixture = Fixture::new();
+    // `/elsewhere/out` does not exist, so the disk is found as `out` next to the configuration.
     let domain = "<domain><name>a</name><memory unit='GB'>1</memory><os><type>hvm</type></os><devices>
         <disk><source file='/elsewhere/out'/><target dev='vda'/></disk></devices></domain>";
     fs::write(fixture.path("a.xml"), domain).unwrap();
@@ -214,6 +231,7 @@ fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
         for length in [size - 1100, size / 2] {
             println!("{script}, cut to {length} of {size} bytes");
             fixture.sh(&format!("truncate -s {length} out"));
+            // The reason differs between formats, but the error always names the file.
             fixture.assert_vm_rejected("a.xml", "out`: ");
         }
     }
@@ -227,17 +245,15 @@ fn a_libvirt_disk_is_read_in_every_format_unless_truncated_or_in_use() {
     fixture.sh("qemu-nbd --fork --pid-file pid -f raw -k $PWD/socket disk.raw >/dev/null 2>&1");
     let in_use_result = fixture.read_vm("a.xml", Some(&lookup)).map(drop);
     fixture.sh("kill $(cat pid)");
-    assert!(
-        in_use_result
-            .unwrap_err()
-            .to_string()
-            .contains("a running VM is writing to it")
-    );
+    let in_use_error = in_use_result.unwrap_err().to_string();
+    assert!(in_use_error.contains("a running VM is writing to it"));
 }
 
 #[test]
 fn an_ambiguous_file_or_format_is_rejected_until_the_user_chooses() {
     let fixture = Fixture::new();
+    // The domain `copy/a.xml` has the raw disk `vda` at `disk.raw`, and the encrypted disk `vdb`. A modified
+    // copy of `disk.raw` lies next to the configuration.
     fixture.sh(r#"mkdir copy; cp disk.raw copy; echo copy | dd of=copy/disk.raw bs=1M seek=1 conv=notrunc
         qemu-img convert -O qcow2 disk.raw converted.img
         echo "<domain><os/><devices><disk><driver type='raw'/><source file='$PWD/disk.raw'/><target dev='vda'/></disk>
@@ -251,13 +267,18 @@ fn an_ambiguous_file_or_format_is_rejected_until_the_user_chooses() {
             .to_string();
         assert!(error.contains(expected_message), "{error}");
     };
+
+    // The encrypted disk cannot be read, so the user must skip it.
     assert_rejected(&lookup, "disk vdb has <encryption>");
     lookup.skipped.insert("vdb".to_owned());
-    // `disk.raw` exists both at its configured path and beside the configuration.
+
+    // `disk.raw` exists both at its configured path and beside the configuration. A search directory decides.
     assert_rejected(&lookup, "could be the VM's file");
     lookup.directories.push(fixture.path("copy"));
     let (_, parts) = fixture.read_vm("copy/a.xml", Some(&lookup)).unwrap();
     assert!(parts[0] == fixture.read("copy/disk.raw"));
+
+    // The replacement for the raw disk is a qcow2 file whose extension does not say so.
     lookup
         .files
         .insert("vda".to_owned(), fixture.path("converted.img"));

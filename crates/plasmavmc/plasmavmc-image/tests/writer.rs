@@ -11,6 +11,7 @@ fn an_overlay_hides_its_backing_file_with_data_and_with_zeros() {
     let dir = tempfile::tempdir().unwrap();
     let create =
         |name| Qcow2Writer::new(File::create(dir.path().join(name)).unwrap(), 5 * CLUSTER_BYTES).unwrap();
+    // Returns one cluster for each byte of `fills`, filled with that byte.
     let clusters = |fills: &[u8]| {
         fills
             .iter()

@@ -3,6 +3,9 @@
 //! Cluster administrators manage them. A project sees only the networks that are offered to it, without the
 //! host interface details. A port is a VM's NIC on the network. Grants are the static ranges, IPv6 prefixes
 //! and trunk VLANs that ports may use.
+//!
+//! All bridged networks are stored in one record. A change runs in `IdempotentRequest::run`, whose closure
+//! returns `None` after a conflicting write. `run` then calls the closure again on fresh state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,9 +91,13 @@ fn parse_addresses(app: &App, requested: &BridgedAddresses) -> Result<LanAddress
 
 fn parse_settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, ApiError> {
     let grants = config.grants.clone().unwrap_or_default();
-    let ((Some(interface), None) | (None, Some(interface))) = (&config.bridge, &config.uplink) else {
-        return Err(invalid("a bridged network needs either `bridge` or `uplink`")
-            .hint("name an existing bridge such as vmbr0, or an interface to put into a new one"));
+    let interface = match (&config.bridge, &config.uplink) {
+        (Some(bridge), None) => bridge,
+        (None, Some(uplink)) => uplink,
+        _ => {
+            return Err(invalid("a bridged network needs either `bridge` or `uplink`")
+                .hint("name an existing bridge such as vmbr0, or an interface to put into a new one"));
+        }
     };
     if let Some(vlan) = config.vlan.filter(|vlan| !VLAN_RANGE.contains(vlan)) {
         return Err(
@@ -132,22 +139,22 @@ fn parse_settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSett
     })
 }
 
-/// Rejects a second network with the same interface and VLAN. Both would be on the same LAN, but the VMs of
-/// one would match the security group peer `outside` for the VMs of the other.
+/// Rejects a second network with the same interface and VLAN. The VMs of both networks would share a LAN, yet
+/// security groups would treat the VMs of the other network as `outside` the cluster.
 fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> Result<(), ApiError> {
-    let mut others = bridges.networks.iter().filter(|(other, _)| *other != name);
-    match others
-        .find(|(_, other)| other.settings.interface == new.interface && other.settings.vlan == new.vlan)
-    {
-        Some((other, _)) => {
+    for (other_name, other) in &bridges.networks {
+        let is_same_lan = other.settings.interface == new.interface && other.settings.vlan == new.vlan;
+        if other_name != name && is_same_lan {
             let message = format!(
-                "bridged network `{other}` already uses `{}` with the same VLAN",
+                "bridged network `{other_name}` already uses `{}` with the same VLAN",
                 new.interface
             );
-            Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("offer that network to more projects"))
+            return Err(
+                ApiError::new(ErrorKind::AlreadyExists, message).hint("offer that network to more projects")
+            );
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Returns the parts of a network that a project may see.
@@ -163,17 +170,18 @@ fn project_view(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
     view.grants.ipv6_prefixes = grants.ipv6_prefixes.iter().map(ToString::to_string).collect();
     view.grants.trunk_vlans = grants.trunk_vlans.iter().copied().collect();
     view.config.addresses = ports.addresses.as_ref().map(|addresses| {
-        let mut view = BridgedAddresses::default();
-        view.subnet = addresses.subnet.to_string();
-        view.range = addresses.range();
-        view.gateway = addresses.gateway.map(|gateway| gateway.to_string());
-        view.dns_servers = addresses.dns_servers.iter().map(ToString::to_string).collect();
-        view
+        let mut addresses_view = BridgedAddresses::default();
+        addresses_view.subnet = addresses.subnet.to_string();
+        addresses_view.range = addresses.range();
+        addresses_view.gateway = addresses.gateway.map(|gateway| gateway.to_string());
+        addresses_view.dns_servers = addresses.dns_servers.iter().map(ToString::to_string).collect();
+        addresses_view
     });
     view
 }
 
-/// Returns the state of a network on one node. Only a report for the network's current generation counts.
+/// Returns the state of a network on one node. The node's report counts only if it is about the network's
+/// current generation, which rises with each update.
 fn node_view(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNetworkNode {
     let info = &node.info.value;
     let mut reports = info.network.iter().flat_map(|network| &network.bridges);
@@ -184,6 +192,7 @@ fn node_view(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> Bridged
     view.reason = if !node.alive {
         Some("the node is down".to_owned())
     } else if !info.is_routed() {
+        // Only an agent that runs as root can set up routed or bridged networks.
         Some("its agent does not run as root".to_owned())
     } else if info.network.is_none() {
         Some("its agent is too old; run `hearth cluster upgrade`".to_owned())
@@ -199,6 +208,16 @@ fn node_view(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> Bridged
     view
 }
 
+/// Returns the sorted names of the projects among `ids` that still exist.
+fn project_names<'a>(app: &App, ids: impl Iterator<Item = &'a ProjectId>) -> Vec<String> {
+    let mut names: Vec<String> = ids
+        .filter_map(|id| app.authorizer().project_by_id(*id))
+        .map(|project| project.name.to_string())
+        .collect();
+    names.sort();
+    names
+}
+
 /// Returns the full view of a network, for cluster administrators.
 fn admin_view(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]) -> BridgedNetwork {
     let mut view = project_view(name, bridge);
@@ -209,20 +228,14 @@ fn admin_view(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapsh
     } else {
         view.config.bridge = interface;
     }
-    view.config.node_interfaces = (settings.node_interfaces.iter())
+    view.config.node_interfaces = settings
+        .node_interfaces
+        .iter()
         .map(|(node, interface)| (node.to_string(), interface.to_string()))
         .collect();
     view.config.all_projects = settings.projects.is_none();
-    let projects = settings.projects.iter().flatten();
-    let projects = projects.filter_map(|id| app.authorizer().project_by_id(*id));
-    view.config.projects = projects.map(|project| project.name.to_string()).collect();
-    view.config.projects.sort();
-    let trusted = settings
-        .trusted_projects
-        .iter()
-        .filter_map(|id| app.authorizer().project_by_id(*id));
-    view.grants.trusted_projects = trusted.map(|project| project.name.to_string()).collect();
-    view.grants.trusted_projects.sort();
+    view.config.projects = project_names(app, settings.projects.iter().flatten());
+    view.grants.trusted_projects = project_names(app, settings.trusted_projects.iter());
     view.nodes = nodes.iter().map(|node| node_view(name, bridge, node)).collect();
     view
 }
@@ -266,24 +279,20 @@ async fn commit_bridges(
 }
 
 /// Fails if any VM has a port in the network. Otherwise returns a transaction guard that fails if a port is
-/// added before the commit.
+/// added before the commit. `consequence` completes the error message "... still has VMs, so ...".
 async fn check_unused(
     store: &Store,
     name: &Name,
     bridge: &BridgeRecord,
     consequence: &str,
 ) -> Result<Compare, ApiError> {
-    match store.bridged_ports(bridge.number).await?.len() {
-        0 => Ok(has_no_ports(bridge.number)),
-        count => {
-            let message = format!("bridged network `{name}` still has {count} VMs, so {consequence}");
-            Err(
-                ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                    "delete them or their NICs first; `hearth bridge show {name}` lists them"
-                )),
-            )
-        }
+    let count = store.bridged_ports(bridge.number).await?.len();
+    if count > 0 {
+        let message = format!("bridged network `{name}` still has {count} VMs, so {consequence}");
+        let hint = format!("delete them or their NICs first; `hearth bridge show {name}` lists them");
+        return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
     }
+    Ok(has_no_ports(bridge.number))
 }
 
 #[hearth_service::boxed]
@@ -301,6 +310,8 @@ pub async fn create(
         .run(|| async {
             let mut bridges = store.bridges().await?;
             let nodes = store.nodes().await?;
+
+            // Creating the same network again succeeds without a change.
             if let Some(existing) = bridges.value.networks.get(&name) {
                 if existing.settings != settings {
                     let message = format!("bridged network `{name}` already exists with other settings");
@@ -310,11 +321,12 @@ pub async fn create(
                 let response = admin_view(app, &name, existing, &nodes);
                 let guards = vec![unchanged(BRIDGES, bridges.revision)];
                 let committed = idempotent_request.store_response(&response, guards).await?;
-                // After a conflict, `None` makes `run` call this closure again.
                 return Ok(committed.then_some(response));
             }
+
             check_unique(&bridges.value, &name, &settings)?;
-            // After a restore of the store, a node that has not reported may use a number that looks free.
+            // If the store was restored from a backup, a number that looks free may still be in use on a
+            // node. So all nodes must have reported since then.
             store.check_all_reported().await?;
             let number = free_number(store, &bridges.value).await?;
             let bridge = BridgeRecord {
@@ -328,6 +340,8 @@ pub async fn create(
             let response = admin_view(app, &name, &bridge, &nodes);
             bridges.value.networks.insert(name.clone(), bridge);
             let mut change = idempotent_request.write_set(&response)?;
+
+            // Claim the number, so that no private network takes it.
             let number_key = keys::network_number(number);
             let owner = NetworkNumberRecord {
                 version: VERSION,
@@ -335,7 +349,8 @@ pub async fn create(
             };
             change.guards.push(Compare::absent(&number_key));
             change.writes.push(encode(&number_key, &owner)?);
-            Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
+            let committed = commit_bridges(store, &bridges, change).await?;
+            Ok(committed.then_some(response))
         })
         .await
 }
@@ -384,9 +399,11 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwor
 fn invalidates_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
     let keeps_addresses = match (&old.ports.addresses, &new.ports.addresses) {
         (Some(old), Some(new)) => {
-            old.subnet == new.subnet && new.contains(old.first) && new.contains(old.last)
+            let covers_old_range = new.contains(old.first) && new.contains(old.last);
+            old.subnet == new.subnet && covers_old_range
         }
-        (old, new) => old == new,
+        (None, None) => true,
+        _ => false,
     };
     let keeps_lan = old.interface == new.interface && old.uplink == new.uplink && old.vlan == new.vlan;
     !keeps_lan || !keeps_addresses
@@ -414,22 +431,27 @@ pub async fn update(
             // A request without `grants` keeps the current grants.
             let mut config = config.clone();
             if config.grants.is_none() {
-                config.grants = Some(admin_view(app, &name, &bridge, &[]).grants);
+                let current = admin_view(app, &name, &bridge, &[]);
+                config.grants = Some(current.grants);
             }
             let settings = parse_settings(app, &config)?;
             check_unique(&bridges.value, &name, &settings)?;
+
+            // The VMs on the network must not lose anything that they use.
             let mut usage_guards = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;
             if invalidates_ports(&bridge.settings, &settings) {
                 let consequence = "its interface, VLAN and subnet cannot change, and its range can only grow";
                 usage_guards.push(check_unused(store, &name, &bridge, consequence).await?);
             }
+
             bridge.settings = settings;
             bridge.generation += 1;
             let response = admin_view(app, &name, &bridge, &store.nodes().await?);
             bridges.value.networks.insert(name, bridge);
             let mut change = idempotent_request.write_set(&response)?;
             change.guards.extend(usage_guards);
-            Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
+            let committed = commit_bridges(store, &bridges, change).await?;
+            Ok(committed.then_some(response))
         })
         .await
 }
@@ -443,14 +465,14 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
             let mut bridges = store.bridges().await?;
             let (name, bridge) = find(&bridges.value, name)?;
             let mut change = idempotent_request.write_set(&())?;
-            change
-                .guards
-                .push(check_unused(store, &name, &bridge, "it cannot be deleted").await?);
+            let no_ports_guard = check_unused(store, &name, &bridge, "it cannot be deleted").await?;
+            change.guards.push(no_ports_guard);
             change
                 .writes
                 .push(Op::delete(keys::network_number(bridge.number)));
             bridges.value.networks.remove(&name);
-            Ok(commit_bridges(store, &bridges, change).await?.then_some(()))
+            let committed = commit_bridges(store, &bridges, change).await?;
+            Ok(committed.then_some(()))
         })
         .await
 }

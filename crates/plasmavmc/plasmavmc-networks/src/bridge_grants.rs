@@ -1,4 +1,5 @@
-//! Validates the grants of a bridged network: the static ranges, IPv6 prefixes and trunk VLANs that VMs may use.
+//! Validates the grants of a bridged network: the static ranges, IPv6 prefixes and trunk VLANs that VMs may
+//! use.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -46,7 +47,8 @@ pub(crate) fn parse(app: &App, config: &BridgedNetworkConfig) -> Result<Grants, 
     }
     for text in &requested.static_ranges {
         let range = parse_lan_range(app, text)?;
-        if range.is_ipv4() && config.addresses.is_some() {
+        let hearth_assigns_ipv4 = config.addresses.is_some();
+        if range.is_ipv4() && hearth_assigns_ipv4 {
             return Err(
                 invalid("a network whose addresses Hearth assigns has no static IPv4 ranges")
                     .hint("projects can already choose addresses from its range"),
@@ -75,7 +77,8 @@ pub(crate) async fn check_withdrawn(
         return Ok(Vec::new());
     }
 
-    // Only the store revision is needed. It is read first, so that the guards cover every later claim.
+    // This read is made only for its revision. It comes before the check, so that the guards catch every
+    // address that is claimed during or after the check.
     let (revision, _) = store.all_networks().await?;
     for claim in store.bridged_ports(bridge.number).await? {
         let Some(vm) = store
@@ -101,12 +104,14 @@ pub(crate) async fn check_withdrawn(
                 .hint("keep it in a range, or delete that VM or NIC first"));
         }
     }
-    let unchanged_guard = |prefix| {
+
+    let no_write_since_check = |prefix: &str| {
         Compare::mod_revision(format!("{prefix}{}/", bridge.number))
             .with_prefix()
             .less(revision + 1)
     };
-    Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6]
-        .map(unchanged_guard)
-        .into())
+    Ok(vec![
+        no_write_since_check(keys::NETWORK_ADDRESSES),
+        no_write_since_check(keys::STATIC_IPV6),
+    ])
 }

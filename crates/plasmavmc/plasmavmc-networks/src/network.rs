@@ -1,4 +1,7 @@
 //! Creates, lists and deletes the private networks of a project.
+//!
+//! All networks of a project are stored in one record. A change runs in `IdempotentRequest::run`, whose
+//! closure returns `None` after a conflicting write. `run` then calls the closure again on fresh state.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -38,24 +41,22 @@ fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
 
 /// The error for a request that names an existing network, but asks for another subnet or other options.
 fn name_taken_error(name: &Name, existing: &NetworkRecord, subnet: Network) -> ApiError {
-    let other = if existing.subnet == subnet {
-        " and other options"
-    } else {
-        ""
-    };
-    let message = format!(
-        "network `{name}` already exists with subnet {}{other}",
-        existing.subnet
-    );
+    let mut message = format!("network `{name}` already exists with subnet {}", existing.subnet);
+    if existing.subnet == subnet {
+        message.push_str(" and other options");
+    }
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name")
 }
 
+/// Fails if `subnet` overlaps a reserved range, or one of the two ranges from which the cluster itself gives
+/// addresses to guests.
 pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiError> {
     let config = app.config();
-    let reserved = RESERVED_RANGES.iter().filter_map(|text| text.parse().ok());
-    let reserved: Vec<Network> = reserved
-        .chain([config.routed_network, config.user_network])
+    let mut reserved: Vec<Network> = RESERVED_RANGES
+        .iter()
+        .filter_map(|text| text.parse().ok())
         .collect();
+    reserved.extend([config.routed_network, config.user_network]);
     match reserved.iter().find(|reserved| reserved.overlaps(subnet)) {
         Some(reserved) => Err(
             invalid(format!("{subnet} overlaps the reserved range {reserved}"))
@@ -83,6 +84,7 @@ pub async fn create(
     let options = NetworkOptions {
         ipv6: network_ipv6::parse_subnet(app, requested_ipv6)?,
         bridge: None,
+        // An MTU of 0 means that none is set.
         mtu: draft::validate_mtu(request.mtu.unwrap_or(0))?,
         secondary_ranges: network_update::parse_secondary_ranges(app, subnet, &request.secondary_ranges)?,
     };
@@ -93,6 +95,7 @@ pub async fn create(
             let project_networks = &networks.value.networks;
             let existing = project_networks.get(&name);
             let mut options = options.clone();
+            // A repeated request for an `auto` subnet has drawn a new random one, but must match the network.
             options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing);
             if let Some(existing) = existing {
                 // Creating a network that already exists with the same settings succeeds.
@@ -100,7 +103,6 @@ pub async fn create(
                     let response = wire::network(&name, existing, Vec::new());
                     let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
                     let committed = idempotent_request.store_response(&response, vec![guard]).await?;
-                    // After a conflict, `None` makes `run` call this closure again.
                     return Ok(committed.then_some(response));
                 }
 
@@ -116,14 +118,11 @@ pub async fn create(
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
             }
             network_ipv6::check_free(options.ipv6, project_networks)?;
-            scope
-                .store
-                .limits(scope.project.id)
-                .await?
-                .admit_one(ResourceKind::Networks, project_networks.len())?;
+            let limits = scope.store.limits(scope.project.id).await?;
+            limits.admit_one(ResourceKind::Networks, project_networks.len())?;
 
-            // Claim a cluster-wide number in the transaction that stores the network. After a restore of the
-            // store, a node that has not reported may use a number that looks free.
+            // Choose a cluster-wide network number. If the store was restored from a backup, a number that
+            // looks free may still be in use on a node. So all nodes must have reported since then.
             scope.store.check_all_reported().await?;
             let number = scope.store.free_network_number().await?.ok_or_else(|| {
                 ApiError::new(
@@ -132,6 +131,8 @@ pub async fn create(
                 )
                 .hint("delete unused networks")
             })?;
+
+            // Store the network and claim its number in one transaction.
             let record = NetworkRecord {
                 number,
                 subnet,
@@ -140,9 +141,8 @@ pub async fn create(
             };
             let response = wire::network(&name, &record, Vec::new());
             let mut write_set = idempotent_request.write_set(&response)?;
-            write_set
-                .guards
-                .push(overlap::check_network(scope.store, &record).await?);
+            let pools_unchanged = overlap::check_network(scope.store, &record).await?;
+            write_set.guards.push(pools_unchanged);
             let project_not_being_deleted = is_open(scope.project.id);
             write_set.guards.push(project_not_being_deleted);
             networks.value.networks.insert(name.clone(), record);
@@ -156,6 +156,7 @@ pub async fn create(
         .await
 }
 
+/// Lists the project's networks, without the names of their VMs.
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<NetworkDetails>, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.network.list", project)?;
@@ -179,11 +180,8 @@ pub async fn get(
     let (name, record) = record.ok_or_else(|| network_not_found(network, &scope.project.name))?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let members = vms.iter().filter(|vm| vm.is_in_network(record.number));
-    Ok(wire::network(
-        name,
-        record,
-        members.map(|vm| vm.name.to_string()).collect(),
-    ))
+    let member_names = members.map(|vm| vm.name.to_string()).collect();
+    Ok(wire::network(name, record, member_names))
 }
 
 /// Deletes a network. Fails if any VM has a NIC in it.
@@ -215,8 +213,8 @@ pub async fn delete(
             }
             let mut write_set = idempotent_request.write_set(&())?;
 
-            // Every VM creation writes the project's quota record, so this guard fails if a VM was created after
-            // the check above.
+            // Every VM creation writes the project's quota record, so this guard fails if a VM was created
+            // after the check above.
             write_set
                 .guards
                 .push(unchanged(&keys::quota(scope.project.id), quota_revision));

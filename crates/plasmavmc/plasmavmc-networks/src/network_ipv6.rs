@@ -15,8 +15,8 @@ const AUTO: &str = "auto";
 
 /// Parses or generates the requested subnet.
 ///
-/// Only unique local subnets are accepted. Every node assigns itself the gateway address, which in a global
-/// subnet would make the address's real owner unreachable.
+/// Only unique local subnets are accepted, because every node assigns itself the subnet's gateway address. In
+/// a global subnet, that would hide the real owner of the address from the node.
 pub(super) fn parse_subnet(app: &App, requested: Option<&str>) -> Result<Option<Subnet6>, ApiError> {
     let subnet = match requested {
         None => return Ok(None),
@@ -32,8 +32,9 @@ pub(super) fn parse_subnet(app: &App, requested: Option<&str>) -> Result<Option<
             })?
         }
     };
-    let is_metadata = FOREIGN_METADATA.iter().any(|address| subnet.contains(*address));
-    if is_metadata || app.config().routed_network6 == Some(subnet) {
+    // A node may itself be a VM in a public cloud, and must still reach that cloud's metadata service.
+    let contains_metadata_address = FOREIGN_METADATA.iter().any(|address| subnet.contains(*address));
+    if contains_metadata_address || app.config().routed_network6 == Some(subnet) {
         return Err(invalid(format!("{subnet} is reserved")).hint("choose another IPv6 subnet, or `auto`"));
     }
     Ok(Some(subnet))

@@ -3,6 +3,9 @@
 //! Each VM record holds a copy of its network's options, which is how the VM's node receives them. An update
 //! writes the network first and then the VMs one at a time. If it is interrupted, some VMs keep the old
 //! options until the request is repeated.
+//!
+//! The closures of `IdempotentRequest::run` and `retry` return `None` after a conflicting write, and are then
+//! called again on fresh state.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
@@ -75,29 +78,39 @@ pub async fn update(
                 record.options.secondary_ranges = parse_secondary_ranges(app, record.subnet, ranges)?;
             }
             let record = record.clone();
-            let (quota_revision, mut vms) = scope.store.vms_of(scope.project.id).await?;
-            vms.retain(|vm| vm.desired != Desired::Deleted && updated_port(vm, &name, &record).is_some());
-            for vm in &vms {
-                check_vm(app, &scope, vm, updated_port(vm, &name, &record)).await?;
+
+            // Find the VMs in the network, and check that each can take the new options.
+            let (quota_revision, project_vms) = scope.store.vms_of(scope.project.id).await?;
+            let mut members = Vec::new();
+            for vm in &project_vms {
+                if vm.desired != Desired::Deleted
+                    && let Some(port) = updated_port(vm, &name, &record)
+                {
+                    check_vm(app, &scope, vm, &port).await?;
+                    members.push(vm);
+                }
             }
-            // Every VM creation writes the quota record, so this guard fails if `vms` misses a new VM.
+
+            // Write the network. Every VM creation writes the quota record, so the guard fails if `members`
+            // misses a new VM.
             let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
             let committed = scope
                 .store
                 .update_networks(scope.project.id, &networks, guard)
                 .await?;
             if !committed {
-                // `None` makes `run` call this closure again.
                 return Ok(None);
             }
-            for vm in &vms {
+
+            // Copy the options to the VMs. The response is stored last, so that an interrupted request runs
+            // again when it is repeated.
+            for vm in &members {
                 refresh_vm_options(&scope, vm.id, &name).await?;
             }
-            let response = wire::network(&name, &record, vms.iter().map(|vm| vm.name.to_string()).collect());
-            Ok(idempotent_request
-                .store_response(&response, Vec::new())
-                .await?
-                .then_some(response))
+            let member_names = members.iter().map(|vm| vm.name.to_string()).collect();
+            let response = wire::network(&name, &record, member_names);
+            let response_stored = idempotent_request.store_response(&response, Vec::new()).await?;
+            Ok(response_stored.then_some(response))
         })
         .await
 }
@@ -112,16 +125,15 @@ fn updated_port(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<P
 }
 
 /// Checks that the VM's allowed addresses and its node are compatible with the updated port.
-async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: Option<Port>) -> Result<(), ApiError> {
-    let Some(port) = port else { return Ok(()) };
-    draft::check_addresses(app, &port).map_err(|_| {
+async fn check_vm(app: &App, scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
+    draft::check_addresses(app, port).map_err(|_| {
         let message = format!(
             "VM `{}` has allowed addresses in a range that would be removed",
             vm.name
         );
         ApiError::new(ErrorKind::FailedPrecondition, message).hint("remove them with `hearth vm nic update`")
     })?;
-    nic::check_node(scope, vm, &port).await
+    nic::check_node(scope, vm, port).await
 }
 
 /// Copies the network's options into one VM's record.
@@ -131,24 +143,27 @@ async fn refresh_vm_options(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<
         let networks = scope.store.networks(project).await?;
         let stored = scope.store.get::<VmRecord>(&keys::vm(project, vm)).await?;
         let (Some(network), Some(stored)) = (networks.value.networks.get(name), stored) else {
+            // The network or the VM has been deleted.
             return Ok(Some(()));
         };
-        let port = updated_port(&stored.value, name, network);
-        let Some(port) = port.filter(|port| !stored.value.ports().contains(port)) else {
-            // The VM has left the network, or already has its options.
+        let Some(port) = updated_port(&stored.value, name, network) else {
+            // The VM has left the network.
             return Ok(Some(()));
         };
+        let is_up_to_date = stored.value.ports().contains(&port);
+        if is_up_to_date {
+            return Ok(Some(()));
+        }
+
+        // Reapplying the VM's desired state increments its generation, so that its node acts on the change.
         let mut updated = DesiredState::current(&stored.value).apply_to(&stored.value);
         updated.set_port(port);
         let write_set = WriteSet {
             guards: vec![unchanged(&keys::networks(project), networks.revision)],
             writes: Vec::new(),
         };
-        Ok(scope
-            .store
-            .change_desired(&stored, &updated, write_set)
-            .await?
-            .then_some(()))
+        let committed = scope.store.change_desired(&stored, &updated, write_set).await?;
+        Ok(committed.then_some(()))
     })
     .await
 }

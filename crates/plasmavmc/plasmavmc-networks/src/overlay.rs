@@ -1,4 +1,5 @@
-//! Reads and updates the settings of the overlay network, and reports its state on each node.
+//! Reads and updates the settings of the overlay network, and reports its state on each node. The overlay is
+//! the set of tunnels that carry guest traffic between nodes.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
@@ -13,14 +14,18 @@ fn node_view(settings: OverlayRecord, node: &NodeSnapshot) -> OverlayNode {
     let mut view = OverlayNode::default();
     view.node = node.name.to_string();
     let Some(network) = &node.info.value.network else {
+        // An older agent sends no network report.
         view.transport = "multicast".to_owned();
         view.cannot_encrypt = Some("its agent is too old".to_owned());
         return view;
     };
-    let transport = match (network.encrypted, settings.encrypted) {
-        (true, _) => "wireguard",
-        (false, true) if network.public_key.is_none() || network.overlay_error.is_some() => "blocked",
-        (false, _) => "unicast",
+    let cannot_use_wireguard = network.public_key.is_none() || network.overlay_error.is_some();
+    let transport = if network.encrypted {
+        "wireguard"
+    } else if settings.encrypted && cannot_use_wireguard {
+        "blocked"
+    } else {
+        "unicast"
     };
     view.transport = transport.to_owned();
     view.address = network
@@ -37,10 +42,21 @@ fn overlay_view(settings: OverlayRecord, nodes: &[NodeSnapshot]) -> Overlay {
     let mut view = Overlay::default();
     view.encrypted = settings.encrypted;
     view.always_tunnel = settings.always_tunnel;
-    view.shared_network_tunneled =
-        settings.tunnels_shared(nodes.clone().map(|node| node.info.value.network.as_ref()));
+    let network_reports = nodes.clone().map(|node| node.info.value.network.as_ref());
+    view.shared_network_tunneled = settings.tunnels_shared(network_reports);
     view.nodes = nodes.map(|node| node_view(settings, node)).collect();
     view
+}
+
+fn check_all_can_encrypt(nodes: &[OverlayNode]) -> Result<(), ApiError> {
+    for view in nodes {
+        if let Some(reason) = &view.cannot_encrypt {
+            let message = format!("node {} cannot encrypt: {reason}", view.node);
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("nothing was changed; `hearth overlay show` lists what each node lacks"));
+        }
+    }
+    Ok(())
 }
 
 #[hearth_service::boxed]
@@ -67,23 +83,17 @@ pub async fn update(
                 ..before.value
             };
             let response = overlay_view(after, &store.nodes().await?);
-            let incapable_node = response
-                .nodes
-                .iter()
-                .find_map(|node| Some((&node.node, node.cannot_encrypt.as_ref()?)));
             let enables_encryption = after.encrypted && !before.value.encrypted;
-            if enables_encryption && let Some((node, reason)) = incapable_node {
-                let message = format!("node {node} cannot encrypt: {reason}");
-                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                    .hint("nothing was changed; `hearth overlay show` lists what each node lacks"));
+            if enables_encryption {
+                check_all_can_encrypt(&response.nodes)?;
             }
+
             let mut change = idempotent_request.write_set(&response)?;
             change.guards.push(unchanged(OVERLAY, before.revision));
             change.writes.push(encode(OVERLAY, &after)?);
-            Ok(store
-                .commit("updating the overlay", change)
-                .await?
-                .then_some(response))
+            let committed = store.commit("updating the overlay", change).await?;
+            // After a conflict, `None` makes `run` call this closure again.
+            Ok(committed.then_some(response))
         })
         .await
 }

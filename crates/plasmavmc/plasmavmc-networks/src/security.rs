@@ -1,4 +1,10 @@
 //! Security groups: stateful firewall rules that control which connections may be opened to and from a VM.
+//!
+//! A group that is still in use can be *marked* for deferred deletion. It stays in effect, and is deleted
+//! once nothing uses it. The marker is a separate record that names the group and its creation time.
+//!
+//! The closure of `IdempotentRequest::run` returns `None` after a conflicting write, and is then called again
+//! on fresh state.
 
 use std::collections::BTreeSet;
 
@@ -40,12 +46,10 @@ pub struct SecurityGroupDetails {
 }
 
 async fn is_deletion_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<bool, ApiError> {
+    let marker = deletion_marker(scope.project.id, group);
     Ok(scope
         .store
-        .is_deferred(
-            deferred::SECURITY_GROUPS,
-            &deletion_marker(scope.project.id, group),
-        )
+        .is_deferred(deferred::SECURITY_GROUPS, &marker)
         .await?)
 }
 
@@ -64,25 +68,23 @@ async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupReco
     stored.ok_or_else(not_found)
 }
 
-/// Parses API rules. A rule that lists several kinds of traffic becomes one rule for each.
+/// Parses an API rule. A rule that lists several kinds of traffic becomes one rule for each.
+fn parse_rule(rule: &ApiSecurityRule) -> Result<Vec<SecurityRule>, InvalidRule> {
+    let direction: Direction = rule.direction.parse()?;
+    let peer: Peer = rule.peer.parse()?;
+    let traffic_kinds = Traffic::parse_list(&rule.traffic)?;
+    let rules = traffic_kinds.into_iter().map(|traffic| SecurityRule {
+        direction,
+        traffic,
+        peer: peer.clone(),
+    });
+    Ok(rules.collect())
+}
+
 fn parse_rules(rules: &[ApiSecurityRule]) -> Result<BTreeSet<SecurityRule>, ApiError> {
-    let mut parsed = BTreeSet::new();
-    let mut parse_rule = |rule: &ApiSecurityRule| -> Result<(), InvalidRule> {
-        let direction = rule.direction.parse()?;
-        let peer: Peer = rule.peer.parse()?;
-        parsed.extend(
-            Traffic::parse_list(&rule.traffic)?
-                .into_iter()
-                .map(|traffic| SecurityRule {
-                    direction,
-                    traffic,
-                    peer: peer.clone(),
-                }),
-        );
-        Ok(())
-    };
+    let mut parsed: BTreeSet<SecurityRule> = BTreeSet::new();
     for rule in rules {
-        parse_rule(rule).map_err(|error| validation_error(&error))?;
+        parsed.extend(parse_rule(rule).map_err(|error| validation_error(&error))?);
     }
     if let Some(rule) = parsed.iter().find(|rule| rule.mixes_families()) {
         let message = format!("`{}` never matches packets of {}", rule.traffic, rule.peer);
@@ -110,11 +112,9 @@ async fn check_group_quota(scope: &Scope<'_>, name: &Name) -> Result<(), ApiErro
     let groups = scope.store.security_groups(scope.project.id).await?;
     if groups.iter().all(|group| group.name != *name) {
         // The default group does not count against the quota.
-        scope
-            .store
-            .limits(scope.project.id)
-            .await?
-            .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
+        let used = groups.len().saturating_sub(1);
+        let limits = scope.store.limits(scope.project.id).await?;
+        limits.admit_one(ResourceKind::SecurityGroups, used)?;
     }
     Ok(())
 }
@@ -150,6 +150,7 @@ pub async fn create(
     if let Some(stored_response) = idempotent_request.stored_response().await? {
         return Ok(stored_response);
     }
+
     let mut rules = parse_rules(&request.rules)?;
     check_peer_groups_exist(&scope, &name, &rules).await?;
     let has_no_egress_rule = rules.iter().all(|rule| rule.direction == Direction::Ingress);
@@ -157,20 +158,22 @@ pub async fn create(
         rules.insert(allow_all_egress());
     }
     check_rule_count(&rules)?;
+
+    // The lock is held until the group is written, so that concurrent requests count each other's groups.
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
     check_group_quota(&scope, &name).await?;
 
     // At revision 0, the write succeeds only if the group does not exist.
-    let mut revision = 0;
+    let mut expected_revision = 0;
     let mut created_at_ms = now_ms();
     if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
         && is_deletion_deferred(&scope, &old.value).await?
     {
-        // A group that is marked for deletion is replaced, and its VMs stay in it, so this also needs the
-        // update permission. The deletion marker records the creation time, so a later creation time
-        // invalidates it.
+        // The new group replaces one that is marked for deletion. The old group's VMs then get the new rules,
+        // so the caller also needs the update permission.
         app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
-        revision = old.revision;
+        expected_revision = old.revision;
+        // The marker names the old creation time. A later one keeps the marker from matching the new group.
         created_at_ms = created_at_ms.max(old.value.created_at_ms + 1);
     }
     let group = Stored {
@@ -180,11 +183,11 @@ pub async fn create(
             rules,
             created_at_ms,
         },
-        revision,
+        revision: expected_revision,
     };
     let response = wire::security_group(&group.value, Vec::new());
     let write_set = idempotent_request.write_set(&response)?;
-    // The default group always exists, even if it has no record.
+    // The default group always exists, even if it has no record, so it is never created.
     if name.as_str() != DEFAULT_GROUP {
         let committed = scope
             .store
@@ -195,12 +198,12 @@ pub async fn create(
         }
     }
 
-    // Nothing was written. A concurrent retry of this request may have won, the replaced group may have
-    // changed, or the name is taken.
+    // Nothing was written. Either a concurrent duplicate of this request succeeded, or the group to replace
+    // has changed, or the name is taken.
     if let Some(stored_response) = idempotent_request.stored_response().await? {
         return Ok(stored_response);
     }
-    let was_replacing = revision != 0;
+    let was_replacing = expected_revision != 0;
     if was_replacing {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
@@ -314,7 +317,6 @@ pub async fn change_rules(
                 .store
                 .write_security_group(scope.project.id, &stored, write_set)
                 .await?;
-            // After a conflict, `None` makes `run` call this closure again.
             Ok(committed.then_some(group_view))
         })
         .await?;
@@ -354,9 +356,10 @@ pub async fn delete(
                         .await?
                 }
                 Some(_) if when_unused => {
-                    change
-                        .writes
-                        .push(deletion_marker(project, &stored.value).write(deferred::SECURITY_GROUPS)?);
+                    // The unchanged group is written with the marker, so that the commit fails if the group
+                    // has changed since it was read.
+                    let marker = deletion_marker(project, &stored.value);
+                    change.writes.push(marker.write(deferred::SECURITY_GROUPS)?);
                     store.write_security_group(project, &stored, change).await?
                 }
                 Some(error) => return Err(error),
@@ -380,10 +383,10 @@ fn in_use_error(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) 
         );
     }
     let peer = Peer::Group(group.clone());
-    let other = &groups
+    let referring_group = groups
         .iter()
-        .find(|other| other.name != *group && other.rules.iter().any(|rule| rule.peer == peer))?
-        .name;
+        .find(|other| other.name != *group && other.rules.iter().any(|rule| rule.peer == peer))?;
+    let other = &referring_group.name;
     Some(
         precondition(format!("a rule of security group `{other}` refers to `{group}`")).hint(format!(
             "remove that rule first with `hearth security-group revoke {other}`"
@@ -426,6 +429,9 @@ pub async fn set_groups(
                  `hearth node list` shows both",
                 ));
             }
+
+            // Reapplying the VM's desired state increments its generation, so that its node acts on the
+            // change.
             let mut after = before.clone();
             after.record.value = DesiredState::current(record).apply_to(record);
             after.record.value.security_groups.clone_from(&groups);

@@ -28,11 +28,12 @@ pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<
     };
     let markers = store.list_all::<DeferredDeletion>(&prefix).await?;
 
-    // A failure in one project does not stop the others. The first error is returned.
+    // The markers are ordered by key, so those of one project are adjacent. A failure in one project does not
+    // stop the others. The first error is returned.
     let mut outcome = Ok(());
-    for markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
-        if let Some(project) = markers.first().and_then(|marker| marker.value.project) {
-            let result = delete_unused_in_project(store, project, markers).await;
+    for project_markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
+        if let Some(project) = project_markers.first().and_then(|marker| marker.value.project) {
+            let result = delete_unused_in_project(store, project, project_markers).await;
             outcome = outcome.and(result);
         }
     }
@@ -45,22 +46,26 @@ async fn delete_unused_in_project(
     markers: &[Stored<DeferredDeletion>],
 ) -> Result<(), ApiError> {
     let (quota_revision, vms) = store.vms_of(project).await?;
+
+    // Collect the marked groups that have no VMs, each with its marker.
     let mut unused = BTreeMap::new();
-    for stored in markers {
-        let name = &stored.value.name;
+    for marker in markers {
+        let name = &marker.value.name;
         let current = store.security_group(project, name).await?;
-        match current.filter(|group| deletion_marker(project, &group.value) == stored.value) {
+        let Some(group) = current.filter(|group| deletion_marker(project, &group.value) == marker.value)
+        else {
             // The group was already deleted or has been replaced, so the marker is stale.
-            None => store.remove_deferred(SECURITY_GROUPS, stored).await?,
-            Some(_) if vms.iter().any(|vm| is_member(vm, name)) => {}
-            Some(group) => {
-                unused.insert(name, (stored, group));
-            }
+            store.remove_deferred(SECURITY_GROUPS, marker).await?;
+            continue;
+        };
+        let has_members = vms.iter().any(|vm| is_member(vm, name));
+        if !has_members {
+            unused.insert(name, (marker, group));
         }
     }
 
-    // Keep every group that a remaining group refers to, directly or indirectly. Marked groups that refer
-    // only to each other are deleted together.
+    // A group that a remaining group refers to is still in use. It then remains too, so its own rules are
+    // visited in turn. Marked groups that refer only to each other are deleted together.
     let mut remaining = store.security_groups(project).await?;
     remaining.retain(|group| !unused.contains_key(&group.name));
     while let Some(group) = remaining.pop() {
@@ -77,8 +82,8 @@ async fn delete_unused_in_project(
         return Ok(());
     }
 
-    // Delete the groups in one transaction, so that no rule ever refers to a deleted group. The quota guard
-    // fails if a VM was created or changed groups since `vms` was read.
+    // Delete the groups in one transaction, so that no rule ever refers to a deleted group. Creating a VM or
+    // changing its groups writes the quota record, so the guard on that record fails if `vms` is out of date.
     let mut change = WriteSet::default();
     for (_, group) in unused.values() {
         let key = keys::security_group(project, &group.value.name);

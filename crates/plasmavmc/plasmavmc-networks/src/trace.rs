@@ -1,6 +1,10 @@
 //! Packet traces: explains how a project's configuration would handle a packet. A trace uses only the VMs,
 //! rules and addresses of the caller's project.
+//!
+//! This module builds a [`Topology`] from the stored records, and `plasmavmc_core::trace` evaluates the
+//! packet in it. A `Port` is a VM's NIC, and a [`VmView`] is a VM's record with what its node last observed.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_service::error::{ApiError, ErrorKind};
@@ -43,6 +47,7 @@ fn is_routed(view: &VmView, port: &Port) -> bool {
 }
 
 fn to_trace_port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Port {
+    // A routed NIC without a private network is in the cluster's shared network.
     let private = port.network.as_ref();
     let mut groups = Vec::from_iter(port.security_groups.iter().cloned());
     if groups.is_empty() {
@@ -71,51 +76,61 @@ fn to_trace_port(view: &VmView, port: &Port, config: &PlasmaConfig) -> trace::Po
     }
 }
 
-/// Returns the project's floating IPs and load balancers.
+/// Returns the forward of `traffic` to the NIC `target`, or `None` if that NIC no longer exists.
+fn forward_to(views: &[VmView], target: Target, traffic: Traffic, target_port: u16) -> Option<Forward> {
+    let view = views.iter().find(|view| view.record.value.id == target.vm)?;
+    let nic = view.record.value.port(target.nic)?;
+    // A later NIC can reuse the index, but has another serial.
+    if nic.options.serial != target.serial {
+        return None;
+    }
+    Some(Forward {
+        traffic,
+        target: port_name(view, nic.index),
+        target_port,
+    })
+}
+
+/// Returns the project's floating IPs and load balancers, which its [`EdgeRecord`] holds.
 ///
 /// If the packet comes from a guest, floating IPs on a node's own address are omitted, because such a packet
 /// goes to the node itself.
 fn external_addresses(record: &EdgeRecord, views: &[VmView], from_guest: bool) -> Vec<External> {
-    let forward = |target: Target, traffic, target_port| {
-        let view = views.iter().find(|view| view.record.value.id == target.vm)?;
-        let nic = view.record.value.port(target.nic)?;
-        // A later NIC can reuse the index, but has another serial.
-        let is_same_nic = nic.options.serial == target.serial;
-        is_same_nic.then(|| Forward {
-            traffic,
-            target: port_name(view, nic.index),
-            target_port,
-        })
-    };
-    let floating = record
-        .floating_ips
-        .iter()
-        .filter(|(_, ip)| !(from_guest && ip.allocation.is_node_address))
-        .map(|(name, ip)| {
+    let mut addresses = Vec::new();
+    for (name, ip) in &record.floating_ips {
+        if from_guest && ip.allocation.is_node_address {
+            continue;
+        }
+        let mut forwards: Vec<Forward> = Vec::new();
+        if let Some(target) = ip.attached {
             // An attached address forwards all traffic, so it has no target port.
-            let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
-            let ports = ip.forwards.iter().filter_map(|ports| {
-                let traffic = match ports.protocol {
-                    TransportProtocol::Tcp => Traffic::Tcp(ports.port, ports.last_port),
-                    TransportProtocol::Udp => Traffic::Udp(ports.port, ports.last_port),
-                };
-                forward(ports.target, traffic, ports.target_port)
-            });
-            External {
-                name: name.clone(),
-                address: ip.allocation.address,
-                forwards: Some(attached.into_iter().chain(ports).collect()),
-            }
+            forwards.extend(forward_to(views, target, Traffic::Any, 0));
+        }
+        for forward in &ip.forwards {
+            let traffic = match forward.protocol {
+                TransportProtocol::Tcp => Traffic::Tcp(forward.port, forward.last_port),
+                TransportProtocol::Udp => Traffic::Udp(forward.port, forward.last_port),
+            };
+            forwards.extend(forward_to(views, forward.target, traffic, forward.target_port));
+        }
+        addresses.push(External {
+            name: name.clone(),
+            address: ip.allocation.address,
+            forwards: Some(forwards),
         });
-    let balancers = record.load_balancers.iter().map(|(name, balancer)| External {
-        name: name.clone(),
-        address: balancer.allocation.address,
-        // `None` marks a load balancer.
-        forwards: None,
-    });
-    floating.chain(balancers).collect()
+    }
+    for (name, balancer) in &record.load_balancers {
+        addresses.push(External {
+            name: name.clone(),
+            address: balancer.allocation.address,
+            // `None` marks a load balancer.
+            forwards: None,
+        });
+    }
+    addresses
 }
 
+/// Builds the project's topology as it appears to a packet from the endpoint `from`.
 async fn build_topology(
     scope: &Scope<'_>,
     views: &[VmView],
@@ -166,6 +181,8 @@ fn endpoint_candidates<'a>(
         Some((name, index)) => (name, Some(index)),
         None => (text, None),
     };
+
+    // A VM that is called `outside` takes precedence over the keyword.
     let Some(view) = views.iter().find(|view| view.record.value.name.as_str() == name) else {
         if text == "outside" {
             let address = if ipv6 { OUTSIDE_IPV6 } else { OUTSIDE_IPV4 };
@@ -178,43 +195,47 @@ fn endpoint_candidates<'a>(
         .hint("name a VM from `hearth vm list`, a NIC as VM/INDEX, a single IP address, or `outside`"));
     };
     let mut nics = view.record.value.ports();
-    nics.retain(|nic| index.is_none_or(|index| index == nic.index.to_string()));
+    if let Some(index) = index {
+        nics.retain(|nic| nic.index.to_string() == index);
+    }
     if nics.is_empty() {
         return Err(
             ApiError::new(ErrorKind::NotFound, format!("NIC `{text}` not found"))
                 .hint(format!("list the VM's NICs with `hearth vm nic list {name}`")),
         );
     }
+
+    // The topology has only the routed NICs.
     let names: Vec<String> = nics.iter().map(|nic| port_name(view, nic.index)).collect();
-    let ports = topology.ports.iter().filter(|port| names.contains(&port.name));
-    let ports: Vec<_> = ports.map(Endpoint::Port).collect();
-    if ports.is_empty() {
+    let routed_ports = topology.ports.iter().filter(|port| names.contains(&port.name));
+    let candidates: Vec<_> = routed_ports.map(Endpoint::Port).collect();
+    if candidates.is_empty() {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
             format!("`{text}` is not in a routed network"),
         )
         .hint("traces cover the shared and the private networks, but not bridged or user-mode networks"));
     }
-    Ok(ports)
+    Ok(candidates)
 }
 
 /// Returns the names of the NICs that an endpoint refers to, including those behind a floating IP.
-fn ports_of<'a>(endpoint: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
+fn port_names_of<'a>(endpoint: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a String> {
     match endpoint {
         Endpoint::Port(port) => vec![&port.name],
         Endpoint::Address(address) => {
-            let direct = topology
+            let owners = topology
                 .ports
                 .iter()
-                .filter(|port| port.address == address || port.ipv6.is_some_and(|direct| direct == address));
-            let external = topology
+                .filter(|port| port.address == address || port.ipv6.is_some_and(|ipv6| ipv6 == address))
+                .map(|port| &port.name);
+            let forward_targets = topology
                 .external
                 .iter()
-                .filter(|external| external.address == address);
-            let targets = external
+                .filter(|external| external.address == address)
                 .flat_map(|external| external.forwards.iter().flatten())
                 .map(|forward| &forward.target);
-            direct.map(|port| &port.name).chain(targets).collect()
+            owners.chain(forward_targets).collect()
         }
     }
 }
@@ -224,21 +245,27 @@ fn ports_of<'a>(endpoint: Endpoint<'a>, topology: &'a Topology) -> Vec<&'a Strin
 async fn uncertain_node_steps(
     scope: &Scope<'_>,
     views: &[VmView],
-    ports: &[&String],
+    port_names: &[&String],
 ) -> Result<Vec<TraceStep>, ApiError> {
-    let vms = views.iter().map(|view| &view.record.value);
-    let involved = vms.filter(|vm| ports.iter().any(|port| vm_name(port) == vm.name.as_str()));
+    let mut node_names = BTreeSet::new();
+    for view in views {
+        let vm = &view.record.value;
+        if port_names.iter().any(|port| vm_name(port) == vm.name.as_str()) {
+            node_names.insert(&vm.placement.node);
+        }
+    }
+
     let mut steps = Vec::new();
-    for name in std::collections::BTreeSet::from_iter(involved.map(|vm| &vm.placement.node)) {
-        let node = scope.store.node(name).await?.filter(|node| node.alive);
-        let detail = match node.map(|node| node.info.value.network.unwrap_or_default()) {
-            None => {
-                format!("the agent of node {name} is down, so its kernel may differ from this configuration")
+    for name in node_names {
+        let live_node = scope.store.node(name).await?.filter(|node| node.alive);
+        let detail = if let Some(node) = live_node {
+            let network = node.info.value.network.unwrap_or_default();
+            if !network.has_drifted && network.overlay_error.is_none() {
+                continue;
             }
-            Some(network) if network.has_drifted || network.overlay_error.is_some() => {
-                format!("the kernel of node {name} differs from this configuration; `hearth status` says how")
-            }
-            Some(_) => continue,
+            format!("the kernel of node {name} differs from this configuration; `hearth status` says how")
+        } else {
+            format!("the agent of node {name} is down, so its kernel may differ from this configuration")
         };
         steps.push(TraceStep {
             stage: "node".to_owned(),
@@ -302,20 +329,18 @@ pub async fn trace(
     let receivers = endpoint_candidates(&request.to, &topology, &views, ipv6)?;
     let (from, to) =
         trace::choose_endpoints(&senders, &receivers).ok_or_else(|| invalid("the trace has no ends"))?;
-    let outcome = trace::trace(
-        &topology,
-        &Packet {
-            from,
-            to,
-            traffic,
-            ipv6,
-        },
-    )
-    .map_err(|error| validation_error(&error))?;
+
+    let packet = Packet {
+        from,
+        to,
+        traffic,
+        ipv6,
+    };
+    let outcome = trace::trace(&topology, &packet).map_err(|error| validation_error(&error))?;
 
     // The verdict holds only if the nodes have applied this configuration.
-    let mut involved_ports = ports_of(from, &topology);
-    involved_ports.extend(ports_of(to, &topology));
+    let mut involved_ports = port_names_of(from, &topology);
+    involved_ports.extend(port_names_of(to, &topology));
     let uncertain_steps = uncertain_node_steps(&scope, &views, &involved_ports).await?;
     let verdict = if uncertain_steps.is_empty() {
         outcome.verdict()

@@ -1,4 +1,7 @@
 //! Starts the server's background tasks, and dispatches each kind of job to the code that runs it.
+//!
+//! [`Backups`] is the server's whole shared state, of which the backup repositories are one part. Its `hub`
+//! is the side that serves the nodes' agents.
 
 use futures::future::BoxFuture;
 use hearth_service::error::ApiError;
@@ -23,13 +26,15 @@ use plasmavmc_vms::vm::failover;
 /// Starts the tasks that run on every replica, including the election that starts the leader's tasks.
 pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
     let client = app.store().client();
+    // The image replicator knows the address at which the other replicas reach this server.
+    let own_address = images.address;
     let hub = app.hub();
     let leader_app = app.clone();
     let mut tasks = vec![
         BackgroundTask::election(
             client,
             app.tasks(),
-            images.address,
+            own_address,
             Box::new(move |term| leader_tasks(&leader_app, term)),
         ),
         BackgroundTask::cache("node cache", client, Box::new(app.nodes().clone())),
@@ -39,7 +44,7 @@ pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
         hub.firewall().announcer(),
     ];
     tasks.extend(images.background_tasks(app.tasks()));
-    tasks.extend(plasmavmc_backups::background_tasks(app, images.address));
+    tasks.extend(plasmavmc_backups::background_tasks(app, own_address));
     for task in tasks {
         task.spawn(client, app.tasks());
     }
@@ -65,7 +70,9 @@ fn deferred_deletions(app: &Backups) -> BackgroundTask {
     BackgroundTask::new("deferred deletions", app.clone(), |app| {
         Box::pin(async {
             // A failure with the groups must not keep the images from being deleted.
-            let groups_result = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
+            let all_projects = None;
+            let groups_result =
+                plasmavmc_networks::security_deferred::delete_unused(app.store(), all_projects).await;
             plasmavmc_vms::image::delete_retired(app, deferred::IMAGES).await?;
             groups_result?;
             Ok(Next::Idle)
@@ -80,9 +87,12 @@ struct JobDispatcher(Backups);
 impl Executor for JobDispatcher {
     fn attempt<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<Option<Success>, ApiError>> {
         Box::pin(async move {
-            let result = match &job.record.task {
+            // Most jobs yield only a result message. The arms that return early also decide which writes are
+            // committed with the result.
+            let message = match &job.record.task {
                 Task::Backup(_) | Task::Verify | Task::Restore(_) => {
-                    return BackupJob::new(&self.0, job)?.attempt().await.map(Some);
+                    let success = BackupJob::new(&self.0, job)?.attempt().await?;
+                    return Ok(Some(success));
                 }
                 Task::CreateImage { request, key } => create::run(job, request, key).await?,
                 Task::DownloadImage { request, key } => download::run(job, request, key).await?,
@@ -90,11 +100,12 @@ impl Executor for JobDispatcher {
                 Task::ClusterBackup { .. } => cluster::job::run(&self.0, job).await?,
                 Task::ClusterRestore { item } => cluster::restore::import::run(&self.0, job, *item).await?,
                 Task::Request { .. } => return queue::run(job).await,
+                // An upload or download runs in its HTTP request, not in the job runner.
                 Task::Transfer(_) => {
                     return Err(precondition("only its request can carry this job out"));
                 }
             };
-            Ok(Some((result, WriteSet::default())))
+            Ok(Some((message, WriteSet::default())))
         })
     }
 

@@ -29,11 +29,14 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
             "this route requires the monitor's certificate",
         ));
     }
+    // The monitor and the machine manager (Kindling) may always read the report. Other workloads need the
+    // permission.
     let store = if ctx.actor().is_service("monitor") || ctx.actor().is_service("kindling") {
         app.store()
     } else {
         app.authorize_in_cluster(&ctx, "cluster.health.get")?
     };
+
     let nodes = store.nodes().await?;
     let disconnected = nodes
         .iter()
@@ -44,20 +47,20 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         + store.orphan_volumes().await?.len()
         + plasmavmc_vms::trash::orphaned(&app, store).await?.len();
     let (failed_vms, missing_disks) = failed_vms(store).await?;
-    let records = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
+    let volumes = store.list_all::<VolumeRecord>(keys::VOLUMES).await?;
     let (failed_jobs, ha_restarts) = incidents(store).await?;
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images(&app, store).await?,
-        "volumes": volume_entries(&records, |class| class != StorageClass::Rbd),
-        "rbd_volumes": volume_entries(&records, |class| class == StorageClass::Rbd),
+        "volumes": volume_entries(&volumes, |class| class != StorageClass::Rbd),
+        "rbd_volumes": volume_entries(&volumes, |class| class == StorageClass::Rbd),
         "failed_vms": failed_vms,
         "missing_disks": missing_disks,
         "waiting_vms": waiting_vms(store, &nodes).await?,
         "lagging_replicas": lagging_replicas(store).await?,
         "superseded_disks": superseded_disks(&app, store).await?,
         "backups": schedule_statuses(&app, store).await?,
-        "unprotected_ms": unprotected_ms(store, &records).await?,
+        "unprotected_ms": unprotected_ms(store, &volumes).await?,
         "failed_jobs": failed_jobs,
         "ha_restarts": ha_restarts,
         "backup_targets": plasmavmc_backups::health::targets(&app).await?,
@@ -111,13 +114,14 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
                 to,
                 replica_age_s,
             } => {
-                let view = store
+                let wanted_vm = store
                     .vm(record.project_id, vm)
                     .await?
                     .filter(|view| view.record.value.desired == Desired::Running);
-                // A VM that should run but has not come up is neither `stopped` nor `running`.
-                let stopped = view.is_none();
-                let running = view.is_some_and(|view| view.phase() == Phase::Running);
+                // `stopped` means that the VM is gone or is no longer meant to run. A VM that is meant to run
+                // but has not come up is neither `stopped` nor `running`.
+                let stopped = wanted_vm.is_none();
+                let running = wanted_vm.is_some_and(|view| view.phase() == Phase::Running);
                 restarts.push(json!({
                     "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to,
                     "running": running, "stopped": stopped,
@@ -134,9 +138,11 @@ async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, Api
     let images = store.images().await?.into_iter().map(|image| image.value);
     let missing = images.filter(|image| !image.deleting && !app.images().path(&image.sha256).exists());
     let names = missing.map(|image| {
-        let name = image
-            .dotted_name
-            .map_or_else(|| image.name.to_string(), |name| name.to_string());
+        // An image whose name has dots keeps that name in a separate field.
+        let name = match &image.dotted_name {
+            Some(dotted_name) => dotted_name.to_string(),
+            None => image.name.to_string(),
+        };
         match image.project.and_then(|id| app.authorizer().project_by_id(id)) {
             Some(project) => format!("{}/{name}", project.name),
             None => name,
@@ -174,28 +180,22 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
     };
     let mut failed = Vec::new();
     let mut missing = Vec::new();
-    let all_healthy = store
-        .list_all(keys::OBSERVED)
-        .await?
-        .iter()
-        .all(|observed| is_healthy(&observed.value));
+    let observations = store.list_all::<ObservedRecord>(keys::OBSERVED).await?;
+    let all_healthy = observations.iter().all(|observed| is_healthy(&observed.value));
+    drop(observations);
     if all_healthy {
         return Ok((failed, missing));
     }
-    for view in store.with_observations(store.list_all(keys::VMS).await?).await? {
+
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    for view in store.with_observations(vms).await? {
         let vm = &view.record.value;
+        let missing_disks = view.missing_disk_messages();
         if vm.desired != Desired::Deleted {
-            missing.extend(
-                view.missing_disk_messages()
-                    .iter()
-                    .map(|reason| vm_entry(vm, reason)),
-            );
+            missing.extend(missing_disks.iter().map(|reason| vm_entry(vm, reason)));
         }
         // A VM with missing disks is already reported above.
-        if view.phase() == Phase::Failed
-            && vm.desired == Desired::Running
-            && view.missing_disk_messages().is_empty()
-        {
+        if view.phase() == Phase::Failed && vm.desired == Desired::Running && missing_disks.is_empty() {
             let reason = view.current_observation().map_or("", |observed| &observed.reason);
             failed.push(vm_entry(vm, reason));
         }
@@ -203,7 +203,8 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
     Ok((failed, missing))
 }
 
-/// Returns the VMs that should be running but are waiting for a node that is down.
+/// Returns the HA VMs that should be running, but must wait for their node to come back because a restart on
+/// another node would leave data behind.
 async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>, ApiError> {
     let mut entries = Vec::new();
     for node in nodes.iter().filter(|node| !node.alive) {
@@ -222,24 +223,24 @@ async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>
 
 async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
-    let entries = vms.iter().filter_map(|Stored { value: vm, .. }| {
-        let replication = vm
-            .disks
-            .replication
-            .as_ref()
-            .filter(|replication| replication.is_lagging(now_ms()))?;
-        let node = &replication.node;
-        let minutes = replication.age_ms(now_ms()) / 60_000;
-        let mut state = match replication.last {
-            Some(_) => format!("its replica on {node} is {minutes} minutes old"),
-            None => format!("it has no replica on {node} after {minutes} minutes"),
-        };
-        if let Some(error) = &replication.error {
-            state = format!("{state}: {error}");
+    let mut entries = Vec::new();
+    for Stored { value: vm, .. } in &vms {
+        if let Some(replication) = &vm.disks.replication
+            && replication.is_lagging(now_ms())
+        {
+            let node = &replication.node;
+            let minutes = replication.age_ms(now_ms()) / 60_000;
+            let mut reason = match replication.last {
+                Some(_) => format!("its replica on {node} is {minutes} minutes old"),
+                None => format!("it has no replica on {node} after {minutes} minutes"),
+            };
+            if let Some(error) = &replication.error {
+                reason = format!("{reason}: {error}");
+            }
+            entries.push(vm_entry(vm, &reason));
         }
-        Some(vm_entry(vm, &state))
-    });
-    Ok(entries.collect())
+    }
+    Ok(entries)
 }
 
 /// Returns the disks that went to the trash because their VM was restarted on another node.
@@ -259,30 +260,27 @@ async fn schedule_statuses(app: &Backups, store: &Store) -> Result<Vec<Value>, A
     if app.hub().identity().is_drill() {
         return Ok(Vec::new());
     }
-    let schedules = store
-        .backup_schedules(None)
-        .await?
-        .into_iter()
-        .map(|stored| stored.value);
-    let entries = schedules
-        .filter(|schedule| schedule.enabled)
-        .filter_map(|schedule| {
-            let project = app.authorizer().project_by_id(schedule.project_id)?;
-            let next = schedule
-                .cron
-                .parse::<Cron>()
-                .ok()?
-                .next_after(schedule.handled_at_ms);
-            let active = schedule.run.as_ref().filter(|run| !run.finished);
-            Some(json!({
+    let all_projects = None;
+    let mut vm_schedules = Vec::new();
+    for Stored { value: schedule, .. } in store.backup_schedules(all_projects).await? {
+        if schedule.enabled
+            && let Some(project) = app.authorizer().project_by_id(schedule.project_id)
+            && let Ok(cron) = schedule.cron.parse::<Cron>()
+        {
+            // Every run that was due by `handled_at_ms` has been started or skipped.
+            let next_run_ms = cron.next_after(schedule.handled_at_ms);
+            let active_run = schedule.run.as_ref().filter(|run| !run.finished);
+            // The monitor needs the time of the oldest run that has not finished.
+            let due_ms = active_run.map(|run| run.started_at_ms).or(next_run_ms);
+            vm_schedules.push(json!({
                 "name": format!("{}/{}", project.name, schedule.name),
-                "due_ms": active.map(|run| run.started_at_ms).or(next),
-                "following_ms": next,
-                "running": active.is_some(),
+                "due_ms": due_ms,
+                "following_ms": next_run_ms,
+                "running": active_run.is_some(),
                 "error": schedule.run.as_ref().and_then(|run| run.errors.first()),
-            }))
-        });
-    let vm_schedules: Vec<Value> = entries.collect();
+            }));
+        }
+    }
     let cluster_schedule = plasmavmc_backups::cluster::load(store).await?.value.health();
     Ok(cluster_schedule.into_iter().chain(vm_schedules).collect())
 }

@@ -1,4 +1,9 @@
-//! Reads the descriptor of an appliance (DMTF DSP0243), with VMware's, VirtualBox's and Hearth's extensions.
+//! Reads an OVF descriptor (DMTF DSP0243), with VMware's, VirtualBox's and Hearth's extensions.
+//!
+//! Hearth's own exports add the attributes `uuid`, `uefiVariables`, `bus`, `serial` and `model`. They take
+//! precedence over what the rest of the descriptor says.
+//!
+//! An error is a sentence fragment in which "it" is the descriptor. The caller adds the context.
 
 use roxmltree::Node;
 
@@ -8,6 +13,7 @@ use super::xml::{self, attribute, elements, field};
 use super::{Bus, Definition, Description, UEFI_VARIABLES, text};
 
 const MAX_ITEMS: usize = 256;
+const MAX_SIZE_BYTES: u64 = 1 << 60;
 
 pub(crate) fn is_descriptor(text: &str) -> bool {
     text.trim_start().starts_with('<') && text.contains("Envelope") && text.contains("VirtualSystem")
@@ -35,8 +41,10 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
     let [system] = systems[..] else {
         return Err(format!("it describes {} VMs, not one", systems.len()));
     };
-    let hardware = elements(system, "VirtualHardwareSection").next();
-    let items = default_items(root, hardware.ok_or("it has no VirtualHardwareSection")?);
+    let hardware = elements(system, "VirtualHardwareSection")
+        .next()
+        .ok_or("it has no VirtualHardwareSection")?;
+    let items = default_items(root, hardware);
     if items.len() > MAX_ITEMS {
         return Err(format!("it has more than {MAX_ITEMS} devices"));
     }
@@ -77,10 +85,8 @@ fn add_hardware(
         match field(item, "ResourceType").unwrap_or_default() {
             PROCESSOR => definition.vm.vcpus = Some(text::parse_count(quantity, "a number of CPUs")?),
             MEMORY => {
-                definition.vm.memory_bytes = Some(parse_size(
-                    quantity,
-                    field(item, "AllocationUnits").unwrap_or("MegaBytes"),
-                )?)
+                let units = field(item, "AllocationUnits").unwrap_or("MegaBytes");
+                definition.vm.memory_bytes = Some(parse_size(quantity, units)?);
             }
             ETHERNET => add_nic(definition, system, item)?,
             kind if DISKS.contains(&kind) => add_disk(definition, root, items, item)?,
@@ -88,19 +94,21 @@ fn add_hardware(
             // A controller is read together with its disks. VMCI is VMware's channel to its own host.
             kind if CONTROLLERS.contains(&kind) || subtype == "vmware.vmci" => {}
             _ if subtype == "vmware.vtpm" => definition.vm.tpm = true,
-            kind => definition.warn_dropped(format!(
-                "the device `{}`",
-                field(item, "ElementName")
+            kind => {
+                let label = field(item, "ElementName")
                     .or(field(item, "Caption"))
-                    .unwrap_or(kind)
-            )),
+                    .unwrap_or(kind);
+                definition.warn_dropped(format!("the device `{label}`"));
+            }
         }
     }
     Ok(())
 }
 
-/// Returns the hardware items of the default deployment option, excluding items that only give a minimum or
-/// maximum.
+/// Returns the hardware items of the default deployment option.
+///
+/// A descriptor may offer several options, such as a small and a large VM. If none is marked as the default,
+/// the first is used.
 fn default_items<'a, 'i>(root: Node<'a, 'i>, hardware: Node<'a, 'i>) -> Vec<Node<'a, 'i>> {
     let options: Vec<_> = elements(root, "DeploymentOptionSection")
         .take(1)
@@ -109,16 +117,20 @@ fn default_items<'a, 'i>(root: Node<'a, 'i>, hardware: Node<'a, 'i>) -> Vec<Node
     let marked_default = options
         .iter()
         .find(|option| attribute(**option, "default") == Some("true"));
-    let option_id = marked_default
+    let default_id = marked_default
         .or(options.first())
         .and_then(|option| attribute(*option, "id"));
     let applies = |item: &Node<'_, '_>| {
-        let lists_option = |list: &str| list.split_whitespace().any(|id| Some(id) == option_id);
-        matches!(
+        let is_hardware_item = matches!(
             item.tag_name().name(),
             "Item" | "StorageItem" | "EthernetPortItem"
-        ) && attribute(*item, "configuration").is_none_or(lists_option)
-            && attribute(*item, "bound").is_none_or(|bound| bound == "normal")
+        );
+        // An item that lists no options belongs to all of them.
+        let is_in_default_option = attribute(*item, "configuration")
+            .is_none_or(|option_ids| option_ids.split_whitespace().any(|id| Some(id) == default_id));
+        // An item with another bound only states a minimum or a maximum.
+        let is_actual_value = attribute(*item, "bound").is_none_or(|bound| bound == "normal");
+        is_hardware_item && is_in_default_option && is_actual_value
     };
     hardware.children().filter(applies).collect()
 }
@@ -162,13 +174,15 @@ fn parse_platform(system: Node<'_, '_>) -> Description {
 
 fn add_nic(definition: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>) -> Result<(), String> {
     let index = definition.vm.nics.len();
-    // VirtualBox records the MAC address and the real NIC model only in its vendor section.
+    // VirtualBox records the MAC address and the use of virtio only in its vendor section. The enabled
+    // adapters there are in the same order as the NIC items.
     let adapter = elements(system, "Adapter")
         .filter(|adapter| attribute(*adapter, "enabled") == Some("true"))
         .nth(index);
-    let virtualbox_attribute = |name| attribute(adapter?, name);
+    let virtualbox_attribute = |name| adapter.and_then(|adapter| attribute(adapter, name));
+    let virtualbox_virtio = virtualbox_attribute("type").filter(|kind| *kind == "virtio");
     let model = attribute(item, "model")
-        .or(virtualbox_attribute("type").filter(|kind| *kind == "virtio"))
+        .or(virtualbox_virtio)
         .or(field(item, "ResourceSubType"));
     let mac = field(item, "Address").or(virtualbox_attribute("MACAddress"));
     if field(item, "AutomaticAllocation") == Some("false") {
@@ -192,45 +206,55 @@ fn add_disk(
     let name = format!("disk{}", definition.vm.disks.len() + 1);
     let reference = field(item, "HostResource").unwrap_or_default();
     let unknown_disk_error = || format!("it refers to an unknown disk `{reference}`");
-    let find = |name, key, id| elements(root, name).find(|node| attribute(*node, key) == Some(id));
     let (kind, id) = reference.rsplit_once('/').ok_or_else(unknown_disk_error)?;
 
-    // A reference names either a file, or a `<Disk>` element that may name one.
-    let mut file = Some(id);
+    // A reference names either a `<File>`, or a `<Disk>`. A `<Disk>` names a `<File>` unless it is blank.
+    let mut file_id = Some(id);
     let mut size_bytes = UNKNOWN_SIZE;
     if !kind.ends_with("file") {
-        let disk = find("Disk", "diskId", id).ok_or_else(unknown_disk_error)?;
+        let disk = elements(root, "Disk")
+            .find(|disk| attribute(*disk, "diskId") == Some(id))
+            .ok_or_else(unknown_disk_error)?;
         if attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()) {
             return Err(format!("its disk `{id}` has only the changes to another disk"));
         }
-        file = attribute(disk, "fileRef");
-        let capacity = attribute(disk, "capacity").unwrap_or_default();
-        // The capacity may be a `${key}` reference to a product property.
-        let key = capacity.strip_prefix("${").and_then(|key| key.strip_suffix('}'));
-        let property = key.and_then(|key| attribute(find("Property", "key", key)?, "value"));
-        let declared_bytes = parse_size(
-            property.unwrap_or(capacity),
-            attribute(disk, "capacityAllocationUnits").unwrap_or("byte"),
-        );
+        file_id = attribute(disk, "fileRef");
         // The declared capacity matters only for a blank disk. Otherwise the size comes from the disk's file.
-        size_bytes = if file.is_some() {
-            UNKNOWN_SIZE
-        } else {
-            declared_bytes?
-        };
+        if file_id.is_none() {
+            size_bytes = declared_capacity(root, disk)?;
+        }
     }
-    if let Some(file) = file {
-        let href = find("File", "id", file).and_then(|element| attribute(element, "href"));
-        definition.add_file(&name, href.ok_or_else(unknown_disk_error)?, None);
+    if file_id.is_some() {
+        let href = elements(root, "File")
+            .find(|file| attribute(*file, "id") == file_id)
+            .and_then(|file| attribute(file, "href"))
+            .ok_or_else(unknown_disk_error)?;
+        definition.add_file(&name, href, None);
     }
 
-    let controller = parent_controller(items, item);
-    let bus = definition.map_bus(
-        &name,
-        attribute(item, "bus").or(controller).unwrap_or("sata"),
-        Bus::Sata,
-    );
+    let controller = attribute(item, "bus")
+        .or(parent_controller(items, item))
+        .unwrap_or("sata");
+    let fallback_bus = Bus::Sata;
+    let bus = definition.map_bus(&name, controller, fallback_bus);
     definition.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
+}
+
+/// Returns the capacity that a `<Disk>` element declares, in bytes.
+fn declared_capacity(root: Node<'_, '_>, disk: Node<'_, '_>) -> Result<u64, String> {
+    let capacity = attribute(disk, "capacity").unwrap_or_default();
+    let units = attribute(disk, "capacityAllocationUnits").unwrap_or("byte");
+
+    // The capacity may be a `${key}` reference to a product property.
+    if let Some(key) = capacity
+        .strip_prefix("${")
+        .and_then(|rest| rest.strip_suffix('}'))
+        && let Some(property) = elements(root, "Property").find(|node| attribute(*node, "key") == Some(key))
+        && let Some(value) = attribute(property, "value")
+    {
+        return parse_size(value, units);
+    }
+    parse_size(capacity, units)
 }
 
 /// Returns the kind of a disk's controller, which is the parent of the disk's `item`.
@@ -250,7 +274,7 @@ fn parent_controller<'a>(items: &[Node<'a, '_>], item: Node<'_, '_>) -> Option<&
 fn parse_size(quantity: &str, units: &str) -> Result<u64, String> {
     let normalized_units = units.replace(' ', "").to_ascii_lowercase();
     let power = |base: u64, exponent: &str| base.checked_pow(exponent.parse().ok()?);
-    let factor = match normalized_units.as_str() {
+    let unit_bytes = match normalized_units.as_str() {
         "byte" | "bytes" => Some(1),
         "kilobytes" | "kb" => Some(1 << 10),
         "megabytes" | "mb" => Some(1 << 20),
@@ -261,8 +285,11 @@ fn parse_size(quantity: &str, units: &str) -> Result<u64, String> {
             _ => None,
         },
     };
-    let bytes = factor.and_then(|factor| quantity.parse::<u64>().ok()?.checked_mul(factor));
-    bytes
-        .filter(|bytes| (1..=1 << 60).contains(bytes))
-        .ok_or_else(|| format!("`{quantity}` in `{units}` is not a size"))
+    let size_error = || format!("`{quantity}` in `{units}` is not a size");
+    let unit_bytes = unit_bytes.ok_or_else(size_error)?;
+    let count: u64 = quantity.parse().map_err(|_| size_error())?;
+    count
+        .checked_mul(unit_bytes)
+        .filter(|bytes| (1..=MAX_SIZE_BYTES).contains(bytes))
+        .ok_or_else(size_error)
 }

@@ -1,4 +1,6 @@
 //! Reads the configuration of a Proxmox VE VM (`qm.conf(5)`).
+//!
+//! An error is a sentence fragment about the file or about a setting. The caller adds the context.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,9 @@ use crate::detect::DiskFormat;
 /// Drive key prefixes, in Proxmox's default boot order.
 const DRIVE_KINDS: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
 const DEFAULT_MEMORY_BYTES: u64 = 512 << 20;
-const NIC_MODELS: [&str; 7] = ["virtio", "e1000", "vmxnet3", "rtl8139", "pcnet", "ne2k_", "i8255"];
+const NIC_MODEL_PREFIXES: [&str; 7] = ["virtio", "e1000", "vmxnet3", "rtl8139", "pcnet", "ne2k_", "i8255"];
+/// Prefixes of the drive options that an import loses: rate limits, the WWN and the read-only flag.
+const DROPPED_DRIVE_OPTIONS: [&str; 5] = ["mbps", "iops", "bps", "wwn", "ro"];
 /// Keys that cause no "not kept" warning. They are parsed together with other keys, only concern the source
 /// host, or request something that every Hearth VM has.
 const IGNORED_KEYS: &str = "agent balloon boot bootdisk cores digest hotplug meta numa onboot ostype parent rng0 scsihw serial0 smp sockets vcpus vmgenid";
@@ -24,12 +28,12 @@ pub(super) fn is_configuration(text: &str) -> bool {
     })
 }
 
-/// Parses a property string of the form `VALUE,KEY=VALUE`. A value without a key is stored under the key
-/// `default`.
-fn parse_properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str> {
+/// Parses a property string of the form `VALUE,KEY=VALUE`. A value without a key is stored under
+/// `default_key`.
+fn parse_properties<'a>(value: &'a str, default_key: &'a str) -> BTreeMap<&'a str, &'a str> {
     let parts = value.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts
-        .map(|part| part.split_once('=').unwrap_or((default, part)))
+        .map(|part| part.split_once('=').unwrap_or((default_key, part)))
         .map(|(key, value)| (key.trim(), value.trim()))
         .collect()
 }
@@ -88,36 +92,43 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     // Only the Windows types start with `w`: `wxp`, `w2k8`, `win11` and so on.
     definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
 
-    // Apply the general settings first and the drives last, in their default boot order.
+    // Disks keep the order in which they are added, so apply the drives in their default boot order.
     let mut sorted_settings = Vec::from_iter(&settings);
-    sorted_settings.sort_by_key(|(key, _)| {
-        let (kind, number) = text::split_device_key(key)?;
-        let boot_rank = DRIVE_KINDS.iter().position(|drive| *drive == kind);
-        Some((boot_rank, kind, number))
-    });
+    sorted_settings.sort_by_key(|(key, _)| setting_order(key));
+    let scsi_controller = get("scsihw").unwrap_or("lsi");
     for (key, value) in sorted_settings {
-        apply_setting(&mut definition, key, value, get("scsihw").unwrap_or("lsi"))
+        apply_setting(&mut definition, key, value, scsi_controller)
             .map_err(|reason| format!("`{key}`: {reason}"))?;
     }
 
     // Newer configurations have `boot: order=scsi0;net0`. Older ones name the disk in `bootdisk`.
-    let order = parse_properties(get("boot").unwrap_or_default(), "legacy")
-        .get("order")
-        .copied();
-    definition.apply_boot_order(order.or(get("bootdisk")).unwrap_or_default().split(';'));
+    let boot = parse_properties(get("boot").unwrap_or_default(), "legacy");
+    let boot_order = boot.get("order").copied().or(get("bootdisk")).unwrap_or_default();
+    definition.apply_boot_order(boot_order.split(';'));
     Ok(definition)
 }
 
+/// Returns the sort key of a setting. `None` sorts before `Some`, so the general settings come first, then
+/// the numbered devices that are not drives, and last the drives in the order of `DRIVE_KINDS`.
+fn setting_order(key: &str) -> Option<(Option<usize>, &str, u32)> {
+    let (kind, number) = text::split_device_key(key)?;
+    let boot_rank = DRIVE_KINDS.iter().position(|drive| *drive == kind);
+    Some((boot_rank, kind, number))
+}
+
+/// Applies one setting to the definition, or warns that the setting is dropped.
 fn apply_setting(
     definition: &mut Definition,
     key: &str,
     value: &str,
     scsi_controller: &str,
 ) -> Result<(), String> {
+    // The kind is `scsi` for the key `scsi0`, and empty for a key without a number.
     let (device_kind, _) = text::split_device_key(key).unwrap_or_default();
-    match (key, device_kind) {
-        ("name", _) => definition.vm.name = value.to_owned(),
-        ("memory", _) => {
+    match key {
+        "name" => definition.vm.name = value.to_owned(),
+        "memory" => {
+            // The value is a plain number, or a property string such as `current=2048`.
             let mib = if value.contains('=') {
                 parse_properties(value, "current")
                     .get("current")
@@ -128,36 +139,41 @@ fn apply_setting(
             };
             definition.vm.memory_bytes = Some(u64::from(text::parse_count(mib, "a size in MiB")?) << 20);
         }
-        ("bios", _) if ["ovmf", "seabios"].contains(&value) => definition.vm.uefi = value == "ovmf",
-        ("arch", _) if value == "x86_64" => {}
-        ("bios" | "arch", _) => return Err(format!("`{value}` is not supported")),
-        ("smbios1", _) => {
+        "bios" => match value {
+            "ovmf" => definition.vm.uefi = true,
+            "seabios" => definition.vm.uefi = false,
+            _ => return Err(format!("`{value}` is not supported")),
+        },
+        "arch" if value == "x86_64" => {}
+        "arch" => return Err(format!("`{value}` is not supported")),
+        "smbios1" => {
             let mut fields = parse_properties(value, "");
             definition.vm.uuid = fields.remove("uuid").map(text::normalize_uuid).transpose()?;
             if !fields.is_empty() {
                 definition.warn_dropped("SMBIOS fields other than the UUID");
             }
         }
-        ("efidisk0", _) => {
+        "efidisk0" => {
             let drive = add_volume(definition, UEFI_VARIABLES, value)?;
             definition.vm.secure_boot = match drive.get("pre-enrolled-keys") {
                 Some(flag) => text::parse_bool(flag)?,
                 None => false,
             };
         }
-        ("tpmstate0", _) if value.contains("version=v2.0") => {
+        "tpmstate0" if value.contains("version=v2.0") => {
             add_volume(definition, TPM_STATE, value)?;
             definition.vm.tpm = true;
         }
-        // These are Hearth's defaults too. Other CPUs, machines and machine options get the warning below.
-        ("cpu", _) if value == "host" => {}
-        ("machine", _) if value.contains("q35") && !value.contains(',') => {}
-        (_, "net") => add_nic(definition, key, value)?,
-        (_, "scsi") => add_drive(definition, key, value, scsi_controller)?,
-        (_, kind) if DRIVE_KINDS.contains(&kind) => add_drive(definition, key, value, kind)?,
+        // Hearth's defaults are also the host's CPU and a q35 machine without options. Any other value gets
+        // the warning of the last arm.
+        "cpu" if value == "host" => {}
+        "machine" if value.contains("q35") && !value.contains(',') => {}
+        _ if device_kind == "net" => add_nic(definition, key, value)?,
+        _ if device_kind == "scsi" => add_drive(definition, key, value, scsi_controller)?,
+        _ if DRIVE_KINDS.contains(&device_kind) => add_drive(definition, key, value, device_kind)?,
         _ if IGNORED_KEYS.split(' ').any(|ignored| ignored == key) => {}
         // These values may contain secrets, so the warning names only the key.
-        ("cipassword" | "sshkeys" | "args" | "description", _) => definition.warn_dropped(format!("`{key}`")),
+        "cipassword" | "sshkeys" | "args" | "description" => definition.warn_dropped(format!("`{key}`")),
         _ => definition.warn_dropped(format!("`{key}: {value:.100}`")),
     }
     Ok(())
@@ -182,6 +198,7 @@ fn add_volume<'a>(
             .rsplit_once('.')
             .and_then(|(_, extension)| DiskFormat::from_name(extension)),
     };
+    // Always declare a format, so that it is never probed from data that the guest controls.
     definition.add_file(name, volume, format.or(Some(DiskFormat::Raw)));
     Ok(drive)
 }
@@ -189,11 +206,8 @@ fn add_volume<'a>(
 fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &str) -> Result<(), String> {
     let drive = parse_properties(value, "file");
     let volume = drive.get("file").copied().unwrap_or_default();
-    if volume
-        .trim_end_matches(".qcow2")
-        .trim_end_matches(".raw")
-        .ends_with("cloudinit")
-    {
+    let volume_stem = volume.trim_end_matches(".qcow2").trim_end_matches(".raw");
+    if volume_stem.ends_with("cloudinit") {
         definition.warn_dropped(format!("the cloud-init drive {key}"));
         return Ok(());
     }
@@ -201,15 +215,17 @@ fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &s
         definition.add_cdrom(Some(volume));
         return Ok(());
     }
+
     add_volume(definition, key, value)?;
-    // Rate limits, the WWN and the read-only flag are lost.
-    for option in drive.keys().filter(|option| {
-        ["mbps", "iops", "bps", "wwn", "ro"]
+    for option in drive.keys() {
+        if DROPPED_DRIVE_OPTIONS
             .iter()
             .any(|prefix| option.starts_with(prefix))
-    }) {
-        definition.warn_dropped(format!("`{option}` of {key}"));
+        {
+            definition.warn_dropped(format!("`{option}` of {key}"));
+        }
     }
+
     // A SCSI disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive name.
     // Using that name as the serial number preserves the path.
     let serial = match drive.get("serial") {
@@ -221,51 +237,49 @@ fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &s
         None if key.starts_with("scsi") => Some(format!("drive-{key}")),
         None => None,
     };
-    let bus = definition.map_bus(key, controller, Bus::Scsi);
-    definition.add_disk(
-        key,
-        bus,
-        serial.as_deref(),
-        drive
-            .get("size")
-            .and_then(|text| parse_size(text))
-            .unwrap_or(UNKNOWN_SIZE),
-    )
+    let fallback_bus = Bus::Scsi;
+    let bus = definition.map_bus(key, controller, fallback_bus);
+    let size_bytes = drive
+        .get("size")
+        .and_then(|text| parse_size(text))
+        .unwrap_or(UNKNOWN_SIZE);
+    definition.add_disk(key, bus, serial.as_deref(), size_bytes)
 }
 
 /// Parses a size such as `32G`. The result is only used to detect a truncated raw file.
 fn parse_size(text: &str) -> Option<u64> {
-    let unit = ['K', 'M', 'G', 'T']
-        .into_iter()
-        .zip(1..)
-        .find_map(|(unit, power)| Some((text.strip_suffix(unit)?, power)));
-    let (number, power) = unit.unwrap_or((text, 0));
-    number.parse::<u64>().ok()?.checked_mul(1 << (10 * power))
+    for (suffix, shift) in [('K', 10), ('M', 20), ('G', 30), ('T', 40)] {
+        if let Some(number) = text.strip_suffix(suffix) {
+            return number.parse::<u64>().ok()?.checked_mul(1 << shift);
+        }
+    }
+    text.parse().ok()
 }
 
 fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), String> {
     let mut nic = parse_properties(value, "model");
-    // The model is either `model=virtio` or the key of the shorthand `virtio=MAC`.
+    // A NIC is written as `model=virtio,macaddr=MAC`, or in the shorthand `virtio=MAC`. Each option is
+    // removed as it is read, so that only the unsupported ones remain.
     let shorthand_model = nic
         .keys()
         .copied()
-        .find(|name| NIC_MODELS.iter().any(|model| name.starts_with(model)));
+        .find(|name| NIC_MODEL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
     let model = nic
         .remove("model")
         .or(shorthand_model)
         .ok_or("it names no model")?;
     let mac = nic.remove(model).or(nic.remove("macaddr"));
+    // Without a bridge, Proxmox gives the NIC QEMU's user-mode network.
     let bridge = nic.remove("bridge").unwrap_or("user");
     let network = match nic.remove("tag") {
         Some(vlan) => format!("{bridge}.{vlan}"),
         None => bridge.to_owned(),
     };
     // Warn about the remaining options, unless they are off (`0`). Hearth chooses the queues itself.
-    for (option, value) in nic
-        .into_iter()
-        .filter(|(option, value)| *option != "queues" && *value != "0")
-    {
-        definition.warn_dropped(format!("`{option}={value}` of {key}"));
+    for (option, value) in nic {
+        if option != "queues" && value != "0" {
+            definition.warn_dropped(format!("`{option}={value}` of {key}"));
+        }
     }
     definition.add_nic(key, model, mac, &network)
 }

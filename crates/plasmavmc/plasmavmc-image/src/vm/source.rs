@@ -1,13 +1,17 @@
 //! Detects the format of a VM file from its content, and pairs each disk in its configuration with the disk's
 //! data.
 //!
-//! The CLI passes a [`Lookup`], which lets this module search the user's computer for the disks. A server passes
-//! none, and reads only the uploaded archive: an OVA, or a Proxmox backup (VMA).
+//! The CLI passes a [`Lookup`], which lets this module search the user's computer for the disks. A server
+//! passes none, and reads only the uploaded archive: an OVA, or a Proxmox backup (VMA).
+//!
+//! A VM's UEFI variables and TPM state are located like disks, under the names `UEFI_VARIABLES` and
+//! `TPM_STATE`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::definition::FileReference;
 use super::stream::Extent;
@@ -25,7 +29,7 @@ use crate::{ImportError, Options, appliance, foreign, qcow2, volume};
 const SUPPORTED_FORMATS_HINT: &str = "give a vzdump .vma, a Proxmox .conf, a libvirt .xml, a .vmx, an .ovf or an .ova; `hearth image import` takes single disks";
 
 /// Where the disk files of a configuration are stored.
-enum DiskContainer {
+enum DiskStorage {
     /// Inside a Proxmox backup archive.
     Vma(vma::Header),
     /// In an OVF package, with the members listed by name.
@@ -50,6 +54,7 @@ enum DiskInput {
 pub struct Source<'a> {
     job: Job<'a>,
     path: PathBuf,
+    /// `None` on a server.
     lookup: Option<&'a Lookup>,
     definition: Definition,
     /// The input and size in bytes of each disk or firmware file, keyed by disk name.
@@ -84,6 +89,7 @@ impl<'a> Source<'a> {
         options: &'a Options<'a>,
         lookup: Option<&'a Lookup>,
     ) -> Result<Self, ImportError> {
+        // Fail early, with a message that names the file, if it cannot be read.
         local::open_file(path, None)?;
         let path = if lookup.is_some() {
             path.canonicalize()?
@@ -97,15 +103,21 @@ impl<'a> Source<'a> {
             definition: Definition::default(),
             inputs: BTreeMap::new(),
         };
-        let (definition, mut container) = source.read_definition()?;
+        let (definition, mut storage) = source.read_definition()?;
         source.definition = definition;
+        if !source.definition.vm.uefi {
+            // A BIOS guest has neither Secure Boot nor UEFI variables, whatever its configuration says.
+            source.definition.vm.secure_boot = false;
+            source.definition.files.remove(UEFI_VARIABLES);
+        }
         source.apply_lookup()?;
+
         for (name, reference) in source.definition.files.clone() {
-            match source.find_input(&mut container, &name, &reference)? {
+            match source.find_input(&mut storage, &name, &reference)? {
                 Some(input) => {
                     source.inputs.insert(name, input);
                 }
-                None => source.handle_missing(&container, &name, &reference)?,
+                None => source.handle_missing(&storage, &name, &reference)?,
             }
         }
         source.finalize()?;
@@ -133,7 +145,7 @@ impl<'a> Source<'a> {
     }
 
     /// Detects the file's format, unpacking it if necessary, and parses the configuration.
-    fn read_definition(&self) -> Result<(Definition, DiskContainer), ImportError> {
+    fn read_definition(&self) -> Result<(Definition, DiskStorage), ImportError> {
         if let Some(header) = vma::header(&self.path)? {
             let text = header
                 .configs
@@ -143,33 +155,30 @@ impl<'a> Source<'a> {
             if header.configs.contains_key("qemu-server.fw") {
                 definition.warn_dropped("the firewall rules");
             }
-            return Ok((definition, DiskContainer::Vma(header)));
+            return Ok((definition, DiskStorage::Vma(header)));
         }
 
-        // Decompress until an archive or a plain file is left.
+        // Decompress until an archive or a plain file is left. `depth` counts the layers removed so far.
         let job = &self.job;
         let mut path = self.path.clone();
         let mut depth = 0;
         let content = loop {
             match detect(&File::open(&path)?)? {
                 Content::Packed(packing @ (Packing::Tar | Packing::Zip)) => {
-                    let files =
-                        unpack::extract_members(job, packing, unpack::open_and_consume(job, &path)?, depth)?;
-                    let descriptor = appliance::find_descriptor(&files)?.ok_or_else(|| {
-                        ImportError::unusable("the archive has no OVF descriptor", "unpack it and import the configuration file in it; containers cannot be imported")
-                    })?;
-                    return Ok((
-                        descriptor.map_err(parse_error("OVF descriptor"))?,
-                        DiskContainer::Package(files),
-                    ));
+                    let archive = unpack::open_and_consume(job, &path)?;
+                    let files = unpack::extract_members(job, packing, archive, depth)?;
+                    let Some(parse_result) = appliance::find_descriptor(&files)? else {
+                        return Err(ImportError::unusable(
+                            "the archive has no OVF descriptor",
+                            "unpack it and import the configuration file in it; containers cannot be imported",
+                        ));
+                    };
+                    let definition = parse_result.map_err(parse_error("OVF descriptor"))?;
+                    return Ok((definition, DiskStorage::Package(files)));
                 }
                 Content::Packed(packing) => {
-                    path = unpack::decompress_to_file(
-                        job,
-                        packing,
-                        unpack::open_and_consume(job, &path)?,
-                        depth,
-                    )?
+                    let compressed = unpack::open_and_consume(job, &path)?;
+                    path = unpack::decompress_to_file(job, packing, compressed, depth)?;
                 }
                 other => break other,
             }
@@ -183,7 +192,9 @@ impl<'a> Source<'a> {
         &self,
         path: &Path,
         content: Content,
-    ) -> Result<(Definition, DiskContainer), ImportError> {
+    ) -> Result<(Definition, DiskStorage), ImportError> {
+        // A disk image or an oversized file is not a configuration. Empty text matches none of the formats
+        // below, so such a file gets the error at the end.
         let text = match text::read(path)? {
             Some(text) if !matches!(content, Content::Disk(_)) => text,
             _ => String::new(),
@@ -191,20 +202,21 @@ impl<'a> Source<'a> {
         if ovf::is_descriptor(&text) {
             let definition = ovf::parse(&text).map_err(parse_error("OVF descriptor"))?;
             let members = self.require_lookup()?.package_members(&self.path, &text)?;
-            let files = unpack::unpack_package(&self.job, members, 0)?;
-            Ok((definition, DiskContainer::Package(files)))
+            let nesting_depth = 0;
+            let files = unpack::unpack_package(&self.job, members, nesting_depth)?;
+            Ok((definition, DiskStorage::Package(files)))
         } else if text.trim_start().starts_with('<') && text.contains("<domain") {
             self.require_lookup()?;
             let definition = libvirt::parse(&text).map_err(parse_error("libvirt domain"))?;
-            Ok((definition, DiskContainer::Host))
+            Ok((definition, DiskStorage::Host))
         } else if vmx::is_configuration(&text) {
             self.require_lookup()?;
             let definition = vmx::parse(&text).map_err(parse_error("VMX file"))?;
-            Ok((definition, DiskContainer::Directory))
+            Ok((definition, DiskStorage::Directory))
         } else if proxmox::is_configuration(&text) {
             self.require_lookup()?;
             let definition = proxmox::parse(&text).map_err(parse_error("Proxmox configuration"))?;
-            Ok((definition, DiskContainer::Host))
+            Ok((definition, DiskStorage::Host))
         } else {
             Err(ImportError::unusable(
                 format!("the file is {}, not a VM", content.description()),
@@ -227,15 +239,12 @@ impl<'a> Source<'a> {
     /// be read is neither replaced nor skipped.
     fn apply_lookup(&mut self) -> Result<(), ImportError> {
         let definition = &mut self.definition;
-        if !definition.vm.uefi {
-            definition.vm.secure_boot = false;
-            definition.files.remove(UEFI_VARIABLES);
-        }
         let Some(lookup) = self.lookup else { return Ok(()) };
 
         check_disk_choices(definition, lookup)?;
 
-        // Only disks with an entry are read. The location may stay empty, because the user's file replaces it.
+        // Only the disks in `definition.files` are read, so each replaced disk needs an entry there. A
+        // placeholder is enough, because `find_input` prefers the user's file.
         for name in lookup.files.keys() {
             definition.files.entry(name.clone()).or_insert(FileReference {
                 location: String::new(),
@@ -261,30 +270,34 @@ impl<'a> Source<'a> {
     /// Locates the data of the disk `name` and returns it with its size, or `None` if it is missing.
     fn find_input(
         &self,
-        container: &mut DiskContainer,
+        storage: &mut DiskStorage,
         name: &str,
         reference: &FileReference,
     ) -> Result<Option<(DiskInput, u64)>, ImportError> {
-        let mut roots = self
+        let mut search_dirs = self
             .lookup
             .map(|lookup| lookup.roots(&self.path))
             .unwrap_or_default();
-        let replacement = self.lookup.and_then(|lookup| lookup.files.get(name));
-        let disk = match (replacement, container) {
+
+        if let Some(replacement) = self.lookup.and_then(|lookup| lookup.files.get(name)) {
+            let format = replacement_format(replacement, reference.format)?;
             // The user chose this file, so it may refer to files in any directory.
-            (Some(path), _) => LocalDisk::open(path, replacement_format(path, reference.format)?, None)?,
-            (None, DiskContainer::Vma(header)) => {
-                let device = match name {
+            let allowed_dirs = None;
+            let disk = LocalDisk::open(replacement, format, allowed_dirs)?;
+            return Ok(Some(local_input(disk)));
+        }
+
+        match storage {
+            DiskStorage::Vma(header) => {
+                let device_name = match name {
                     UEFI_VARIABLES => "efidisk0",
                     TPM_STATE => "tpmstate0-backup",
                     disk => disk,
                 };
-                return Ok(header
-                    .devices
-                    .get(&format!("drive-{device}"))
-                    .map(|(id, size)| (DiskInput::VmaDevice(*id), *size)));
+                let device = header.devices.get(&format!("drive-{device_name}"));
+                Ok(device.map(|(id, size)| (DiskInput::VmaDevice(*id), *size)))
             }
-            (None, DiskContainer::Package(files)) => {
+            DiskStorage::Package(files) => {
                 let Some(index) = files
                     .iter()
                     .position(|(member, _)| appliance::matches_reference(member, &reference.location))
@@ -292,35 +305,38 @@ impl<'a> Source<'a> {
                     return Ok(None);
                 };
                 let (member, file) = files.remove(index);
-                return self
-                    .open_member(&member, file, &roots)
-                    .map(Some)
-                    .map_err(|error| error.in_file(&member));
+                let input = self
+                    .open_member(&member, file, &search_dirs)
+                    .map_err(|error| error.in_file(&member))?;
+                Ok(Some(input))
             }
-            (None, container) => {
-                let Some(path) = self
-                    .lookup
-                    .and_then(|lookup| lookup.find(&self.path, &reference.location))
-                else {
+            DiskStorage::Directory | DiskStorage::Host => {
+                let Some(lookup) = self.lookup else {
                     return Ok(None);
                 };
-                if let (DiskContainer::Host, Some(lookup)) = (&*container, self.lookup) {
-                    lookup.check_unambiguous(&reference.location, &path)?;
-                }
-                // A disk may refer to other files, such as a backing file. Those may be outside `roots` only
-                // if the source host's configuration declares the format; a probed format could have been
-                // forged by the guest.
-                let is_from_host = matches!(container, DiskContainer::Host);
+                let Some(path) = lookup.find(&self.path, &reference.location) else {
+                    return Ok(None);
+                };
+                let is_from_host = matches!(storage, DiskStorage::Host);
                 if is_from_host {
-                    roots.push(path.clone());
+                    lookup.check_unambiguous(&reference.location, &path)?;
+                    // The disk's own file is allowed wherever it is.
+                    search_dirs.push(path.clone());
                 }
+
+                // A disk may refer to other files, such as a backing file. Those may be outside `search_dirs`
+                // only if the source host's configuration declares the format. A probed format could have
+                // been forged by the guest.
                 let is_trusted = is_from_host && reference.format.is_some();
-                let allowed_dirs = if is_trusted { None } else { Some(roots.as_slice()) };
-                LocalDisk::open(&path, reference.format, allowed_dirs)?
+                let allowed_dirs = if is_trusted {
+                    None
+                } else {
+                    Some(search_dirs.as_slice())
+                };
+                let disk = LocalDisk::open(&path, reference.format, allowed_dirs)?;
+                Ok(Some(local_input(disk)))
             }
-        };
-        let size = disk.size_bytes;
-        Ok(Some((DiskInput::Local(disk), size)))
+        }
     }
 
     /// Validates a member of an OVF package and returns it as an input, with its size.
@@ -328,7 +344,7 @@ impl<'a> Source<'a> {
         &self,
         name: &str,
         file: UnpackedFile,
-        roots: &[PathBuf],
+        search_dirs: &[PathBuf],
     ) -> Result<(DiskInput, u64), ImportError> {
         // Unrecognised data with a name such as `disk.vmdk` is a damaged image, not a raw disk.
         if matches!(file.content, Content::Data(_))
@@ -339,24 +355,25 @@ impl<'a> Source<'a> {
         }
         let work_dir = self.job.options.work_dir;
 
-        // A server reads the member only through the sandbox.
-        if self.lookup.is_none() {
+        // A server has no lookup. It does not trust the member, so `qemu-img` runs in the sandbox.
+        let is_server = self.lookup.is_none();
+        if is_server {
             let disk = volume::map_unpacked(&self.job, file)?;
-            let template = Extent::whole(&disk.path, 0);
+            let disk_file: Arc<Path> = Arc::from(disk.path.as_path());
             let extents = disk.extents.iter().map(|part| Extent {
                 start: part.start,
                 length: part.length,
+                file: Arc::clone(&disk_file),
                 offset: part.offset,
-                ..template.clone()
             });
             return Ok((DiskInput::Mapped(extents.collect()), disk.size_bytes));
         }
 
-        // The user's own file may refer to others in the search directories.
+        // A member outside the work directory is the user's own file, which is read in place. It may refer to
+        // other files in the search directories.
         if !file.path.starts_with(work_dir) {
-            let disk = LocalDisk::open(&file.path, None, Some(roots))?;
-            let size = disk.size_bytes;
-            return Ok((DiskInput::Local(disk), size));
+            let disk = LocalDisk::open(&file.path, None, Some(search_dirs))?;
+            return Ok(local_input(disk));
         }
 
         // An unpacked file must be self-contained.
@@ -367,23 +384,23 @@ impl<'a> Source<'a> {
             Content::Disk(format) => foreign::check(&File::open(&file.path)?, format)?,
             _ => {}
         }
-        let disk = LocalDisk::open(&file.path, None, Some(std::slice::from_ref(&file.path)))
+        let only_itself = std::slice::from_ref(&file.path);
+        let disk = LocalDisk::open(&file.path, None, Some(only_itself))
             .map_err(|error| with_member_name(error, &file.path, name))?;
-        let size = disk.size_bytes;
-        Ok((DiskInput::Local(disk), size))
+        Ok(local_input(disk))
     }
 
     /// Handles a disk whose data was not found. A VMA may exclude disks other than the root disk; any other
     /// missing disk is an error.
     fn handle_missing(
         &mut self,
-        container: &DiskContainer,
+        storage: &DiskStorage,
         name: &str,
         reference: &FileReference,
     ) -> Result<(), ImportError> {
         let definition = &mut self.definition;
         let is_root = definition.vm.disks.first().is_some_and(|disk| disk.name == name);
-        if matches!(container, DiskContainer::Vma(_)) && !is_root {
+        if matches!(storage, DiskStorage::Vma(_)) && !is_root {
             definition.vm.disks.retain(|disk| disk.name != name);
             definition.warn_dropped(format!("disk {name}, which was excluded from the backup"));
             return Ok(());
@@ -400,7 +417,7 @@ impl<'a> Source<'a> {
     /// Validates the located disks, records their real sizes, and adds the remaining warnings.
     fn finalize(&mut self) -> Result<(), ImportError> {
         let definition = &mut self.definition;
-        let mut files = BTreeSet::new();
+        let mut disk_files = BTreeSet::new();
         if definition.vm.disks.is_empty() {
             return Err(ImportError::unusable(
                 "the VM has no disk",
@@ -408,35 +425,32 @@ impl<'a> Source<'a> {
             ));
         }
         for disk in &mut definition.vm.disks {
-            let input = self.inputs.get(&disk.name);
-            if let Some((DiskInput::Local(local), size)) = input
-                && let Some((path, _)) = local.layers.first()
-            {
-                if local.format == DiskFormat::Raw && *size < disk.size_bytes {
-                    let short_disk_error = ImportError::ShortDisk {
-                        structure: "configuration",
-                        needed: disk.size_bytes,
-                        size: *size,
-                    };
-                    return Err(short_disk_error.in_file(&path.display()));
+            // A blank disk has no input, and keeps its configured size.
+            if let Some((input, actual_bytes)) = self.inputs.get(&disk.name) {
+                if let DiskInput::Local(local) = input
+                    && let Some((path, _)) = local.layers.first()
+                {
+                    if local.format == DiskFormat::Raw {
+                        check_raw_size(path, *actual_bytes, disk.size_bytes)?;
+                    }
+                    let is_first_use = disk_files.insert(path.canonicalize()?);
+                    if !is_first_use {
+                        return Err(ImportError::unusable(
+                            format!("two disks would be read from `{}`", path.display()),
+                            "give each its file with --disk NAME=FILE",
+                        ));
+                    }
                 }
-                // A RAID member can start with a partition table that describes more than the member's size,
-                // so the table is checked only if the file's size differs from the configured size.
-                if local.format == DiskFormat::Raw && *size != disk.size_bytes {
-                    local::check_raw(path).map_err(|error| error.in_file(&path.display()))?;
-                }
-                let is_first_use = files.insert(path.canonicalize()?);
-                if !is_first_use {
-                    return Err(ImportError::unusable(
-                        format!("two disks would be read from `{}`", path.display()),
-                        "give each its file with --disk NAME=FILE",
-                    ));
-                }
+                disk.size_bytes = *actual_bytes;
             }
-            disk.size_bytes = input.map_or(disk.size_bytes, |(_, size)| *size);
             self.job.check_disk_size(disk.size_bytes)?;
         }
-        if files.iter().chain([&self.path]).any(|path| has_vmware_lock(path)) {
+
+        if disk_files
+            .iter()
+            .chain([&self.path])
+            .any(|path| has_vmware_lock(path))
+        {
             definition
                 .warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
         }
@@ -452,21 +466,42 @@ impl<'a> Source<'a> {
 
     /// Extracts all inputs that are VMA devices in one pass, and returns their scratch files by device id.
     fn extract_vma_devices(&self) -> Result<BTreeMap<u8, PathBuf>, ImportError> {
-        let devices: Vec<u8> = self
-            .inputs
-            .values()
-            .filter_map(|(input, _)| {
-                if let DiskInput::VmaDevice(id) = input {
-                    Some(*id)
-                } else {
-                    None
-                }
-            })
-            .collect();
+        let mut devices = Vec::new();
+        for (input, _) in self.inputs.values() {
+            if let DiskInput::VmaDevice(id) = input {
+                devices.push(*id);
+            }
+        }
         if devices.is_empty() {
             return Ok(BTreeMap::new());
         }
         vma::extract(&self.job, &self.path, &devices)
+    }
+
+    /// Returns the extents of the disk or firmware file `name`. `vma_files` is the result of
+    /// [`Self::extract_vma_devices`].
+    fn extents(&self, name: &str, vma_files: &BTreeMap<u8, PathBuf>) -> Result<Vec<Extent>, ImportError> {
+        let Some((input, size)) = self.inputs.get(name) else {
+            // A blank disk, or firmware state that the VM lacks.
+            return Ok(Vec::new());
+        };
+        match input {
+            DiskInput::VmaDevice(id) => {
+                let whole_file = vma_files.get(id).map(|path| Extent::whole(path, *size));
+                Ok(Vec::from_iter(whole_file))
+            }
+            DiskInput::Local(disk) => disk.extents(&self.job).map_err(|error| {
+                // The path of a scratch file means nothing to the user, so name the archive member instead.
+                if let Some((path, _)) = disk.layers.first()
+                    && let Some(reference) = self.definition.files.get(name)
+                    && path.starts_with(self.job.options.work_dir)
+                {
+                    return with_member_name(error, path, &printable(&reference.location));
+                }
+                error
+            }),
+            DiskInput::Mapped(extents) => Ok(extents.clone()),
+        }
     }
 
     /// Extracts or converts the disks that cannot be read in place, and returns the final description and the
@@ -480,27 +515,13 @@ impl<'a> Source<'a> {
             stream.watch(path);
         }
 
-        let extracted = self.extract_vma_devices()?;
-        let extents = |name: &str| match self.inputs.get(name) {
-            Some((DiskInput::VmaDevice(id), size)) => Ok(Vec::from_iter(
-                extracted.get(id).map(|path| Extent::whole(path, *size)),
-            )),
-            Some((DiskInput::Local(disk), _)) => disk.extents(&self.job).map_err(|error| {
-                match (disk.layers.first(), self.definition.files.get(name)) {
-                    (Some((path, _)), Some(file)) if path.starts_with(self.job.options.work_dir) => {
-                        with_member_name(error, path, &printable(&file.location))
-                    }
-                    _ => error,
-                }
-            }),
-            Some((DiskInput::Mapped(extents), _)) => Ok(extents.clone()),
-            // A blank disk, or firmware state that the VM lacks.
-            None => Ok(Vec::new()),
-        };
+        let vma_files = self.extract_vma_devices()?;
 
         // Convert the firmware state, and complete the description with it.
-        let load_state =
-            |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
+        let load_state = |name: &str| {
+            let size = self.inputs.get(name).map_or(0, |(_, size)| *size);
+            read_state(self.extents(name, &vma_files)?, size)
+        };
         let variables = firmware::uefi_variables(&load_state(UEFI_VARIABLES)?)?;
         let tpm = firmware::tpm_state(&load_state(TPM_STATE)?)?;
         let mut vm = self.definition.vm.clone();
@@ -510,22 +531,46 @@ impl<'a> Source<'a> {
         vm.uefi_variables_bytes = variables.len() as u64;
         vm.tpm_state_bytes = tpm.len() as u64;
 
-        // Queue the parts in stream order.
-        let mut contents = vm
+        // Queue the parts in stream order: the disks, the UEFI variables and the TPM state.
+        let mut part_extents = vm
             .disks
             .iter()
-            .map(|disk| extents(&disk.name))
+            .map(|disk| self.extents(&disk.name, &vma_files))
             .collect::<Result<Vec<_>, _>>()?;
         for bytes in [variables, tpm] {
             let (path, mut file) = self.job.scratch_file()?;
             file.write_all(&bytes)?;
-            contents.push(vec![Extent::whole(&path, bytes.len() as u64)]);
+            part_extents.push(vec![Extent::whole(&path, bytes.len() as u64)]);
         }
-        for (part, extents) in vm.parts().into_iter().zip(contents) {
+        for (part, extents) in vm.parts().into_iter().zip(part_extents) {
             stream.push(part.start, extents);
         }
         Ok((vm, stream))
     }
+}
+
+/// Returns a local disk as an input, with its size in bytes.
+fn local_input(disk: LocalDisk) -> (DiskInput, u64) {
+    let size_bytes = disk.size_bytes;
+    (DiskInput::Local(disk), size_bytes)
+}
+
+/// Fails if a raw disk file is truncated, judging by its configured size or its partition table.
+fn check_raw_size(path: &Path, actual_bytes: u64, configured_bytes: u64) -> Result<(), ImportError> {
+    if actual_bytes < configured_bytes {
+        let error = ImportError::ShortDisk {
+            structure: "configuration",
+            needed: configured_bytes,
+            size: actual_bytes,
+        };
+        return Err(error.in_file(&path.display()));
+    }
+    // A RAID member can start with a partition table that describes more than the member's size, so the table
+    // is checked only if the file's size differs from the configured size.
+    if actual_bytes != configured_bytes {
+        local::check_raw(path).map_err(|error| error.in_file(&path.display()))?;
+    }
+    Ok(())
 }
 
 /// Fails if the user replaces or skips a disk that the VM lacks, or does neither for an unreadable disk.
@@ -553,37 +598,47 @@ fn check_disk_choices(definition: &Definition, lookup: &Lookup) -> Result<(), Im
             "use one of those names",
         ));
     }
-    let mut unreadable = definition.unreadable_disks.iter();
-    if let Some((name, reason)) =
-        unreadable.find(|(name, _)| !lookup.files.contains_key(*name) && !lookup.skipped.contains(*name))
-    {
-        return Err(ImportError::unusable(
-            printable(&format!("disk {name} has {reason}")),
-            "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
-        ));
+
+    for (name, reason) in &definition.unreadable_disks {
+        let is_replaced_or_skipped = lookup.files.contains_key(name) || lookup.skipped.contains(name);
+        if !is_replaced_or_skipped {
+            return Err(ImportError::unusable(
+                printable(&format!("disk {name} has {reason}")),
+                "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
+            ));
+        }
     }
     Ok(())
 }
 
 /// Returns the format of a replacement file that the user supplies for a disk. The file may be a copy or a
-/// conversion, so its extension takes precedence over the declared format.
+/// conversion, so its extension takes precedence over the declared format. `None` means that the format must
+/// be probed.
 fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Option<DiskFormat>, ImportError> {
-    match (local::format_from_extension(path), declared) {
-        // A block device.
-        (None, _) if !path.is_file() => Ok(declared),
-        // An image header here could be a conversion, or data that the guest wrote. The user must say which.
-        (None, Some(DiskFormat::Raw)) => match detect(&local::open_file(path, None)?.0)? {
-            Content::Disk(format) if format != DiskFormat::Raw => Err(ImportError::unusable(
-                format!(
-                    "`{}` looks like {}, but the configuration says raw",
-                    path.display(),
-                    format.name()
-                ),
-                "rename it so that its ending is its format, such as .raw or .qcow2",
-            )),
-            _ => Ok(declared),
-        },
-        (extension_format, _) => Ok(extension_format),
+    if let Some(format) = local::format_from_extension(path) {
+        return Ok(Some(format));
+    }
+    // A block device has no extension to go by.
+    if !path.is_file() {
+        return Ok(declared);
+    }
+    if declared != Some(DiskFormat::Raw) {
+        return Ok(None);
+    }
+
+    // If a disk that was raw starts with an image header, then either the user converted the disk, or the
+    // guest wrote that header. Only the user can say which.
+    let (file, _) = local::open_file(path, None)?;
+    match detect(&file)? {
+        Content::Disk(format) if format != DiskFormat::Raw => Err(ImportError::unusable(
+            format!(
+                "`{}` looks like {}, but the configuration says raw",
+                path.display(),
+                format.name()
+            ),
+            "rename it so that its ending is its format, such as .raw or .qcow2",
+        )),
+        _ => Ok(declared),
     }
 }
 
@@ -605,7 +660,10 @@ fn read_state(extents: Vec<Extent>, size: u64) -> Result<Vec<u8>, ImportError> {
     let mut bytes = Vec::new();
     let size = size.min(firmware::MAX_STATE_BYTES);
     stream.push(0, extents);
-    while let Some((offset, data)) = stream.read()?.filter(|(offset, _)| *offset < size) {
+    while let Some((offset, data)) = stream.read()?
+        && offset < size
+    {
+        // The stream skips holes, so fill the gap before this chunk with zeros.
         bytes.resize(offset as usize, 0);
         bytes.extend(data);
     }

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each part starts at a multiple of 1 MiB, and the gaps are zero-filled. On the wire, the whole stream uses
-//! the sparse encoding.
+//! a sparse encoding that leaves out runs of zeros.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -19,6 +19,7 @@ use crate::ImportError;
 
 const MAGIC: &[u8] = b"HEARTHVM";
 const ALIGNMENT: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 const MAX_DISK_BYTES: u64 = 1 << 50;
 const DESCRIPTION_LIMIT_BYTES: usize = 60 << 10;
 /// Maximum number of disks, and of NICs.
@@ -73,13 +74,14 @@ impl Description {
             .iter()
             .map(|disk| disk.size_bytes)
             .chain([self.uefi_variables_bytes, self.tpm_state_bytes]);
-        let mut next_start = ALIGNMENT;
-        let allocate_part = |size_bytes: u64| {
-            let start = next_start;
-            next_start += size_bytes.next_multiple_of(ALIGNMENT);
-            Part { start, size_bytes }
-        };
-        sizes.map(allocate_part).collect()
+        // The header has the first MiB to itself.
+        let mut start = ALIGNMENT;
+        let mut parts = Vec::new();
+        for size_bytes in sizes {
+            parts.push(Part { start, size_bytes });
+            start += size_bytes.next_multiple_of(ALIGNMENT);
+        }
+        parts
     }
 
     /// Returns the total length of the stream.
@@ -117,6 +119,7 @@ impl Extent {
 #[derive(Debug, Default)]
 pub struct Stream {
     extents: VecDeque<Extent>,
+    /// The file of the last read, which stays open for the next extent.
     current_file: Option<(Arc<Path>, File)>,
     /// The modification time of each source file when it was first registered.
     watched: BTreeMap<Box<Path>, Option<SystemTime>>,
@@ -159,13 +162,17 @@ impl Stream {
             let (_, file) = self.current_file.insert(open_entry);
 
             // Skip a leading hole in whole MiB, then read one chunk.
-            let skipped_bytes = hole_bytes(file, extent.offset).min(extent.length) / ALIGNMENT * ALIGNMENT;
-            let mut data = vec![0; (extent.length - skipped_bytes).min(ALIGNMENT) as usize];
+            let hole_length = hole_bytes(file, extent.offset).min(extent.length);
+            let skipped_bytes = hole_length / CHUNK_BYTES * CHUNK_BYTES;
+            let chunk_bytes = (extent.length - skipped_bytes).min(CHUNK_BYTES);
+            let mut data = vec![0; chunk_bytes as usize];
             file.seek(SeekFrom::Start(extent.offset + skipped_bytes))
                 .and_then(|_| file.read_exact(&mut data))
                 .map_err(with_path)?;
             let start = extent.start + skipped_bytes;
-            let consumed_bytes = skipped_bytes + data.len() as u64;
+
+            // Shrink the extent to its unread rest. The extent is removed once a read finds it empty.
+            let consumed_bytes = skipped_bytes + chunk_bytes;
             extent.start += consumed_bytes;
             extent.offset += consumed_bytes;
             extent.length -= consumed_bytes;
@@ -195,12 +202,13 @@ impl Stream {
     }
 }
 
+/// Returns `None` for anything but a regular file, such as a block device.
 fn modification_time(path: &Path) -> Option<SystemTime> {
-    path.metadata()
-        .ok()
-        .filter(std::fs::Metadata::is_file)?
-        .modified()
-        .ok()
+    let metadata = path.metadata().ok()?;
+    if !metadata.is_file() {
+        return None;
+    }
+    metadata.modified().ok()
 }
 
 /// Returns the length of the hole at `offset`, or 0 if there is none or the file system cannot tell.

@@ -22,6 +22,8 @@ use crate::{ImportError, unpack};
 
 const FIXED_HEADER_BYTES: u64 = 12_288;
 const MAX_HEADER_BYTES: u64 = 32 << 20;
+
+// Fields of the archive's header. An extent's header has the UUID at the same offset.
 const VERSION_OFFSET: usize = 4;
 const UUID_OFFSET: usize = 8;
 const CHECKSUM_OFFSET: usize = 32;
@@ -31,6 +33,10 @@ const HEADER_SIZE_OFFSET: usize = 56;
 const CONFIG_NAMES_OFFSET: usize = 2044;
 const CONFIG_DATA_OFFSET: usize = 3068;
 const DEVICES_OFFSET: usize = 4096;
+const MAX_CONFIGS: usize = 256;
+const POINTER_BYTES: usize = 4;
+const DEVICE_ENTRY_BYTES: usize = 32;
+
 const EXTENT_HEADER_BYTES: u64 = 512;
 const EXTENT_CHECKSUM_OFFSET: usize = 24;
 const EXTENT_ENTRIES_OFFSET: usize = 40;
@@ -78,13 +84,14 @@ impl ExtractedDevice<'_> {
             .iter()
             .map(|bits| u64::from(bits.count_ones()))
             .sum();
-        match self.size.div_ceil(CLUSTER_BYTES) - seen {
-            0 => self.output.finish(),
-            missing => Err(damaged(format!(
+        let missing = self.size.div_ceil(CLUSTER_BYTES) - seen;
+        if missing > 0 {
+            return Err(damaged(format!(
                 "{missing} clusters of `{}` are missing",
                 self.name
-            ))),
+            )));
         }
+        self.output.finish()
     }
 }
 
@@ -106,15 +113,15 @@ pub(super) fn extract(
     with_contents(path, |source| {
         let header = read_header(source)?.ok_or_else(|| damaged("it has changed"))?;
         let mut targets = BTreeMap::new();
-        for (name, &(id, size)) in header
-            .devices
-            .iter()
-            .filter(|(_, (id, _))| device_ids.contains(id))
-        {
+        for (name, &(id, size)) in &header.devices {
+            if !device_ids.contains(&id) {
+                continue;
+            }
             job.check_disk_size(size)?;
             let nesting_depth = 0;
             let mut output = job.output("vma", nesting_depth)?;
-            let seen = vec![0; size.div_ceil(8 * CLUSTER_BYTES) as usize];
+            let seen_clusters = vec![0; size.div_ceil(8 * CLUSTER_BYTES) as usize];
+            // Give the file its full size, as one hole.
             output.skip_to(size)?;
             targets.insert(
                 id,
@@ -122,7 +129,7 @@ pub(super) fn extract(
                     name,
                     size,
                     output,
-                    seen_clusters: seen,
+                    seen_clusters,
                 },
             );
         }
@@ -150,20 +157,20 @@ fn with_contents<T>(
     let (mut reader, mut writer) = io::pipe()?;
     std::thread::scope(|scope| {
         let decoder = scope.spawn(move || {
-            unpack::decompress(packing, source, &mut |data| match io::copy(data, &mut writer) {
+            let mut write_to_pipe = |data: &mut dyn Read| match io::copy(data, &mut writer) {
+                Ok(_) => Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(ImportError::Cancelled),
-                copy_result => copy_result
-                    .map(drop)
-                    .map_err(|error| ImportError::damaged(packing.name(), error)),
-            })
+                Err(error) => Err(ImportError::damaged(packing.name(), error)),
+            };
+            unpack::decompress(packing, source, &mut write_to_pipe)
         });
         let result = work(&mut reader);
         // Closing the pipe stops the decoder if `work` returned before the end of the archive.
         drop(reader);
-        match decoder
+        let decoder_result = decoder
             .join()
-            .map_err(|_| io::Error::other("the decoder failed"))?
-        {
+            .map_err(|_| io::Error::other("the decoder failed"))?;
+        match decoder_result {
             // Here, `Cancelled` only means that the pipe was closed.
             Ok(()) | Err(ImportError::Cancelled) => result,
             Err(error) => Err(error),
@@ -173,17 +180,21 @@ fn with_contents<T>(
 
 fn read_up_to(source: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length as usize);
-    source.take(length).read_to_end(&mut bytes).map(|_| bytes)
+    source.take(length).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Verifies the MD5 checksum stored at the given offset. The checksum covers all of `bytes` with its own
 /// field zeroed; this function leaves the field zeroed.
 fn verify_checksum(bytes: &mut [u8], offset: usize) -> bool {
-    let field = bytes
+    let Some(field) = bytes
         .get_mut(offset..)
         .and_then(|rest| rest.first_chunk_mut::<16>())
-        .map(std::mem::take);
-    field.is_some_and(|stored| Md5::digest(bytes)[..] == stored)
+    else {
+        return false;
+    };
+    let stored = std::mem::take(field);
+    Md5::digest(bytes)[..] == stored
 }
 
 fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
@@ -201,32 +212,36 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
         return Err(damaged("the checksum of its header does not match"));
     }
 
-    let read_blob = |pointer_offset| {
-        let buffer_start = be32(&head, BLOB_POINTER_OFFSET)?;
-        // An unused entry has the offset 0.
-        let offset = be32(&head, pointer_offset).filter(|offset| *offset > 0)?;
-        let start = (buffer_start + offset) as usize;
-        // The specification says that all numbers are big-endian, but Proxmox writes the blob length as
-        // little-endian.
-        let length = usize::from(array(&head, start).map(u16::from_le_bytes)?);
-        Some(text::decode(head.get(start + 2..start + 2 + length)?))
+    let read_config = |index: usize| {
+        let name = read_blob(&head, CONFIG_NAMES_OFFSET + POINTER_BYTES * index)?;
+        let text = read_blob(&head, CONFIG_DATA_OFFSET + POINTER_BYTES * index)?;
+        Some((name, text))
     };
-    let config = |index: usize| {
-        Some((
-            read_blob(CONFIG_NAMES_OFFSET + 4 * index)?,
-            read_blob(CONFIG_DATA_OFFSET + 4 * index)?,
-        ))
-    };
-    let device = |id: u8| {
-        // A device's 32-byte entry has the pointer to its name first, and its size at byte 8.
-        let start = DEVICES_OFFSET + 32 * usize::from(id);
-        Some((read_blob(start)?, (id, be64(&head, start + 8)?)))
+    let read_device = |id: u8| {
+        // A device's entry has the pointer to its name first, and its size at byte 8.
+        let start = DEVICES_OFFSET + DEVICE_ENTRY_BYTES * usize::from(id);
+        let name = read_blob(&head, start)?;
+        let size = be64(&head, start + 8)?;
+        Some((name, (id, size)))
     };
     Ok(Some(Header {
         uuid: array(&head, UUID_OFFSET).unwrap_or_default(),
-        configs: (0..256).filter_map(config).collect(),
-        devices: (1..=255).filter_map(device).collect(),
+        configs: (0..MAX_CONFIGS).filter_map(read_config).collect(),
+        devices: (1..=u8::MAX).filter_map(read_device).collect(),
     }))
+}
+
+/// Follows the pointer at `pointer_offset` into the header's blob buffer, and returns that blob as text. A
+/// blob is a 16-bit length followed by the data. Returns `None` if the pointer is unused (0) or out of range.
+fn read_blob(head: &[u8], pointer_offset: usize) -> Option<String> {
+    let buffer_start = be32(head, BLOB_POINTER_OFFSET)?;
+    let offset = be32(head, pointer_offset).filter(|offset| *offset > 0)?;
+    let start = (buffer_start + offset) as usize;
+    // The specification says that all numbers are big-endian, but Proxmox writes the blob length as
+    // little-endian.
+    let length = usize::from(array(head, start).map(u16::from_le_bytes)?);
+    let data = head.get(start + 2..start + 2 + length)?;
+    Some(text::decode(data))
 }
 
 /// Reads one extent and writes its clusters to the matching targets. Returns `false` at the end of the
@@ -268,10 +283,9 @@ fn read_extent(
         target.mark_seen(cluster_number)?;
         if mask != 0 {
             let offset = u64::from(cluster_number) * CLUSTER_BYTES;
-            target.output.write_at(
-                offset,
-                &cluster[..CLUSTER_BYTES.min(target.size - offset) as usize],
-            )?;
+            // The last cluster may reach past the end of the device.
+            let length = CLUSTER_BYTES.min(target.size - offset) as usize;
+            target.output.write_at(offset, &cluster[..length])?;
         }
     }
     Ok(true)

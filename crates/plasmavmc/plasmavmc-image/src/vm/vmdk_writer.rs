@@ -1,5 +1,6 @@
 //! Encodes a stream-optimized vmdk ("Virtual Disk Format 5.0"), the disk format of OVA files. A *grain* is
-//! vmdk's unit of allocation.
+//! vmdk's unit of allocation. A *table* locates 512 consecutive grains, and the *directory* locates the
+//! tables.
 //!
 //! ```text
 //! header, descriptor | compressed grains, each table after its grains | directory | footer | end marker
@@ -52,6 +53,7 @@ impl VmdkWriter {
             directory: Vec::new(),
             table: Vec::new(),
         };
+        // The descriptor declares a geometry of 255 heads and 63 sectors per track.
         let cylinders = sectors.div_ceil(255 * 63).min(65_535);
         let mut descriptor = format!(
             "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ffffffff\ncreateType=\"streamOptimized\"\n\n\
@@ -79,6 +81,7 @@ impl VmdkWriter {
         header.extend(0_u64.to_le_bytes()); // no redundant directory
         header.extend(directory_sector.to_le_bytes());
         header.extend(GRAIN_SECTORS.to_le_bytes()); // sectors before the first grain
+
         // The remaining fields: the unclean-shutdown flag (0), the newline test characters, and the
         // compression algorithm (deflate).
         header.extend(b"\0\n \r\n\x01\0");
@@ -109,8 +112,8 @@ impl VmdkWriter {
         position
     }
 
-    /// Extends the directory to `count` entries, first writing out the current grain table if it is among
-    /// them.
+    /// Finishes the first `count` grain tables, so that the directory has `count` entries. The current table
+    /// is written out if it is among them. The tables after it have no grains, and get the entry 0.
     fn flush_tables_before(&mut self, count: usize) -> io::Result<()> {
         if self.directory.len() < count && !self.table.is_empty() {
             self.table.resize(TABLE_ENTRIES, 0);
@@ -132,35 +135,36 @@ impl VmdkWriter {
                 "the data at byte {offset} is misaligned or out of order"
             )));
         }
-        for (index, grain) in (first_grain..)
-            .zip(data.chunks(GRAIN_BYTES as usize))
-            .filter(|(_, grain)| !is_zero(grain))
-        {
+        for (index, grain) in (first_grain..).zip(data.chunks(GRAIN_BYTES as usize)) {
+            if is_zero(grain) {
+                continue;
+            }
+            // Record the grain's position in its table. The grains that were skipped get the entry 0.
             self.flush_tables_before(index / TABLE_ENTRIES)?;
             self.table.resize(index % TABLE_ENTRIES, 0);
             self.table.push(self.current_sector()?);
+
+            // Compress the grain, padded to its full size.
             let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
             encoder.write_all(grain)?;
             encoder.write_all(&vec![0; GRAIN_BYTES as usize - grain.len()])?;
             let compressed = encoder.finish()?;
+
             // A grain is preceded by its sector in the disk and its compressed size.
-            self.append(
-                &[
-                    &(index as u64 * GRAIN_SECTORS).to_le_bytes()[..],
-                    &(compressed.len() as u32).to_le_bytes(),
-                    &compressed,
-                ]
-                .concat(),
-            );
+            let disk_sector = index as u64 * GRAIN_SECTORS;
+            let mut record = disk_sector.to_le_bytes().to_vec();
+            record.extend((compressed.len() as u32).to_le_bytes());
+            record.extend(compressed);
+            self.append(&record);
         }
         Ok(std::mem::take(&mut self.output))
     }
 
     pub(super) fn finish(mut self) -> io::Result<Vec<u8>> {
-        self.flush_tables_before(
-            self.capacity_sectors
-                .div_ceil(GRAIN_SECTORS * TABLE_ENTRIES as u64) as usize,
-        )?;
+        let table_count = self
+            .capacity_sectors
+            .div_ceil(GRAIN_SECTORS * TABLE_ENTRIES as u64);
+        self.flush_tables_before(table_count as usize)?;
         let directory: Vec<u8> = self
             .directory
             .iter()

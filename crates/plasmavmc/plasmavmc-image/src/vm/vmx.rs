@@ -1,10 +1,13 @@
 //! Reads the `.vmx` file of VMware ESXi, Workstation and Fusion.
+//!
+//! An error is a sentence fragment in which "it" is the VM. The caller adds the context.
 
 use std::collections::BTreeMap;
 
 use super::definition::UNKNOWN_SIZE;
 use super::{Bus, Definition, text};
 
+/// Kinds of disk controller, in the order in which their disks are added.
 const CONTROLLERS: [&str; 4] = ["scsi", "nvme", "sata", "ide"];
 /// Device kinds that are dropped with a warning.
 const UNSUPPORTED_DEVICES: [&str; 7] = [
@@ -16,7 +19,8 @@ const UNSUPPORTED_DEVICES: [&str; 7] = [
     "sharedfolder",
     "nvdimm",
 ];
-/// From this hardware version on, SMBIOS is 2.7, and guests read the first three fields of the UUID as little-endian.
+/// From this hardware version on, the VM has SMBIOS 2.7, in which guests read the first three fields of the
+/// UUID as little-endian.
 const LITTLE_ENDIAN_UUID_MIN_VERSION: u32 = 13;
 
 pub(super) fn is_configuration(text: &str) -> bool {
@@ -43,6 +47,7 @@ impl Settings {
         for (number, line) in text::lines(text) {
             let invalid = || format!("line {number} is not `key = \"value\"`");
             let (key, value) = line.split_once('=').ok_or_else(invalid)?;
+            // A quoted value ends at its closing quotation mark, and a bare value at a comment.
             let value = match value.trim().strip_prefix('"') {
                 Some(quoted) => quoted.split_once('"').ok_or_else(invalid)?.0,
                 None => value.split('#').next().unwrap_or_default(),
@@ -60,6 +65,7 @@ impl Settings {
         Ok(Self(settings))
     }
 
+    /// An empty value counts as unset.
     fn get(&self, key: &str) -> Option<&str> {
         self.0
             .get(key)
@@ -89,7 +95,8 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let vmx = Settings::parse(text)?;
     let mut definition = Definition::default();
     let guest_os = vmx.get("guestos").unwrap_or_default().to_ascii_lowercase();
-    // A key alone is not enough to refuse the VM: its settings may still be readable.
+    // A VM can have an encryption key while its settings are in plain text. The settings are known to be
+    // encrypted only if `memsize` is missing too.
     if vmx.get("encryption.keysafe").is_some() && vmx.get("memsize").is_none() {
         return Err("it is encrypted".to_owned());
     }
@@ -98,15 +105,11 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     }
 
     definition.vm.name = vmx.get("displayname").unwrap_or_default().to_owned();
-    definition.vm.vcpus = vmx.count("numvcpus")?.or(Some(1));
+    definition.vm.vcpus = Some(vmx.count("numvcpus")?.unwrap_or(1));
     definition.vm.memory_bytes = vmx.count("memsize")?.map(|mib| u64::from(mib) << 20);
     definition.vm.windows = guest_os.starts_with("win") || guest_os.starts_with("longhorn");
-    definition.vm.uefi = match vmx
-        .get("firmware")
-        .unwrap_or("bios")
-        .to_ascii_lowercase()
-        .as_str()
-    {
+    let firmware = vmx.get("firmware").unwrap_or("bios").to_ascii_lowercase();
+    definition.vm.uefi = match firmware.as_str() {
         "efi" => true,
         "bios" => false,
         other => return Err(format!("the firmware `{other}` is not supported")),
@@ -116,7 +119,9 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
 
     if let Some(uuid) = vmx.get("uuid.bios") {
         let mut bytes: [u8; 16] = text::parse_hex_bytes(uuid, "a UUID")?;
-        if vmx.count("virtualhw.version")? >= Some(LITTLE_ENDIAN_UUID_MIN_VERSION) {
+        // Keep the UUID as the guest saw it.
+        let hardware_version = vmx.count("virtualhw.version")?.unwrap_or(0);
+        if hardware_version >= LITTLE_ENDIAN_UUID_MIN_VERSION {
             for field in [0..4, 4..6, 6..8] {
                 bytes[field].reverse();
             }
@@ -134,10 +139,11 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
 /// A device such as `scsi0:1`. Devices are added in the order of these fields.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Device<'a> {
-    /// The position of `kind` in [`CONTROLLERS`].
+    /// The position of `kind` in [`CONTROLLERS`], or `None` for a device that is not related to disks.
     controller_rank: Option<usize>,
     kind: &'a str,
     number: u32,
+    /// The number after the colon. A drive has one, and its controller has none.
     unit: Option<u32>,
     /// The name without the unit, such as `scsi0`.
     parent: &'a str,
@@ -149,10 +155,9 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
     for device in vmx.0.keys().filter_map(|key| key.strip_suffix(".present")) {
         let (parent, unit) = device.split_once(':').unwrap_or((device, ""));
         let (kind, number) = text::split_device_key(parent).unwrap_or((parent, 0));
-        // A device counts if it is present and its controller is not explicitly absent.
-        if vmx.flag(&format!("{device}.present"))? == Some(true)
-            && vmx.flag(&format!("{parent}.present"))? != Some(false)
-        {
+        let is_present = vmx.flag(&format!("{device}.present"))? == Some(true);
+        // The device's controller need not be listed, but must not be marked as absent.
+        if is_present && vmx.flag(&format!("{parent}.present"))? != Some(false) {
             devices.push(Device {
                 controller_rank: CONTROLLERS.iter().position(|known| *known == kind),
                 kind,
@@ -166,9 +171,10 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
     devices.sort_unstable();
 
     for device in devices {
+        let is_drive = device.controller_rank.is_some() && device.unit.is_some();
         if device.kind == "ethernet" {
             add_nic(definition, vmx, device.name)?;
-        } else if device.controller_rank.is_some() && device.unit.is_some() {
+        } else if is_drive {
             add_drive(definition, vmx, &device)?;
         } else if UNSUPPORTED_DEVICES.contains(&device.kind) {
             definition.warn_dropped(format!("the device {}", device.name));
@@ -190,12 +196,8 @@ fn add_nic(definition: &mut Definition, vmx: &Settings, device: &str) -> Result<
     if setting("startconnected").is_some_and(|flag| flag.eq_ignore_ascii_case("false")) {
         definition.warn_dropped(format!("that {device} is disconnected"));
     }
-    definition.add_nic(
-        device,
-        setting("virtualdev").unwrap_or("vlance"),
-        mac,
-        network.unwrap_or("bridged"),
-    )
+    let model = setting("virtualdev").unwrap_or("vlance");
+    definition.add_nic(device, model, mac, network.unwrap_or("bridged"))
 }
 
 fn add_drive(definition: &mut Definition, vmx: &Settings, device: &Device<'_>) -> Result<(), String> {
@@ -204,6 +206,7 @@ fn add_drive(definition: &mut Definition, vmx: &Settings, device: &Device<'_>) -
     let device_type = vmx.device_setting(name, "devicetype").unwrap_or_default();
     match device_type.to_ascii_lowercase().as_str() {
         "cdrom-image" => definition.add_cdrom(file),
+        // The host's own drive, which has no image file.
         "cdrom-raw" | "atapi-cdrom" => definition.add_cdrom(None),
         "scsi-passthru" => definition.warn_dropped(format!("the device {name}")),
         _ => {
@@ -215,8 +218,10 @@ fn add_drive(definition: &mut Definition, vmx: &Settings, device: &Device<'_>) -
             } else {
                 device.kind
             };
-            let bus = definition.map_bus(name, controller, Bus::Sata);
-            definition.add_disk(name, bus, None, UNKNOWN_SIZE)?;
+            let fallback_bus = Bus::Sata;
+            let bus = definition.map_bus(name, controller, fallback_bus);
+            let serial = None;
+            definition.add_disk(name, bus, serial, UNKNOWN_SIZE)?;
         }
     }
     Ok(())

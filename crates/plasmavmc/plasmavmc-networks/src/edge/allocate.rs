@@ -43,35 +43,45 @@ impl<'a> AddressRequest<'a> {
 impl ProjectAddresses {
     /// Checks the project's quota and picks a free address.
     ///
-    /// The snapshot must include the addresses of all projects; see [`super::project::AddressChange::allocating`].
+    /// The snapshot must include the addresses of all projects; see
+    /// [`super::project::AddressChange::allocating`].
     pub(super) fn allocate(
         &self,
         kind: AddressKind,
         request: AddressRequest<'_>,
     ) -> Result<Allocation, ApiError> {
-        let (kind, used) = match kind {
+        let (resource, used) = match kind {
             AddressKind::FloatingIp => (ResourceKind::FloatingIps, self.record.floating_ips.len()),
             AddressKind::LoadBalancer => (ResourceKind::LoadBalancers, self.record.load_balancers.len()),
         };
-        self.limits.admit_one(kind, used)?;
+        self.limits.admit_one(resource, used)?;
+
         let (name, pool) = self.choose_pool(request)?;
+        // A pool that names a node consists of that node's own address.
         let is_node_address = pool.node.is_some();
-        if is_node_address && kind == ResourceKind::LoadBalancers {
+        if is_node_address && resource == ResourceKind::LoadBalancers {
             return Err(precondition(format!(
                 "IP pool `{name}` is a node's own address, which takes only port forwards"
             ))
             .hint("choose another pool with `--pool`"));
         }
-        // Several projects may share a node's address, each holding it once, so only this project's
-        // allocations conflict with it.
-        let records = self
-            .snapshot
-            .projects
-            .iter()
-            .filter(|(id, _)| !is_node_address || **id == self.id)
-            .map(|(_, record)| record);
-        let allocations = records.flat_map(|record| record.value.allocations().into_values());
-        let taken: BTreeSet<IpAddr> = allocations.map(|allocation| allocation.address).collect();
+
+        // An ordinary address has one holder in the cluster. A node's own address can be held once by each
+        // project, so only this project's allocations make it unavailable.
+        let mut taken: BTreeSet<IpAddr> = BTreeSet::new();
+        for (project_id, record) in &self.snapshot.projects {
+            if is_node_address && *project_id != self.id {
+                continue;
+            }
+            taken.extend(
+                record
+                    .value
+                    .allocations()
+                    .values()
+                    .map(|allocation| allocation.address),
+            );
+        }
+
         let address = match request.address {
             Some(address) if !pool.contains(address) => {
                 return Err(invalid(format!("{address} is not in IP pool `{name}`")).hint(LIST_HINT));
@@ -107,27 +117,36 @@ impl ProjectAddresses {
         let project = &self.record.project;
         let pools = self.snapshot.pools.value.pools.iter();
         let offered: Vec<(&Name, &Pool)> = pools.filter(|(_, pool)| pool.is_offered_to(self.id)).collect();
-        let mut pools = offered.iter().copied();
-        match (request.pool, request.address, offered.as_slice()) {
-            (Some(requested_name), ..) => pools
+        let mut candidates = offered.iter().copied();
+
+        if let Some(requested_name) = request.pool {
+            return candidates
                 .find(|(name, _)| name.as_str() == requested_name)
                 .ok_or_else(|| {
                     let message = format!("IP pool `{requested_name:.64}` not found in project `{project}`");
                     ApiError::new(ErrorKind::NotFound, message).hint(LIST_HINT)
-                }),
-            (None, _, []) => Err(
+                });
+        }
+        if offered.is_empty() {
+            return Err(
                 precondition(format!("no IP pool is offered to project `{project}`")).hint(
                     "an administrator offers one with `hearth ip-pool create` or `hearth ip-pool update`",
                 ),
-            ),
-            (None, Some(address), _) => pools.find(|(_, pool)| pool.contains(address)).ok_or_else(|| {
-                invalid(format!("{address} is in no IP pool of project `{project}`")).hint(LIST_HINT)
-            }),
-            (None, None, [only]) => Ok(*only),
-            (None, None, _) => pools.find(|(_, pool)| pool.default).ok_or_else(|| {
-                invalid(format!("project `{project}` has several IP pools and no default"))
-                    .hint("name one with `--pool`; `hearth ip-pool list` lists them")
-            }),
+            );
         }
+        if let Some(address) = request.address {
+            return candidates
+                .find(|(_, pool)| pool.contains(address))
+                .ok_or_else(|| {
+                    invalid(format!("{address} is in no IP pool of project `{project}`")).hint(LIST_HINT)
+                });
+        }
+        if let [only] = offered.as_slice() {
+            return Ok(*only);
+        }
+        candidates.find(|(_, pool)| pool.default).ok_or_else(|| {
+            invalid(format!("project `{project}` has several IP pools and no default"))
+                .hint("name one with `--pool`; `hearth ip-pool list` lists them")
+        })
     }
 }

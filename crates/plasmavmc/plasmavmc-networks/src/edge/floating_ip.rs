@@ -1,4 +1,7 @@
 //! Floating IPs: external addresses that are attached to a VM's NIC or carry port forwards.
+//!
+//! Each change is an `edit` closure on a working copy of the project's addresses. `AddressChange::commit`
+//! stores the result, and runs the closure again after a conflict.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -14,7 +17,7 @@ use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::error::invalid;
 
 use super::allocate::AddressRequest;
-use super::project::{AddressChange, ProjectAddresses, check_agents, parse_name, precondition};
+use super::project::{AddressChange, ProjectAddresses, check_agent_support, parse_name, precondition};
 
 const MAX_DESCRIPTION_CHARS: usize = 256;
 
@@ -32,19 +35,16 @@ fn check_description(text: &str) -> Result<(), ApiError> {
 impl ProjectAddresses {
     /// Returns a copy of the floating IP. Use [`Self::put_floating_ip`] to store a modified copy.
     pub(super) fn floating_ip(&self, name: &str) -> Result<(Name, FloatingIp), ApiError> {
-        let entry = self
-            .record
-            .floating_ips
-            .iter()
-            .find(|(candidate, _)| candidate.as_str() == name);
-        entry.map(|(name, ip)| (name.clone(), ip.clone())).ok_or_else(|| {
+        let mut ips = self.record.floating_ips.iter();
+        let Some((stored_name, ip)) = ips.find(|(candidate, _)| candidate.as_str() == name) else {
             let message = format!(
                 "floating IP `{name:.64}` not found in project `{}`",
                 self.record.project
             );
-            ApiError::new(ErrorKind::NotFound, message)
-                .hint("list floating IPs with `hearth floating-ip list`")
-        })
+            return Err(ApiError::new(ErrorKind::NotFound, message)
+                .hint("list floating IPs with `hearth floating-ip list`"));
+        };
+        Ok((stored_name.clone(), ip.clone()))
     }
 
     fn put_floating_ip(&mut self, app: &App, name: Name, ip: FloatingIp) -> FloatingIpView {
@@ -71,7 +71,8 @@ impl ProjectAddresses {
             .iter()
             .chain(ip.forwards.iter().map(|forward| &forward.target));
 
-        // The nodes that may serve the address: those of its VMs, and the node whose own address it is.
+        // The address may be served by the nodes of its target VMs. If it is a node's own address, then that
+        // node serves it too.
         let mut nodes: Vec<&Name> = targets
             .filter_map(|target| self.vms.get(&target.vm))
             .map(|vm| &vm.node)
@@ -89,6 +90,7 @@ impl ProjectAddresses {
             .filter(|(node, _)| nodes.contains(node))
             .collect();
         let announcer = statuses.iter().find(|(_, status)| status.announced);
+
         let mut view = FloatingIpView::default();
         view.name = name.to_string();
         view.address = address.to_string();
@@ -127,10 +129,12 @@ impl ProjectAddresses {
                 )),
             );
         }
-        let conflicting = self.record.floating_ips.iter().find(|(other, ip)| {
-            *other != name
-                && ip.attached == Some(target)
-                && ip.allocation.address.is_ipv4() == address.is_ipv4()
+
+        // A NIC has at most one floating IP of each IP version.
+        let conflicting = self.record.floating_ips.iter().find(|(other_name, other)| {
+            *other_name != name
+                && other.attached == Some(target)
+                && other.allocation.address.is_ipv4() == address.is_ipv4()
         });
         if let Some((other, _)) = conflicting {
             return Err(precondition(format!(
@@ -158,15 +162,17 @@ pub async fn create(
     check_description(&request.description)?;
     let address_request = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
     if request.vm.is_some() {
+        // Attaching the new address takes the same permission as attaching an existing one.
         app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
-        check_agents(scope.store).await?;
+        check_agent_support(scope.store).await?;
     } else if request.nic != 0 {
         return Err(invalid("`nic` needs `vm`").hint("name the VM to attach the floating IP to"));
     }
     let change = AddressChange::new(&scope, key, "create_floating_ip", request)?.allocating();
-    let edit = |project: &mut ProjectAddresses| {
-        if let Some(existing) = project.record.floating_ips.get(&name) {
-            let view = project.floating_ip_view(app, &name, existing);
+    let edit = |addresses: &mut ProjectAddresses| {
+        // Creating the same floating IP again succeeds without a change.
+        if let Some(existing) = addresses.record.floating_ips.get(&name) {
+            let view = addresses.floating_ip_view(app, &name, existing);
             let same_settings = view.vm == request.vm
                 && view.nic.unwrap_or(0) == request.nic
                 && view.description == request.description;
@@ -177,35 +183,35 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
         let mut ip = FloatingIp {
-            allocation: project.allocate(AddressKind::FloatingIp, address_request)?,
+            allocation: addresses.allocate(AddressKind::FloatingIp, address_request)?,
             description: request.description.clone(),
             attached: None,
             forwards: Vec::new(),
         };
         if let Some(vm) = &request.vm {
-            project.attach(&name, &mut ip, vm, request.nic)?;
+            addresses.attach(&name, &mut ip, vm, request.nic)?;
         }
-        Ok(project.put_floating_ip(app, name.clone(), ip))
+        Ok(addresses.put_floating_ip(app, name.clone(), ip))
     };
     change.commit(edit).await
 }
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<FloatingIpView>, ApiError> {
-    let project =
-        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.floatingip.list", project)?).await?;
-    let ips = project.record.floating_ips.iter();
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.list", project)?;
+    let addresses = ProjectAddresses::read(&scope).await?;
+    let ips = addresses.record.floating_ips.iter();
     Ok(ips
-        .map(|(name, ip)| project.floating_ip_view(app, name, ip))
+        .map(|(name, ip)| addresses.floating_ip_view(app, name, ip))
         .collect())
 }
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<FloatingIpView, ApiError> {
-    let project =
-        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.floatingip.list", project)?).await?;
-    let (name, ip) = project.floating_ip(name)?;
-    Ok(project.floating_ip_view(app, &name, &ip))
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.list", project)?;
+    let addresses = ProjectAddresses::read(&scope).await?;
+    let (name, ip) = addresses.floating_ip(name)?;
+    Ok(addresses.floating_ip_view(app, &name, &ip))
 }
 
 pub async fn update(
@@ -221,12 +227,12 @@ pub async fn update(
         check_description(description)?;
     }
     let change = AddressChange::new(&scope, key, "update_floating_ip", &(name, request))?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, mut ip) = project.floating_ip(name)?;
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, mut ip) = addresses.floating_ip(name)?;
         if let Some(description) = &request.description {
             ip.description.clone_from(description);
         }
-        Ok(project.put_floating_ip(app, name, ip))
+        Ok(addresses.put_floating_ip(app, name, ip))
     };
     change.commit(edit).await
 }
@@ -241,12 +247,12 @@ pub async fn attach(
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
-    check_agents(scope.store).await?;
+    check_agent_support(scope.store).await?;
     let change = AddressChange::new(&scope, key, "attach_floating_ip", &(name, request))?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, mut ip) = project.floating_ip(name)?;
-        project.attach(&name, &mut ip, &request.vm, request.nic)?;
-        Ok(project.put_floating_ip(app, name, ip))
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, mut ip) = addresses.floating_ip(name)?;
+        addresses.attach(&name, &mut ip, &request.vm, request.nic)?;
+        Ok(addresses.put_floating_ip(app, name, ip))
     };
     change.commit(edit).await
 }
@@ -260,10 +266,10 @@ pub async fn detach(
 ) -> Result<FloatingIpView, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
     let change = AddressChange::new(&scope, key, "detach_floating_ip", &name)?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, mut ip) = project.floating_ip(name)?;
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, mut ip) = addresses.floating_ip(name)?;
         ip.attached = None;
-        Ok(project.put_floating_ip(app, name, ip))
+        Ok(addresses.put_floating_ip(app, name, ip))
     };
     change.commit(edit).await
 }
@@ -279,10 +285,10 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.floatingip.delete", project)?;
     let change = AddressChange::new(&scope, key, "delete_floating_ip", &name)?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, ip) = project.floating_ip(name)?;
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, ip) = addresses.floating_ip(name)?;
         if let Some(target) = ip.attached {
-            let vm = project.vm_name(target);
+            let vm = addresses.vm_name(target);
             return Err(
                 precondition(format!("floating IP `{name}` is attached to VM `{vm}`"))
                     .hint(format!("detach it first with `hearth floating-ip detach {name}`")),
@@ -295,7 +301,7 @@ pub async fn delete(
                 )),
             );
         }
-        project.record.floating_ips.remove(&name);
+        addresses.record.floating_ips.remove(&name);
         Ok(())
     };
     change.commit(edit).await

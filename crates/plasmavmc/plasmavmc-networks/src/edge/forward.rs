@@ -9,7 +9,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::error::invalid;
 
-use super::project::{AddressChange, ProjectAddresses, check_agents, precondition};
+use super::project::{AddressChange, ProjectAddresses, check_agent_support, precondition};
 
 /// Validates the requested ports and returns `(last_port, target_port)` with their defaults applied.
 fn validate_ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
@@ -42,14 +42,14 @@ pub async fn create(
 ) -> Result<PortForward, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.portforward.create", project)?;
     let (last_port, target_port) = validate_ports(request)?;
-    check_agents(scope.store).await?;
+    check_agent_support(scope.store).await?;
 
     // Projects can share a node's address, so its ports must be allocated against those of all projects.
     let change = AddressChange::new(&scope, key, "create_port_forward", &(name, request))?.allocating();
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, mut ip) = project.floating_ip(name)?;
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, mut ip) = addresses.floating_ip(name)?;
         if let Some(target) = ip.attached {
-            let vm = project.vm_name(target);
+            let vm = addresses.vm_name(target);
             return Err(precondition(format!(
                 "floating IP `{name}` is attached to VM `{vm}`, which gets all its ports"
             ))
@@ -61,22 +61,24 @@ pub async fn create(
             ))
             .hint("attach it to a VM instead"));
         }
+
         let new = Forward {
             protocol: request.protocol,
             port: request.port,
             last_port,
-            target: project.target(&request.vm, request.nic, ip.allocation.address)?,
+            target: addresses.target(&request.vm, request.nic, ip.allocation.address)?,
             target_port,
         };
+        // Creating the same forward again succeeds without a change.
         if ip.forwards.contains(&new) {
-            return Ok(project.forward_view(&new));
+            return Ok(addresses.forward_view(&new));
         }
         if ip.allocation.is_node_address {
-            project.check_node_forward(&ip.allocation, &new)?;
+            addresses.check_node_forward(&ip.allocation, &new)?;
         }
         if let Some(old) = ip.forwards.iter().find(|old| old.overlaps(&new)) {
             let port = old.port.max(new.port);
-            let vm = project.vm_name(old.target);
+            let vm = addresses.vm_name(old.target);
             let message = format!(
                 "{}:{port} of floating IP `{name}` is already forwarded to VM `{vm}`",
                 old.protocol
@@ -84,16 +86,17 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another port, or delete that forward"));
         }
-        let floating_ips = project.record.floating_ips.values();
-        project.limits.admit_one(
-            ResourceKind::PortForwards,
-            floating_ips.map(|ip| ip.forwards.len()).sum(),
-        )?;
+        let floating_ips = addresses.record.floating_ips.values();
+        let forward_count: usize = floating_ips.map(|ip| ip.forwards.len()).sum();
+        addresses
+            .limits
+            .admit_one(ResourceKind::PortForwards, forward_count)?;
+
         ip.forwards.push(new);
         ip.forwards
             .sort_by_key(|forward| (forward.protocol, forward.port));
-        project.record.floating_ips.insert(name, ip);
-        Ok(project.forward_view(&new))
+        addresses.record.floating_ips.insert(name, ip);
+        Ok(addresses.forward_view(&new))
     };
     change.commit(edit).await
 }
@@ -105,13 +108,13 @@ pub async fn list(
     project: &str,
     name: &str,
 ) -> Result<Vec<PortForward>, ApiError> {
-    let project =
-        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.portforward.list", project)?).await?;
-    let (_, ip) = project.floating_ip(name)?;
+    let scope = app.authorize_in_project(ctx, "vmc.portforward.list", project)?;
+    let addresses = ProjectAddresses::read(&scope).await?;
+    let (_, ip) = addresses.floating_ip(name)?;
     Ok(ip
         .forwards
         .iter()
-        .map(|forward| project.forward_view(forward))
+        .map(|forward| addresses.forward_view(forward))
         .collect())
 }
 
@@ -126,8 +129,8 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.portforward.delete", project)?;
     let change = AddressChange::new(&scope, key, "delete_port_forward", &(name, protocol, port))?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, mut ip) = project.floating_ip(name)?;
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, mut ip) = addresses.floating_ip(name)?;
         let mut forwards = ip.forwards.iter();
         let index = forwards
             .position(|forward| forward.protocol == protocol && forward.port == port)
@@ -137,7 +140,7 @@ pub async fn delete(
                     .hint(format!("`hearth floating-ip show {name}` lists its forwards"))
             })?;
         ip.forwards.remove(index);
-        project.record.floating_ips.insert(name, ip);
+        addresses.record.floating_ips.insert(name, ip);
         Ok(())
     };
     change.commit(edit).await

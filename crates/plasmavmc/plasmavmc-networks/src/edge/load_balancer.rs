@@ -1,4 +1,7 @@
 //! Creates, lists, updates and deletes load balancers.
+//!
+//! Each change is an `edit` closure on a working copy of the project's addresses. `AddressChange::commit`
+//! stores the result, and runs the closure again after a conflict.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
@@ -14,9 +17,10 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 
 use super::allocate::AddressRequest;
-use super::load_balancer_settings as settings;
-use super::project::{AddressChange, ProjectAddresses, check_agents, parse_name, precondition};
+use super::load_balancer_settings as validate;
+use super::project::{AddressChange, ProjectAddresses, check_agent_support, parse_name, precondition};
 
+/// `status` is the report of the node that runs the load balancer, with the results of its health checks.
 fn backend_view(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBalancerBackend {
     let mut view = LoadBalancerBackend::default();
     view.vm = vm.name.to_string();
@@ -39,21 +43,17 @@ fn backend_view(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> Loa
 
 impl ProjectAddresses {
     fn load_balancer(&self, name: &str) -> Result<(Name, LoadBalancer), ApiError> {
-        let entry = self
-            .record
-            .load_balancers
-            .iter()
-            .find(|(candidate, _)| candidate.as_str() == name);
-        entry
-            .map(|(name, balancer)| (name.clone(), balancer.clone()))
-            .ok_or_else(|| {
-                let message = format!(
-                    "load balancer `{name:.64}` not found in project `{}`",
-                    self.record.project
-                );
-                ApiError::new(ErrorKind::NotFound, message)
-                    .hint("list load balancers with `hearth load-balancer list`")
-            })
+        let mut balancers = self.record.load_balancers.iter();
+        let Some((stored_name, balancer)) = balancers.find(|(candidate, _)| candidate.as_str() == name)
+        else {
+            let message = format!(
+                "load balancer `{name:.64}` not found in project `{}`",
+                self.record.project
+            );
+            return Err(ApiError::new(ErrorKind::NotFound, message)
+                .hint("list load balancers with `hearth load-balancer list`"));
+        };
+        Ok((stored_name.clone(), balancer.clone()))
     }
 
     fn put_load_balancer(&mut self, app: &App, name: Name, balancer: LoadBalancer) -> LoadBalancerView {
@@ -65,13 +65,16 @@ impl ProjectAddresses {
     fn load_balancer_view(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> LoadBalancerView {
         let allocation = &balancer.allocation;
         let settings = &balancer.settings;
-        let mut statuses = self.statuses(allocation.address);
-        let status =
-            statuses.find_map(|(node, status)| (balancer.node.as_ref() == Some(node)).then_some(status));
+        // Only the report of the node that is assigned to run the load balancer counts.
+        let status = self
+            .statuses(allocation.address)
+            .find(|(node, _)| balancer.node.as_ref() == Some(*node))
+            .map(|(_, status)| status);
         let backends = self
             .vms
             .iter()
             .filter(|(_, vm)| vm.labels.matches(&settings.selector));
+
         let mut view = LoadBalancerView::default();
         view.name = name.to_string();
         view.address = allocation.address.to_string();
@@ -109,25 +112,26 @@ pub async fn create(
     let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.create", project)?;
     let name = parse_name(&request.name)?;
     let address_request = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
-    let listeners = settings::listeners(&request.listeners)?;
+    let listeners = validate::listeners(&request.listeners)?;
     let settings = BalancerSettings {
-        selector: settings::selector(&request.selector)?,
-        check: settings::health_check(&request.health_check, &listeners)?,
-        allowed_sources: settings::allowed_sources(&request.allowed_sources)?,
+        selector: validate::selector(&request.selector)?,
+        check: validate::health_check(&request.health_check, &listeners)?,
+        allowed_sources: validate::allowed_sources(&request.allowed_sources)?,
         listeners,
     };
-    check_agents(scope.store).await?;
+    check_agent_support(scope.store).await?;
     let change = AddressChange::new(&scope, key, "create_load_balancer", request)?.allocating();
-    let edit = |project: &mut ProjectAddresses| {
-        if let Some(existing) = project.record.load_balancers.get(&name) {
+    let edit = |addresses: &mut ProjectAddresses| {
+        // Creating the same load balancer again succeeds without a change.
+        if let Some(existing) = addresses.record.load_balancers.get(&name) {
             if existing.settings == settings && address_request.is_satisfied_by(&existing.allocation) {
-                return Ok(project.load_balancer_view(app, &name, existing));
+                return Ok(addresses.load_balancer_view(app, &name, existing));
             }
             let message = format!("load balancer `{name}` already exists with other settings");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name, or change it with `hearth load-balancer update`"));
         }
-        let allocation = project.allocate(AddressKind::LoadBalancer, address_request)?;
+        let allocation = addresses.allocate(AddressKind::LoadBalancer, address_request)?;
         if allocation.address.is_ipv6() {
             return Err(precondition(format!(
                 "IP pool `{}` is IPv6, and load balancers need IPv4",
@@ -138,21 +142,22 @@ pub async fn create(
         let balancer = LoadBalancer {
             allocation,
             settings: settings.clone(),
+            // The reconciler assigns the node and the relay ports later.
             node: None,
             relays: Vec::new(),
         };
-        Ok(project.put_load_balancer(app, name.clone(), balancer))
+        Ok(addresses.put_load_balancer(app, name.clone(), balancer))
     };
     change.commit(edit).await
 }
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<LoadBalancerView>, ApiError> {
-    let project =
-        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
-    let balancers = project.record.load_balancers.iter();
+    let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.list", project)?;
+    let addresses = ProjectAddresses::read(&scope).await?;
+    let balancers = addresses.record.load_balancers.iter();
     Ok(balancers
-        .map(|(name, balancer)| project.load_balancer_view(app, name, balancer))
+        .map(|(name, balancer)| addresses.load_balancer_view(app, name, balancer))
         .collect())
 }
 
@@ -163,10 +168,10 @@ pub async fn get(
     project: &str,
     name: &str,
 ) -> Result<LoadBalancerView, ApiError> {
-    let project =
-        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
-    let (name, balancer) = project.load_balancer(name)?;
-    Ok(project.load_balancer_view(app, &name, &balancer))
+    let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.list", project)?;
+    let addresses = ProjectAddresses::read(&scope).await?;
+    let (name, balancer) = addresses.load_balancer(name)?;
+    Ok(addresses.load_balancer_view(app, &name, &balancer))
 }
 
 pub async fn update(
@@ -179,22 +184,22 @@ pub async fn update(
 ) -> Result<LoadBalancerView, ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.update", project)?;
     let change = AddressChange::new(&scope, key, "update_load_balancer", &(name, request))?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, mut balancer) = project.load_balancer(name)?;
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, mut balancer) = addresses.load_balancer(name)?;
         let current = &mut balancer.settings;
         if let Some(selector) = &request.selector {
-            current.selector = settings::selector(selector)?;
+            current.selector = validate::selector(selector)?;
         }
         if let Some(listeners) = &request.listeners {
-            current.listeners = settings::listeners(listeners)?;
+            current.listeners = validate::listeners(listeners)?;
         }
         if let Some(check) = &request.health_check {
-            current.check = settings::health_check(check, &current.listeners)?;
+            current.check = validate::health_check(check, &current.listeners)?;
         }
         if let Some(sources) = &request.allowed_sources {
-            current.allowed_sources = settings::allowed_sources(sources)?;
+            current.allowed_sources = validate::allowed_sources(sources)?;
         }
-        Ok(project.put_load_balancer(app, name, balancer))
+        Ok(addresses.put_load_balancer(app, name, balancer))
     };
     change.commit(edit).await
 }
@@ -208,9 +213,9 @@ pub async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.delete", project)?;
     let change = AddressChange::new(&scope, key, "delete_load_balancer", &name)?;
-    let edit = |project: &mut ProjectAddresses| {
-        let (name, _) = project.load_balancer(name)?;
-        project.record.load_balancers.remove(&name);
+    let edit = |addresses: &mut ProjectAddresses| {
+        let (name, _) = addresses.load_balancer(name)?;
+        addresses.record.load_balancers.remove(&name);
         Ok(())
     };
     change.commit(edit).await

@@ -76,10 +76,12 @@ pub(super) fn health_check(
         }
         return Ok(check);
     }
+
     let first_tcp = listeners
         .iter()
         .find(|listener| listener.protocol == TransportProtocol::Tcp);
-    check.port = check.port.or(first_tcp.and_then(|listener| listener.target_port));
+    let default_port = first_tcp.and_then(|listener| listener.target_port);
+    check.port = check.port.or(default_port);
     if check.port.is_none_or(|port| port == 0) {
         return Err(invalid("the health check needs a TCP port of the backends")
             .hint("name one, as in `--check tcp:8080`, or turn checks off with `--check none`"));
@@ -113,8 +115,9 @@ pub(super) fn health_check(
 mod tests {
     use super::*;
 
-    /// The agent's test `failed_backend_is_detected_within_the_documented_time` shows that this formula is the
-    /// worst case.
+    /// In the worst case, the backend dies just after a check. The first failing check starts one interval
+    /// later, each further one after an interval or a timeout, and the last one runs into its timeout. The
+    /// agent's test `failed_backend_is_detected_within_the_documented_time` confirms this formula.
     #[test]
     fn a_dead_backend_is_removed_within_five_seconds_by_default() {
         let mut requested = LoadBalancerHealthCheck::default();

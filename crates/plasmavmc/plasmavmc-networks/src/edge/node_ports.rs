@@ -11,8 +11,9 @@ use plasmavmc_vms::error::invalid;
 use super::project::{ProjectAddresses, precondition};
 
 const MAX_RANGES: usize = 64;
-/// Reserved port ranges and their users, in addition to the ports in [`ROLES`]. A node also withholds any
-/// port on which a local program listens.
+/// Port ranges that a node needs, each with what uses it. The ports of Hearth's own services, which are
+/// listed in [`ROLES`], are reserved too. Apart from these checks, a node does not forward a port on which a
+/// local program listens.
 const RESERVED_PORTS: [((u16, u16), &str); 3] = [
     ((22, 22), "SSH"),
     ((14_789, 14_790), "the overlay"),
@@ -81,8 +82,8 @@ pub(super) fn parse_ranges(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError
     Ok(ranges)
 }
 
-/// Fails unless the node exists, and its agent and those of all routed nodes support forwarding ports of a
-/// node's address.
+/// Fails unless the node exists and can forward ports of its own address. The agents of all nodes with routed
+/// networking must support this too, because the target VM may run on any of them.
 pub(super) async fn check_node(store: &Store, name: &Name) -> Result<(), ApiError> {
     let nodes = store.nodes().await?;
     if !nodes.iter().any(|node| node.name == *name) {
@@ -109,7 +110,8 @@ pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> R
         return Err(invalid("`node` and `ports` need each other")
             .hint("give both for a node's own address, and neither for other addresses"));
     }
-    if pool.node.is_none() {
+    let is_node_pool = pool.node.is_some();
+    if !is_node_pool {
         return Ok(());
     }
     let is_one_ipv4_address = matches!(pool.ranges.as_slice(), [only] if only.is_ipv4() && only.size() == 1);
@@ -157,11 +159,17 @@ impl ProjectAddresses {
             ))
             .hint("choose a lower port"));
         }
-        let others = self.snapshot.projects.iter().filter(|(id, _)| **id != self.id);
-        let ips = others
+
+        let taken_by_other_project = self
+            .snapshot
+            .projects
+            .iter()
+            .filter(|(id, _)| **id != self.id)
             .flat_map(|(_, record)| record.value.floating_ips.values())
-            .filter(|ip| ip.allocation.address == allocation.address);
-        if ips.flat_map(|ip| &ip.forwards).any(|old| old.overlaps(new)) {
+            .filter(|ip| ip.allocation.address == allocation.address)
+            .flat_map(|ip| &ip.forwards)
+            .any(|old| old.overlaps(new));
+        if taken_by_other_project {
             let message = format!(
                 "{}:{ports} of {} is taken by another project",
                 new.protocol, allocation.address
@@ -179,12 +187,10 @@ pub(super) async fn drop_dangling_forwards(
     snapshot: &mut EdgeSnapshot,
 ) -> Result<(), ApiError> {
     for (project, record) in &mut snapshot.projects {
-        for ip in record
-            .value
-            .floating_ips
-            .values_mut()
-            .filter(|ip| ip.allocation.is_node_address && !ip.forwards.is_empty())
-        {
+        for ip in record.value.floating_ips.values_mut() {
+            if !ip.allocation.is_node_address || ip.forwards.is_empty() {
+                continue;
+            }
             let (_, vms) = store.vms_of(*project).await?;
             ip.forwards.retain(|forward| {
                 vms.iter()

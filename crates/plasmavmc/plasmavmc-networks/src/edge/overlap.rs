@@ -1,7 +1,8 @@
 //! Prevents IP pools from overlapping the subnets of private networks.
 //!
-//! Every node of a private network assigns itself the network's gateway address, so it could not serve that
-//! address for any project. In addition, the network's guests could not reach the overlapping pool addresses.
+//! Every node of a private network assigns itself the network's gateway address. If that address were also in
+//! a pool, no node could forward it to the project that allocates it. In addition, the network's guests could
+//! not reach the pool addresses that lie in their own subnet.
 //!
 //! Only new networks and newly added ranges are checked, so overlaps that an earlier version accepted remain.
 
@@ -15,14 +16,19 @@ use plasmavmc_vms::App;
 
 /// Returns the first subnet of the network that overlaps one of `ranges`, together with that range.
 fn find_overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String, PoolRange)> {
-    let ipv6 = network.options.ipv6.map(|subnet| subnet.to_string());
-    std::iter::once(network.subnet.to_string())
-        .chain(ipv6)
-        .find_map(|subnet| {
-            let hosts: PoolRange = subnet.parse().ok()?;
-            let overlapping = ranges.iter().find(|range| range.overlaps(hosts))?;
-            Some((subnet, *overlapping))
-        })
+    let mut subnets = vec![network.subnet.to_string()];
+    if let Some(subnet) = network.options.ipv6 {
+        subnets.push(subnet.to_string());
+    }
+    for subnet in subnets {
+        // The text form converts a subnet of either IP version to a range.
+        if let Ok(hosts) = subnet.parse::<PoolRange>()
+            && let Some(overlapping) = ranges.iter().find(|range| range.overlaps(hosts))
+        {
+            return Some((subnet, *overlapping));
+        }
+    }
+    None
 }
 
 /// Fails if a new network overlaps a pool. Returns a transaction guard that fails if the pools change before
@@ -39,7 +45,7 @@ pub(crate) async fn check_network(store: &Store, network: &NetworkRecord) -> Res
 }
 
 /// Fails if a pool's new ranges overlap a private network. Returns a transaction guard that fails if any
-/// network is written before the commit.
+/// network is written before the commit. Without new ranges, no guard is needed.
 pub(super) async fn check_ranges(
     app: &App,
     store: &Store,

@@ -1,8 +1,10 @@
 //! IP pools: the address ranges from which projects allocate floating IPs and load balancers.
 //!
-//! An [`EdgeSnapshot`] holds the pools and the projects' allocations from them.
+//! The *edge* is where external traffic enters the cluster. An [`EdgeSnapshot`] holds its state: the pools
+//! and the projects' allocations from them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
@@ -11,7 +13,7 @@ use plasmavmc_client::edge::{
     AddressKind, AddressName, IpPool, IpPoolAllocation, IpPoolCreate, IpPoolUpdate,
 };
 use plasmavmc_core::edge::{PoolRange, is_interface_name};
-use plasmavmc_store::network::edge::{Allocation, EdgeSnapshot, Pool, pools_write, project_write};
+use plasmavmc_store::network::edge::{EdgeSnapshot, Pool, pools_write, project_write};
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, WriteSet};
 use plasmavmc_vms::App;
@@ -48,12 +50,14 @@ pub(crate) fn parse_lan_range(app: &App, text: &str) -> Result<PoolRange, ApiErr
         ))
         .hint("use unicast addresses of the nodes' network"));
     }
-    if let Some(network) = guest_networks
-        .iter()
-        .find(|text| text.parse().is_ok_and(|other| range.overlaps(other)))
-    {
-        return Err(invalid(format!("{range} overlaps the guests' range {network}"))
-            .hint("use addresses of the nodes' network"));
+    for network in &guest_networks {
+        // The text form converts a network of either IP version to a range.
+        if let Ok(guest_range) = network.parse::<PoolRange>()
+            && range.overlaps(guest_range)
+        {
+            return Err(invalid(format!("{range} overlaps the guests' range {network}"))
+                .hint("use addresses of the nodes' network"));
+        }
     }
     Ok(range)
 }
@@ -89,24 +93,22 @@ fn resolve_projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap
                 .hint("offer it to all projects, and limit them by quota"),
         );
     }
-    let resolve = |text: &String| {
+    let mut projects = BTreeMap::new();
+    for text in names {
         let name = parse_name(text)?;
-        let listed = pool
+        let existing_id = app.authorizer().project(&name).map(|project| project.id);
+        let listed_id = pool
             .projects
             .iter()
-            .find_map(|(id, listed)| (*listed == name).then_some(*id));
-        let id = app
-            .authorizer()
-            .project(&name)
-            .map(|project| project.id)
-            .or(listed);
-        let id = id.ok_or_else(|| {
+            .find(|(_, listed)| **listed == name)
+            .map(|(id, _)| *id);
+        let id = existing_id.or(listed_id).ok_or_else(|| {
             ApiError::new(ErrorKind::NotFound, format!("project `{name}` not found"))
                 .hint("list projects with `hearth project list`")
         })?;
-        Ok::<_, ApiError>((id, name))
-    };
-    names.iter().map(resolve).collect()
+        projects.insert(id, name);
+    }
+    Ok(projects)
 }
 
 /// An empty text means that the pool names no interface.
@@ -123,18 +125,14 @@ fn parse_interface(text: &str) -> Result<Option<String>, ApiError> {
 }
 
 fn find_pool(snapshot: &EdgeSnapshot, name: &str) -> Result<(Name, Pool), ApiError> {
-    let entry = snapshot
-        .pools
-        .value
-        .pools
-        .iter()
-        .find(|(candidate, _)| candidate.as_str() == name);
-    entry
-        .map(|(name, pool)| (name.clone(), pool.clone()))
-        .ok_or_else(|| {
+    let mut pools = snapshot.pools.value.pools.iter();
+    let Some((stored_name, pool)) = pools.find(|(candidate, _)| candidate.as_str() == name) else {
+        return Err(
             ApiError::new(ErrorKind::NotFound, format!("IP pool `{name:.64}` not found"))
-                .hint("list pools with `hearth ip-pool list --all`")
-        })
+                .hint("list pools with `hearth ip-pool list --all`"),
+        );
+    };
+    Ok((stored_name.clone(), pool.clone()))
 }
 
 fn all_ranges(snapshot: &EdgeSnapshot) -> BTreeSet<PoolRange> {
@@ -142,37 +140,47 @@ fn all_ranges(snapshot: &EdgeSnapshot) -> BTreeSet<PoolRange> {
     pools.flat_map(|pool| &pool.ranges).copied().collect()
 }
 
+/// An address that a project has allocated from a pool.
+struct AllocatedAddress {
+    project_id: ProjectId,
+    /// The floating IP or load balancer that has the address.
+    holder: AddressName,
+    address: IpAddr,
+}
+
 /// Returns the allocations from a pool, ordered by address.
-fn pool_allocations<'a>(
-    snapshot: &'a EdgeSnapshot,
-    pool: &Name,
-) -> Vec<(ProjectId, AddressName, &'a Allocation)> {
-    let mut entries = Vec::new();
-    for (project, record) in &snapshot.projects {
-        let in_pool = record
-            .value
-            .allocations()
-            .into_iter()
-            .filter(|(_, allocation)| allocation.pool == *pool);
-        entries.extend(in_pool.map(|(name, allocation)| (*project, name, allocation)));
+fn pool_allocations(snapshot: &EdgeSnapshot, pool: &Name) -> Vec<AllocatedAddress> {
+    let mut allocations = Vec::new();
+    for (project_id, record) in &snapshot.projects {
+        for (holder, allocation) in record.value.allocations() {
+            if allocation.pool == *pool {
+                allocations.push(AllocatedAddress {
+                    project_id: *project_id,
+                    holder,
+                    address: allocation.address,
+                });
+            }
+        }
     }
-    entries.sort_by_key(|(_, _, allocation)| allocation.address);
-    entries
+    allocations.sort_by_key(|allocation| allocation.address);
+    allocations
+}
+
+fn allocation_view(allocation: AllocatedAddress) -> IpPoolAllocation {
+    let holder = allocation.holder;
+    let kind = match holder.kind {
+        AddressKind::FloatingIp => "floating_ip",
+        AddressKind::LoadBalancer => "load_balancer",
+    };
+    let mut view = IpPoolAllocation::default();
+    view.address = allocation.address.to_string();
+    view.project = holder.project.into();
+    view.kind = kind.into();
+    view.name = holder.name.into();
+    view
 }
 
 fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
-    let allocation = |(_, holder, allocation): (ProjectId, AddressName, &Allocation)| {
-        let kind = match holder.kind {
-            AddressKind::FloatingIp => "floating_ip",
-            AddressKind::LoadBalancer => "load_balancer",
-        };
-        let mut view = IpPoolAllocation::default();
-        view.address = allocation.address.to_string();
-        view.project = holder.project.into();
-        view.kind = kind.into();
-        view.name = holder.name.into();
-        view
-    };
     let mut view = IpPool::default();
     view.name = name.to_string();
     view.ranges = pool.ranges.iter().map(PoolRange::to_string).collect();
@@ -193,7 +201,7 @@ fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
         .fold(0, |size: u32, range| size.saturating_add(range.size()));
     view.allocations = pool_allocations(snapshot, name)
         .into_iter()
-        .map(allocation)
+        .map(allocation_view)
         .collect();
     // Several projects can hold a node's own address, so there may be more allocations than addresses.
     view.allocated = saturating_u32(view.allocations.len()).min(view.size);
@@ -202,15 +210,16 @@ fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
 }
 
 /// Validates a new or changed pool against the existing allocations and the other pools, and stores it in the
-/// snapshot. A default pool clears the flag on all others.
+/// snapshot. If the pool is the default, all other pools stop being the default.
 fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPool, ApiError> {
     node_ports::check_pool(snapshot, name, &pool)?;
-    if let Some((_, holder, allocation)) = pool_allocations(snapshot, name)
-        .into_iter()
-        .find(|(_, _, allocation)| !pool.contains(allocation.address))
+    let allocations = pool_allocations(snapshot, name);
+    if let Some(omitted) = allocations
+        .iter()
+        .find(|allocation| !pool.contains(allocation.address))
     {
-        let address = allocation.address;
-        let project = holder.project;
+        let address = omitted.address;
+        let project = &omitted.holder.project;
         return Err(precondition(format!(
             "the ranges omit {address}, which project `{project}` has allocated"
         ))
@@ -218,6 +227,7 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
             "keep it in a range, or release it with `hearth ip-pool release {name} {address}`"
         )));
     }
+
     let pools = &mut snapshot.pools.value.pools;
     for (other_name, other) in pools.iter_mut().filter(|(other, _)| *other != name) {
         if let Some(range) = other
@@ -257,9 +267,12 @@ where
             node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
             let old_ranges = all_ranges(&snapshot);
             let (response, mut extra_writes) = edit(&mut snapshot)?;
+
+            // Only the ranges that `edit` has added are checked against the private networks.
             let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&old_ranges).copied().collect();
             let networks_guard = overlap::check_ranges(app, store, &added).await?;
             extra_writes.guards.extend(networks_guard);
+
             let write = idempotent_request
                 .write_set(&response)?
                 .and(pools_write(&snapshot.pools)?)
@@ -318,10 +331,8 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
-    let snapshot = app
-        .authorize_in_cluster(ctx, "vmc.ippool.list")?
-        .edge(ALL_PROJECTS)
-        .await?;
+    let store = app.authorize_in_cluster(ctx, "vmc.ippool.list")?;
+    let snapshot = store.edge(ALL_PROJECTS).await?;
     let to_view = |(name, pool): (&Name, &Pool)| {
         let mut view = pool_view(&snapshot, name, pool);
         view.allocations.clear();
@@ -350,10 +361,8 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
-    let snapshot = app
-        .authorize_in_cluster(ctx, "vmc.ippool.list")?
-        .edge(ALL_PROJECTS)
-        .await?;
+    let store = app.authorize_in_cluster(ctx, "vmc.ippool.list")?;
+    let snapshot = store.edge(ALL_PROJECTS).await?;
     let (name, pool) = find_pool(&snapshot, name)?;
     Ok(pool_view(&snapshot, &name, &pool))
 }
@@ -430,16 +439,17 @@ pub async fn release(
             )
             .hint(format!("`hearth ip-pool show {name}` lists them"))
         };
-        let mut holders = pool_allocations(snapshot, &name);
-        holders.retain(|(_, _, allocation)| allocation.address == address);
+        let mut candidates = pool_allocations(snapshot, &name);
+        candidates.retain(|allocation| allocation.address == address);
 
         // Several projects may hold a node's address. In that case, release it only from a project that was
         // deleted or is no longer offered the pool.
-        if holders.len() > 1 {
-            holders.retain(|(project, ..)| {
-                !pool.is_offered_to(*project) || app.authorizer().project_by_id(*project).is_none()
+        if candidates.len() > 1 {
+            candidates.retain(|allocation| {
+                let id = allocation.project_id;
+                !pool.is_offered_to(id) || app.authorizer().project_by_id(id).is_none()
             });
-            if holders.is_empty() {
+            if candidates.is_empty() {
                 return Err(
                     precondition(format!("several projects hold {address}")).hint(format!(
                         "first run `hearth ip-pool update {name} --remove-project NAME`"
@@ -447,8 +457,11 @@ pub async fn release(
                 );
             }
         }
-        let (project, holder, _) = holders.pop().ok_or_else(not_found)?;
-        let before = snapshot.projects.get(&project).ok_or_else(not_found)?;
+
+        let AllocatedAddress {
+            project_id, holder, ..
+        } = candidates.pop().ok_or_else(not_found)?;
+        let before = snapshot.projects.get(&project_id).ok_or_else(not_found)?;
         let mut after = before.value.clone();
         match holder.kind {
             AddressKind::FloatingIp => {
@@ -458,7 +471,8 @@ pub async fn release(
                 after.load_balancers.remove(&holder.name);
             }
         }
-        Ok(((), project_write(project, before, &after)?))
+        let project_writes = project_write(project_id, before, &after)?;
+        Ok(((), project_writes))
     };
     let idempotent_request =
         IdempotentRequest::new(store, None, key, "release_ip_pool_address", &(name, address))?;

@@ -1,4 +1,7 @@
 //! Reads and changes the external addresses of a project: its floating IPs and load balancers.
+//!
+//! The *edge* is where external traffic enters the cluster. Each project has one [`EdgeRecord`] with all its
+//! addresses. An [`EdgeSnapshot`] holds such records together with the IP pools and the nodes' reports.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,7 +9,7 @@ use std::net::IpAddr;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, NameError, ProjectId, VmId};
 use iam_client::projects::{Limits, ResourceKind, is_open};
-use plasmavmc_client::edge::FEATURE;
+use plasmavmc_client::edge::FEATURE as EDGE_FEATURE;
 use plasmavmc_core::NetworkMode;
 use plasmavmc_hub::edge::VmSummary;
 use plasmavmc_store::network::edge::{
@@ -22,7 +25,7 @@ use serde::de::DeserializeOwned;
 /// A working copy of a project's external addresses, with references to deleted VMs and NICs removed.
 pub(super) struct ProjectAddresses {
     pub(super) id: ProjectId,
-    /// The copy that a change edits. `snapshot` has the version that it replaces.
+    /// The copy that a change edits. The stored version, which the change replaces, stays in `snapshot`.
     pub(super) record: EdgeRecord,
     pub(super) vms: BTreeMap<VmId, VmSummary>,
     pub(super) snapshot: EdgeSnapshot,
@@ -51,10 +54,11 @@ pub(super) fn saturating_u32(number: usize) -> u32 {
 
 /// Fails if any routed node's agent does not support external addresses, because a VM could move to that node
 /// and lose them.
-pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
+pub(super) async fn check_agent_support(store: &Store) -> Result<(), ApiError> {
     let nodes = store.nodes().await?;
     let outdated = nodes.iter().find(|node| {
-        node.info.value.network_mode == NetworkMode::Routed && !node.info.value.features.contains(FEATURE)
+        node.info.value.network_mode == NetworkMode::Routed
+            && !node.info.value.features.contains(EDGE_FEATURE)
     });
     let Some(node) = outdated else {
         return Ok(());
@@ -77,11 +81,13 @@ fn drop_deleted_targets(record: &mut EdgeRecord, vms: &BTreeMap<VmId, VmSummary>
 
 impl ProjectAddresses {
     pub(super) async fn read(scope: &Scope<'_>) -> Result<Self, ApiError> {
-        Self::from_snapshot(scope, scope.store.edge(Some(scope.project.id)).await?).await
+        let snapshot = scope.store.edge(Some(scope.project.id)).await?;
+        Self::from_snapshot(scope, snapshot).await
     }
 
     async fn from_snapshot(scope: &Scope<'_>, mut snapshot: EdgeSnapshot) -> Result<Self, ApiError> {
         let id = scope.project.id;
+        // A project without addresses has no record. Revision 0 stands for an absent key.
         let stored = snapshot.projects.entry(id).or_insert_with(|| Stored {
             value: EdgeRecord::new(scope.project.name.clone()),
             revision: 0,
@@ -90,12 +96,17 @@ impl ProjectAddresses {
 
         // The VMs are read after the record. A VM that the record refers to but that is missing here has
         // therefore been deleted, and is not merely too new.
-        let (_, vms) = scope.store.vms_of(id).await?;
-        let vms: BTreeMap<VmId, VmSummary> = vms
-            .iter()
-            .filter_map(|vm| Some((vm.id, VmSummary::from_record(vm)?)))
-            .collect();
+        let (_, vm_records) = scope.store.vms_of(id).await?;
+        let mut vms: BTreeMap<VmId, VmSummary> = BTreeMap::new();
+        for vm in &vm_records {
+            // A VM that is being deleted has no summary.
+            if let Some(summary) = VmSummary::from_record(vm) {
+                vms.insert(vm.id, summary);
+            }
+        }
         drop_deleted_targets(&mut record, &vms);
+
+        // A limit in the project's edge record takes precedence over the project's general quota.
         let mut limits = scope.store.limits(id).await?;
         limits.set_override(
             ResourceKind::FloatingIps,
@@ -188,12 +199,15 @@ impl<'a> AddressChange<'a> {
         let id = self.scope.project.id;
         self.idempotent_request
             .run(|| async {
-                let only_project = if self.allocates { None } else { Some(id) };
-                let mut snapshot = store.edge(only_project).await?;
+                // `None` reads the addresses of all projects.
+                let project_filter = if self.allocates { None } else { Some(id) };
+                let mut snapshot = store.edge(project_filter).await?;
                 super::node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
                 let mut project = ProjectAddresses::from_snapshot(self.scope, snapshot).await?;
                 let response = edit(&mut project)?;
+
                 let mut write = self.idempotent_request.write_set(&response)?;
+                // `from_snapshot` has inserted this entry if it was missing.
                 if let Some(before) = project.snapshot.projects.get(&id) {
                     write = write.and(project_write(id, before, &project.record)?);
                 }

@@ -53,11 +53,8 @@ async fn list(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BackupSchedule>>, ApiError> {
-    Ok(page_of(
-        &page,
-        schedules::list(&app, &ctx, &project).await?,
-        |item| item.name.clone(),
-    ))
+    let items = schedules::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, items, |item| item.name.clone()))
 }
 
 /// Get backup schedule
@@ -137,8 +134,6 @@ async fn run(
     Path((project, schedule)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<(StatusCode, Json<BackupSchedule>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(schedules::run_now(&app, &ctx, &project, &schedule, &key).await?),
-    ))
+    let view = schedules::run_now(&app, &ctx, &project, &schedule, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(view)))
 }

@@ -53,9 +53,8 @@ async fn list(
     State(app): State<Backups>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BackupTarget>>, ApiError> {
-    Ok(page_of(&page, targets::list(&app, &ctx).await?, |item| {
-        item.name.clone()
-    }))
+    let items = targets::list(&app, &ctx).await?;
+    Ok(page_of(&page, items, |item| item.name.clone()))
 }
 
 /// Get backup target
@@ -150,10 +149,8 @@ async fn collect_garbage(
     State(app): State<Backups>,
     Path(target): Path<String>,
 ) -> Result<(StatusCode, Json<BackupTarget>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(targets::collect_garbage(&app, &ctx, &target).await?),
-    ))
+    let view = targets::collect_garbage(&app, &ctx, &target).await?;
+    Ok((StatusCode::ACCEPTED, Json(view)))
 }
 
 /// List project's backup targets
@@ -170,9 +167,6 @@ async fn list_in_project(
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<Page<BackupTarget>>, ApiError> {
-    Ok(page_of(
-        &page,
-        targets::list_in_project(&app, &ctx, &project).await?,
-        |item| item.name.clone(),
-    ))
+    let items = targets::list_in_project(&app, &ctx, &project).await?;
+    Ok(page_of(&page, items, |item| item.name.clone()))
 }

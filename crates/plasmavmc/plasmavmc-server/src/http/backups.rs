@@ -48,10 +48,8 @@ async fn create(
     key: IdempotencyKey,
     Json(request): Json<BackupCreate>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(jobs::create_backup(&app, &ctx, &project, &request, &key).await?),
-    ))
+    let job = jobs::create_backup(&app, &ctx, &project, &request, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(job)))
 }
 
 /// List backups
@@ -151,10 +149,8 @@ async fn verify(
     key: IdempotencyKey,
     Json(request): Json<BackupVerify>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(jobs::verify::request(&app, &ctx, &project, &backup, &locator, &request, &key).await?),
-    ))
+    let job = jobs::verify::request(&app, &ctx, &project, &backup, &locator, &request, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(job)))
 }
 
 /// Restore backup
@@ -174,13 +170,9 @@ async fn restore(
     key: IdempotencyKey,
     Json(request): Json<BackupRestore>,
 ) -> Result<(StatusCode, Json<BackupJob>), ApiError> {
-    Ok((
-        StatusCode::ACCEPTED,
-        Json(
-            plasmavmc_backups::restore::request(&app, &ctx, &project, &backup, &locator, &request, &key)
-                .await?,
-        ),
-    ))
+    let job =
+        plasmavmc_backups::restore::request(&app, &ctx, &project, &backup, &locator, &request, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(job)))
 }
 
 /// Cancel backup job
