@@ -17,7 +17,7 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 const RETAINED_LOG_BYTES: usize = 256 << 10;
 /// The console log's file name in a machine's directory.
 pub(crate) const CONSOLE_LOG: &str = "console.log";
-/// The subdirectory that holds the sockets of a confined QEMU, and is its working directory.
+/// The subdirectory that holds the sockets of a confined (sandboxed) QEMU, and is its working directory.
 pub(crate) const SOCKETS_DIR: &str = "sockets";
 const ROTATED_LOG: &str = "console.log.old";
 
@@ -29,9 +29,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConsoleStream for T {}
 /// Returns the directory that holds a VM's sockets. A confined QEMU owns that directory, so nothing in it is
 /// trusted.
 fn socket_directory(machine_dir: &Path) -> PathBuf {
-    // Test the monitor's symlink, not the subdirectory: the subdirectory may be left over from an earlier run
-    // if an older build started the guest.
-    if machine_dir.join(crate::kvm::MONITOR).is_symlink() {
+    // For a confined QEMU, the monitor socket's name in the machine's directory is a symlink into the
+    // subdirectory. The subdirectory alone proves nothing: an older release that starts the guest again
+    // leaves it in place without using it.
+    let is_confined = machine_dir.join(crate::kvm::MONITOR).is_symlink();
+    if is_confined {
         machine_dir.join(SOCKETS_DIR)
     } else {
         machine_dir.to_owned()
@@ -103,6 +105,7 @@ pub(crate) fn trim(machine_dir: &Path) -> io::Result<()> {
     };
     if size > MAX_LOG_BYTES {
         write_durably(machine_dir, ROTATED_LOG, &tail(&path, RETAINED_LOG_BYTES)?)?;
+        // QEMU keeps the log open in append mode, so the file is truncated instead of renamed.
         OpenOptions::new().write(true).open(&path)?.set_len(0)?;
     }
     Ok(())

@@ -32,15 +32,18 @@ impl HotplugLimits {
     /// that are `None`.
     #[must_use]
     pub fn new(vcpus: u32, memory_mib: u64, max_vcpus: Option<u32>, max_memory_mib: Option<u64>) -> Self {
-        let default_memory = if memory_mib < MIN_MEMORY_FOR_HOTPLUG_MIB {
+        let default_vcpus = vcpus.saturating_mul(DEFAULT_GROWTH_FACTOR).min(DEFAULT_MAX_VCPUS);
+        let default_memory_mib = if memory_mib < MIN_MEMORY_FOR_HOTPLUG_MIB {
+            // A limit below the initial size turns memory hot-plug off.
             0
         } else {
-            memory_mib.saturating_mul(DEFAULT_GROWTH_FACTOR.into())
+            memory_mib
+                .saturating_mul(DEFAULT_GROWTH_FACTOR.into())
+                .min(DEFAULT_MAX_MEMORY_MIB)
         };
         Self {
-            max_vcpus: max_vcpus
-                .unwrap_or(vcpus.saturating_mul(DEFAULT_GROWTH_FACTOR).min(DEFAULT_MAX_VCPUS)),
-            max_memory_mib: max_memory_mib.unwrap_or(default_memory.min(DEFAULT_MAX_MEMORY_MIB)),
+            max_vcpus: max_vcpus.unwrap_or(default_vcpus),
+            max_memory_mib: max_memory_mib.unwrap_or(default_memory_mib),
         }
     }
 }

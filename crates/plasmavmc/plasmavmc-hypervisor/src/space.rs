@@ -1,4 +1,5 @@
-//! Keeps merges and copies from using the disk space that is reserved for guests and the cluster's stores.
+//! Keeps jobs that merge or copy disk images from using the *reserve*: the disk space that is kept free for
+//! guests and the cluster's stores.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +23,8 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
 /// Returns the free space that a job must leave. This is normally the reserve, but a job may always use
 /// `SMALL_JOB_BYTES` or half of the free space, whichever is less.
 fn floor_bytes(free_bytes: u64) -> u64 {
-    RESERVE_BYTES.min(free_bytes - SMALL_JOB_BYTES.min(free_bytes / 2))
+    let always_usable_bytes = SMALL_JOB_BYTES.min(free_bytes / 2);
+    RESERVE_BYTES.min(free_bytes - always_usable_bytes)
 }
 
 /// The amount of free space that one job must leave on its file system.
@@ -60,7 +62,7 @@ impl Reserve {
         }
     }
 
-    /// Waits until the free space has fallen below the reserve, and returns the error with which the job must
+    /// Waits until less space is free than the job must leave, and returns the error with which the job must
     /// stop.
     pub async fn wait_until_exhausted(&self) -> HypervisorError {
         loop {
@@ -78,6 +80,7 @@ mod tests {
 
     #[test]
     fn only_small_jobs_take_from_the_reserve() {
+        // The reserve is 256 MiB. With less than 288 MiB free, a job may use 32 MiB or half of what is free.
         let floors = [10_000, 288, 270, 100, 10, 0].map(|free_mib| floor_bytes(free_mib << 20) >> 20);
         assert_eq!(floors, [256, 256, 238, 68, 5, 0]);
     }

@@ -85,7 +85,7 @@ pub struct PluggedDisk {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineSpec {
     pub id: MachineId,
-    /// The VM's epoch. This crate only stores and returns it.
+    /// Counts the VM's placements on a node. This crate only stores and returns it.
     pub epoch: u64,
     /// The version of the specification. This crate only stores and returns it.
     pub generation: u64,
@@ -98,6 +98,7 @@ pub struct MachineSpec {
     /// How far the machine can grow while it runs.
     #[serde(default)]
     pub hotplug: crate::HotplugLimits,
+    /// The root disk: a writable overlay, normally over a base image.
     pub disk: DiskSpec,
     /// Read-only drive with a NoCloud seed, if any.
     pub seed: Option<PathBuf>,
@@ -165,13 +166,15 @@ impl MachineSpec {
                         .to_owned(),
             });
         }
-        if self.volumes.is_empty() && self.boot_volume.is_none() && self.rescue.is_none() {
-            return Ok(());
+        let uses_other_disks =
+            !self.volumes.is_empty() || self.boot_volume.is_some() || self.rescue.is_some();
+        if uses_other_disks {
+            return Err(HypervisorError::Unsupported {
+                hypervisor,
+                operation: "use volumes or a rescue image; use `kvm`".to_owned(),
+            });
         }
-        Err(HypervisorError::Unsupported {
-            hypervisor,
-            operation: "use volumes or a rescue image; use `kvm`".to_owned(),
-        })
+        Ok(())
     }
 
     /// Validates the specification. Backends call this before they change anything.
@@ -195,13 +198,10 @@ impl MachineSpec {
                 self.disk.image.display()
             ));
         }
-        if let Some(volume) = self
-            .volumes
-            .iter()
-            .chain(&self.boot_volume)
-            .find(|volume| !volume.path.is_absolute())
-        {
-            return invalid(format!("path of volume {} is not absolute", volume.id));
+        for volume in self.volumes.iter().chain(&self.boot_volume) {
+            if !volume.path.is_absolute() {
+                return invalid(format!("path of volume {} is not absolute", volume.id));
+            }
         }
         if let Some(nic) = &self.nic {
             let tap = match &nic.backend {

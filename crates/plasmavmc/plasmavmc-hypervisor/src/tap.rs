@@ -47,11 +47,7 @@ fn open_queue(name: &str, flags: c_int) -> io::Result<File> {
         flags: c_short::try_from(IFF_TAP | IFF_NO_PI | flags).map_err(io::Error::other)?,
         padding: [0; 22],
     };
-    request
-        .name
-        .iter_mut()
-        .zip(name.bytes())
-        .for_each(|(to, from)| *to = from);
+    request.name[..name.len()].copy_from_slice(name.as_bytes());
     let device = File::options().read(true).write(true).open("/dev/net/tun")?;
     // SAFETY: the descriptor is open and `request` is a whole `ifreq` of 40 bytes that outlives the call.
     unsafe { tun_set_iff(device.as_raw_fd(), &raw mut request) }?;
@@ -77,11 +73,11 @@ pub fn create(name: &str, multiqueue: bool) -> io::Result<()> {
 
 /// Opens `queues` queues with virtio-net headers, or a single one if the device was not created for multiqueue.
 pub(crate) fn open_queues(name: &str, queues: u32) -> io::Result<Vec<File>> {
-    let queue = |_| open_queue(name, IFF_VNET_HDR | IFF_MULTI_QUEUE);
-    match (0..queues.max(1)).map(queue).collect() {
-        Err::<_, io::Error>(error) if error.raw_os_error() == Some(EINVAL) => {
-            Ok(vec![open_queue(name, IFF_VNET_HDR)?])
-        }
+    let open_one = |_| open_queue(name, IFF_VNET_HDR | IFF_MULTI_QUEUE);
+    let opened: io::Result<Vec<File>> = (0..queues.max(1)).map(open_one).collect();
+    match opened {
+        // The kernel answers EINVAL if the multiqueue flag differs from the one that the device has.
+        Err(error) if error.raw_os_error() == Some(EINVAL) => Ok(vec![open_queue(name, IFF_VNET_HDR)?]),
         result => result,
     }
 }

@@ -1,4 +1,8 @@
-//! Lifecycle tests of a real guest, from first start to deletion, using QEMU with TCG and the tiny image.
+//! Lifecycle tests of a real guest, from first start to deletion, using QEMU with TCG and the tiny image (a
+//! minimal Linux for tests).
+//!
+//! A guest outlives the node's agent that started it. After a restart, the agent *adopts* the running
+//! process.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -128,13 +132,18 @@ fn sha256_of(path: &Path) -> String {
         .to_owned()
 }
 
+/// Whether the process runs. A zombie still has a `/proc` entry, but no open files.
+fn is_running(pid: u32) -> bool {
+    Path::new(&format!("/proc/{pid}/fd/0")).exists()
+}
+
 /// Returns the targets of all file descriptors that a process has open.
 fn open_files(pid: u32) -> Vec<String> {
     let links = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
     links
         .flatten()
-        .filter_map(|e| std::fs::read_link(e.path()).ok())
-        .map(|p| p.to_string_lossy().into_owned())
+        .filter_map(|entry| std::fs::read_link(entry.path()).ok())
+        .map(|target| target.to_string_lossy().into_owned())
         .collect()
 }
 
@@ -147,7 +156,7 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     let dir = tempfile::tempdir().unwrap();
     // The backend must work in a directory whose path exceeds the limit for Unix sockets.
     let root = dir.path().join("a".repeat(60)).join("b".repeat(60));
-    let _sweep = sweep::ProcessCleanup(root.clone());
+    let _cleanup = sweep::ProcessCleanup(root.clone());
     // Derive a loopback address from the pid, so that concurrent runs do not share forwarded ports.
     let pid_bytes = std::process::id().to_be_bytes();
     let address = Ipv4Addr::new(127, 78, pid_bytes[2], pid_bytes[3] | 1);
@@ -189,7 +198,8 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     assert_eq!(info.epoch, EPOCH);
     assert_eq!(info.generation, GENERATION);
     assert_eq!(info.accelerator.as_str(), "tcg");
-    assert!(String::from_utf8_lossy(&machine.console_history(1 << 16).unwrap()).contains("6 times 7 is 42"));
+    let history = machine.console_history(1 << 16).unwrap();
+    assert!(String::from_utf8_lossy(&history).contains("6 times 7 is 42"));
     let inventory = new_backend.inventory().unwrap();
     assert_eq!(inventory.machines, vec![spec.id.clone()]);
     assert_eq!(inventory.orphans, Vec::<String>::new());
@@ -205,12 +215,13 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
 fn assert_no_inherited_files(pid: u32, image: &Path) {
     let unexpected_files: Vec<String> = open_files(pid)
         .into_iter()
-        .filter(|f| {
-            // "/bbb" is part of the backend root.
-            f.starts_with('/')
-                && !f.starts_with("/dev/")
-                && !f.contains("/bbb")
-                && *f != image.to_string_lossy()
+        .filter(|file| {
+            // Sockets and pipes have no path.
+            let is_path = file.starts_with('/');
+            let is_device = file.starts_with("/dev/");
+            // The name of the backend's root directory consists of the letter `b`.
+            let is_own_file = file.contains("/bbb");
+            is_path && !is_device && !is_own_file && *file != image.to_string_lossy()
         })
         .collect();
     assert!(
@@ -232,7 +243,7 @@ async fn check_clean_shutdown(
         ExitReason::PoweredOff
     );
     println!("stopped after {:.2} s", stop_started.elapsed().as_secs_f64());
-    assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
+    assert!(!is_running(pid));
     let AdoptOutcome::Ended {
         epoch: EPOCH,
         generation: GENERATION,
@@ -275,12 +286,13 @@ async fn check_deletion(new_backend: &KvmBackend, spec: &MachineSpec, root: &Pat
     let pid = machine.info().pid;
     drop(machine);
     new_backend.delete(&spec.id).await.unwrap();
-    assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
+    assert!(!is_running(pid));
     assert_eq!(std::fs::read_dir(root).unwrap().count(), 0);
     assert!(matches!(
         new_backend.adopt(&spec.id).await.unwrap(),
         AdoptOutcome::Absent
     ));
+    // Deleting the VM again is not an error.
     new_backend.delete(&spec.id).await.unwrap();
 }
 
@@ -350,6 +362,8 @@ async fn kvm_probe_boots_a_real_kernel_and_is_cached() {
         return test_env::unsupported("this machine has no /dev/kvm");
     }
     let dir = tempfile::tempdir().unwrap();
+
+    // The first call boots a guest to find out whether KVM works. The second call reuses the result.
     let image_hash = sha256_of(&image);
     let first = decide(AcceleratorPreference::Auto, Some(&image), dir.path())
         .await
@@ -364,16 +378,18 @@ async fn kvm_probe_boots_a_real_kernel_and_is_cached() {
         second_probe_started.elapsed() < Duration::from_secs(1),
         "the probe result was not cached"
     );
+
+    // The probe neither writes to the image nor leaves its console log, `kvm-try-PID.log`, behind.
     assert_eq!(image_hash, sha256_of(&image));
     let leftovers: Vec<_> = std::fs::read_dir(dir.path())
         .unwrap()
         .flatten()
-        .map(|e| e.file_name())
+        .map(|entry| entry.file_name())
         .collect();
     assert!(
         !leftovers
             .iter()
-            .any(|n| n.to_string_lossy().starts_with("kvm-try")),
+            .any(|name| name.to_string_lossy().starts_with("kvm-try")),
         "{leftovers:?}"
     );
 }

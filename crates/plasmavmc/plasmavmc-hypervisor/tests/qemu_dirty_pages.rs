@@ -1,5 +1,7 @@
-//! Tests that a live migration loses no memory write, including on QEMU versions whose emulator needs padded
-//! memory for that.
+//! Tests that a live migration loses no memory write.
+//!
+//! The emulator of some QEMU versions misses writes during a migration unless the backend pads the guest's
+//! memory. The test must pass on those versions too.
 
 use std::time::Duration;
 
@@ -63,14 +65,15 @@ async fn no_write_is_lost_while_memory_is_copied() {
         return test_env::skip("needs `qemu-system-x86_64`");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
-    let mut spec = spec(dir.path(), 1, &[]);
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
+    let epoch = 1;
+    let mut spec = spec(dir.path(), epoch, &[]);
     let image = dir.path().join("counter.raw");
     spec.memory_mib = 64;
     spec.seed = None;
     spec.seed_url = None;
 
-    // Boot the counter on the first host.
+    // Boot the counter on the source host. A boot sector has 510 bytes of code and then a signature.
     let mut sector = COUNTER_BOOT_SECTOR.concat();
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
@@ -79,13 +82,13 @@ async fn no_write_is_lost_while_memory_is_copied() {
     volume_file::create(&spec.disk.image, 16 << 20, contents)
         .await
         .unwrap();
-    let [first, second] = ["a", "b"].map(|name| Host::new(dir.path(), name));
-    let mut source = first.backend.start(&spec).await.unwrap();
+    let [source_host, target_host] = ["a", "b"].map(|name| Host::new(dir.path(), name));
+    let mut source = source_host.backend.start(&spec).await.unwrap();
     assert_eq!(next_check_result(&*source).await, '+');
 
     // Migrate it slowly.
     let migration_spec = source.migration_spec().await.unwrap();
-    let (mut target, mut incoming) = second
+    let (mut target, mut incoming) = target_host
         .backend
         .receive_migration(&spec, &migration_spec)
         .await
@@ -93,7 +96,11 @@ async fn no_write_is_lost_while_memory_is_copied() {
     let mut stream = source.start_migration().await.unwrap();
     let mut chunk = vec![0; 8 << 10];
     let mut copied = 0;
-    while let length @ 1.. = stream.read(&mut chunk).await.unwrap() {
+    loop {
+        let length = stream.read(&mut chunk).await.unwrap();
+        if length == 0 {
+            break;
+        }
         incoming.write_all(&chunk[..length]).await.unwrap();
         copied += length;
         if copied < THROTTLED_BYTES {
@@ -109,6 +116,7 @@ async fn no_write_is_lost_while_memory_is_copied() {
     })
     .await;
 
+    // On the target, the guest finds every counter up to date.
     source.end().await.unwrap();
     target.resume().await.unwrap();
     // The first result may come from a round that began before the guest was paused.

@@ -1,6 +1,9 @@
 //! Tests disk exports from a running QEMU: they are point-in-time, stay incremental across a snapshot, and
 //! are cleaned up after an agent restart.
 //!
+//! An export reads a disk in fixed-size *chunks*. It leaves a named *checkpoint* in QEMU, from which changes
+//! are tracked, so that a later export can skip the unchanged chunks.
+//!
 //! No guest OS runs. The test writes to the volume's device through the monitor.
 
 use std::path::Path;
@@ -19,6 +22,8 @@ use crate::qemu_volumes::spec;
 use crate::{monitor, sweep};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
+/// How exports identify the root disk. Other disks are identified by their volume ID.
+const ROOT_DISK: Option<DiskId> = None;
 
 // The outcomes that an export is finished with.
 const COMPLETE: bool = true;
@@ -33,6 +38,7 @@ enum Chunk {
     Unchanged,
 }
 
+/// Reads an export to its end, and returns one entry for each chunk of the disk.
 async fn chunks(reader: &mut DiskReader) -> Vec<Chunk> {
     let mut chunks = Vec::new();
     while let Some((offset, extent)) = reader.next().await.unwrap() {
@@ -42,7 +48,10 @@ async fn chunks(reader: &mut DiskReader) -> Vec<Chunk> {
             Extent::Zero(bytes) => (Zero, bytes),
             Extent::Unchanged(bytes) => (Unchanged, bytes),
         };
-        chunks.extend((0..bytes.div_ceil(CHUNK)).map(|_| chunk));
+        // An extent may span several chunks.
+        for _ in 0..bytes.div_ceil(CHUNK) {
+            chunks.push(chunk);
+        }
     }
     chunks
 }
@@ -69,7 +78,7 @@ async fn write(backend: &KvmBackend, machine: Box<dyn Machine>, letters: &[(u64,
 /// Exports the root disk and the volume, and returns the volume's reader. The export creates the checkpoint
 /// `name`. It is incremental if the checkpoint `since` exists, and full otherwise.
 async fn export(machine: &mut dyn Machine, volume: &DiskId, name: &str, since: &str) -> DiskReader {
-    let disks = [None, Some(volume.clone())];
+    let disks = [ROOT_DISK, Some(volume.clone())];
     let checkpoint = Checkpoint {
         granularity_bytes: CHUNK_BYTES,
         series: "target".to_owned(),
@@ -78,7 +87,9 @@ async fn export(machine: &mut dyn Machine, volume: &DiskId, name: &str, since: &
     };
     let export = machine.export().unwrap();
     export.prepare(&disks).await.unwrap();
-    export.start(&disks, Some(&checkpoint)).await.unwrap().remove(1)
+    let mut readers = export.start(&disks, Some(&checkpoint)).await.unwrap();
+    // The readers are in the order of `disks`.
+    readers.remove(1)
 }
 
 /// Ends the export. Its checkpoint is kept only if it is `complete`.
@@ -96,12 +107,14 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
         return test_env::skip("needs `qemu-system-x86_64`");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
     };
     let backend = KvmBackend::new(&dir.path().join("vms"), accelerator).unwrap();
+
+    // The volume has six whole chunks and a partial one. Only chunks 1 and 3 get data at first.
     let id = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap();
     std::fs::create_dir(dir.path().join("volume")).unwrap();
     let disk = VolumeDisk {
@@ -118,7 +131,8 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     let mut machine = backend.start(&spec).await.unwrap();
     machine = write(&backend, machine, &[(1, b'a'), (3, b'b')]).await;
 
-    // An export does not show the writes that follow its start.
+    // The first export is full, because no checkpoint is named `unknown`. It does not show the writes that
+    // follow its start.
     let mut reader = export(&mut *machine, &id, "first", "unknown").await;
     machine = write(&backend, machine, &[(1, b'c'), (6, b'd')]).await;
     assert_eq!(
@@ -127,17 +141,23 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     );
     finish(&mut *machine, COMPLETE).await;
 
-    // Change tracking survives a failed export, a snapshot, its merge, and a backup to a file.
+    // Change tracking since `first` survives a failed export, a snapshot, a backup to a file, and the merge
+    // of the snapshot's layer.
     let _abandoned = export(&mut *machine, &id, "failed", "first").await;
     finish(&mut *machine, INCOMPLETE).await;
-    let layered = [LayeredDisk {
+    let layered = LayeredDisk {
         volume: Some(id.clone()),
         active: disk.path.clone(),
-    }];
-    machine.layers().unwrap().freeze(&layered).await.unwrap();
+    };
+    machine
+        .layers()
+        .unwrap()
+        .freeze(std::slice::from_ref(&layered))
+        .await
+        .unwrap();
     export_in_another_series(&mut machine, &id).await;
     machine = write(&backend, machine, &[(4, b'e')]).await;
-    crate::qemu_merges::merge_all(&mut *machine, &layered[0]).await;
+    crate::qemu_merges::merge_all(&mut *machine, &layered).await;
     let mut reader = export(&mut *machine, &id, "second", "first").await;
     // Of the chunks with data, only chunk 3 has not changed since `first`.
     assert_eq!(
@@ -146,7 +166,8 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     );
     finish(&mut *machine, COMPLETE).await;
 
-    // Simulate an agent crash during an export. The next agent removes the export and its checkpoint.
+    // Simulate a crash of the node's agent during an export. The next agent removes the export and its
+    // checkpoint, so an export that asks for the changes since that checkpoint is full.
     let _abandoned = export(&mut *machine, &id, "orphaned", "second").await;
     drop(machine);
     let mut machine = adopt(&backend, &spec.id).await;
@@ -163,7 +184,8 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     backend.delete(&spec.id).await.unwrap();
 }
 
-/// Completes an export as a backup to a file does, with its own series of checkpoints.
+/// Completes an export as a backup to a file does. Its checkpoint belongs to another *series*, so it must not
+/// affect the checkpoints that [`export`] creates.
 async fn export_in_another_series(machine: &mut Box<dyn Machine>, id: &DiskId) {
     let to_file = Checkpoint {
         series: "file".to_owned(),

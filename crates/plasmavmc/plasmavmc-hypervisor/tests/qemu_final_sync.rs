@@ -1,7 +1,10 @@
-//! Writes that the disk mirror has not copied at the switch-over still reach the target.
+//! Tests that writes which the disk mirror has not copied at the switch-over still reach the target.
 //!
-//! The mirror keeps up with an emulated guest, so the test creates the backlog itself: it stalls the mirror's connection, and
-//! writes from the monitor.
+//! During a live migration, QEMU's *mirror* job copies the disk to the target. The *switch-over* is the final
+//! step, in which the guest is paused and moves to the target.
+//!
+//! The mirror keeps up with an emulated guest, so the test creates the backlog itself: it stalls the mirror's
+//! connection, and writes from the monitor.
 
 use std::path::Path;
 use std::process::Command;
@@ -33,6 +36,7 @@ fn requests(verb: &str) -> impl Iterator<Item = String> {
 
 /// Runs `work` while polling `network`, which forwards the data between the two machines.
 async fn with_network(network: impl Future, work: impl Future) {
+    // Never finish, so that only `work` or its timeout ends the `select!`.
     let forwarding = async {
         network.await;
         std::future::pending::<()>().await;
@@ -76,7 +80,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         return test_env::skip("needs `qemu-system-x86_64`");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = ProcessCleanup(dir.path().to_owned());
+    let _cleanup = ProcessCleanup(dir.path().to_owned());
     let epoch = 1;
     let mut spec = spec(dir.path(), epoch, &[]);
     spec.memory_mib = 64;
@@ -88,7 +92,8 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     let [source_disk, target_disk] =
         [&source_host, &target_host].map(|host| host.root_disk(&spec.id).unwrap());
 
-    // Run the migration until QEMU pauses before the switch-over.
+    // Start the guest, and open both ends of the memory stream and of the disk mirror's connection. Only the
+    // source's end of the memory stream is missing, until the migration starts.
     let mut source = source_host.start(&spec).await.unwrap();
     let migration_spec = source.migration_spec().await.unwrap();
     let (mut target, mut memory_in) = target_host
@@ -96,52 +101,55 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         .await
         .unwrap();
     let disk_out = source.mirrors().unwrap().listen_for_outgoing().unwrap();
-
-    let mut disk_in = target
+    let mut disk_streams = target
         .mirrors()
         .unwrap()
         .open_incoming(&[ROOT_DISK])
         .await
-        .unwrap()
-        .remove(0);
-    let (memory_out_tx, memory_out) = tokio::sync::oneshot::channel();
-    let send = async {
+        .unwrap();
+    let mut disk_in = disk_streams.remove(0);
+    let (memory_out_tx, memory_out_rx) = tokio::sync::oneshot::channel();
+
+    // Run the migration until QEMU pauses before the switch-over.
+    let migrate_until_switch_over = async {
         let mirrors = source.mirrors().unwrap();
         mirrors.start(&[ROOT_DISK]).await.unwrap();
         while !mirrors.progress().await.unwrap().is_ready {
             tokio::task::yield_now().await;
         }
-        assert!(
-            memory_out_tx
-                .send(source.start_migration().await.unwrap())
-                .is_ok()
-        );
+        let memory_out = source.start_migration().await.unwrap();
+        assert!(memory_out_tx.send(memory_out).is_ok());
         // The monitor accepts one client, and the test now queries it directly.
         drop(source);
         wait_for_switch_over(source_disk.dir()).await;
     };
-    let mut network = Box::pin(async {
-        tokio::join!(
-            async move { copy_bidirectional(&mut disk_out.accept().await?.0, &mut disk_in).await },
-            async move { copy(&mut memory_out.await.unwrap(), &mut memory_in).await },
-        )
-    });
-    with_network(&mut network, send).await;
+    let forward_disk = async move {
+        let (mut connection, _) = disk_out.accept().await?;
+        copy_bidirectional(&mut connection, &mut disk_in).await
+    };
+    let forward_memory = async move {
+        let mut memory_out = memory_out_rx.await.unwrap();
+        copy(&mut memory_out, &mut memory_in).await
+    };
+    // Data flows between the two machines only while this future is polled.
+    let mut network = Box::pin(async { tokio::join!(forward_disk, forward_memory) });
+    with_network(&mut network, migrate_until_switch_over).await;
 
     // Nothing polls `network` now, so these writes pile up in the mirror.
     disk_io(source_disk.dir(), requests("write"));
     let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
     assert_eq!(job["offset"], 0, "the mirror was not stalled: {job}");
 
-    // Request the switch-over, and let the data flow only after a delay.
+    // Polling the source's progress makes the backend request the switch-over. Let the data flow only after
+    // a delay, so that the backlog still exists at that moment.
     let AdoptOutcome::Running(mut source) = source_host.adopt(&spec.id).await.unwrap() else {
         panic!("the source has exited");
     };
-    let stalled = async {
+    let delayed_network = async {
         sleep(STALL).await;
         network.await
     };
-    with_network(stalled, async {
+    with_network(delayed_network, async {
         wait_for_completion(&mut *source).await;
         wait_for_completion(&mut *target).await;
     })

@@ -37,7 +37,9 @@ async fn wait_for_console(machine: &dyn Machine, marker: &str) -> String {
     .await
 }
 
+/// Builds a CD named `unsigned` that boots [`UNSIGNED_LOADER`].
 fn unsigned_cd(directory: &Path) -> Medium {
+    // Put the loader at the default boot path of a FAT image, and make that image the CD's EFI boot image.
     let script = format!(
         "mkdir cd; mformat -C -f 2880 -i cd/efi.img ::; mmd -i cd/efi.img ::/EFI ::/EFI/BOOT
          mcopy -i cd/efi.img {UNSIGNED_LOADER} ::/EFI/BOOT/BOOTX64.EFI
@@ -54,11 +56,13 @@ fn unsigned_cd(directory: &Path) -> Medium {
     }
 }
 
+/// Counts the swtpm processes that keep their state in `directory`.
 fn tpm_processes(directory: &Path) -> usize {
     let argument = format!("dir={}", directory.display());
     let processes = fs::read_dir("/proc").unwrap().flatten();
-    let lines = processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
-    lines.filter(|line| line.contains(&argument)).count()
+    let command_lines =
+        processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
+    command_lines.filter(|line| line.contains(&argument)).count()
 }
 
 #[tokio::test]
@@ -68,7 +72,7 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let _sweep = ProcessCleanup(directory.path().to_owned());
+    let _cleanup = ProcessCleanup(directory.path().to_owned());
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -99,7 +103,7 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
     assert!(!output.contains("iPXE"), "{output}");
     assert_eq!(tpm_processes(&vm_directory), 1);
 
-    // Move the CD to the second drive.
+    // Move the CD to the second drive. `media` reports the file name of the CD in each drive.
     let name = Some("unsigned".to_owned());
     assert_eq!(machine.media().await.unwrap(), [name.clone(), None]);
     machine.change_medium(0, None).await.unwrap();

@@ -1,5 +1,8 @@
 //! Tests with real QEMU: what the sandbox lets it read, which host features the guest gets, and whether they
 //! survive a migration.
+//!
+//! A *confined* QEMU runs in the sandbox: as a user of its own, in a mount namespace of its own. The guests
+//! run the tiny image, a minimal Linux for tests. The *agent* is the node's service that starts them.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -24,7 +27,7 @@ const MIB: u64 = 1 << 20;
 
 /// A test node. Unlike on a real node, its data directory is world-readable, so only the sandbox protects it.
 struct Node {
-    _sweep: sweep::ProcessCleanup,
+    _cleanup: sweep::ProcessCleanup,
     dir: tempfile::TempDir,
     image: PathBuf,
 }
@@ -32,15 +35,24 @@ struct Node {
 impl Node {
     /// Returns `None` and reports a skip if guests cannot be confined on this host.
     async fn new() -> Option<Self> {
-        let image = tiny::image().map_err(test_env::skip).ok()?;
+        let image = match tiny::image() {
+            Ok(image) => image,
+            Err(reason) => {
+                test_env::skip(reason);
+                return None;
+            }
+        };
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-        let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
-        let node = Self { _sweep, dir, image };
+        let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
+        let node = Self { _cleanup, dir, image };
+
+        // Let a backend probe what this host supports.
         let probe_backend = node.backend("trial", Settings::default());
         probe_backend.refresh().await;
         match probe_backend.host_info().unwrap().missing_reason("confinement") {
-            // Missing privileges skip the test. Any other reason is a failure.
+            // Missing privileges skip the test: "the agent does not run as root", "the agent lacks
+            // CAPABILITY" or an EPERM. Any other reason is a failure.
             Some(reason) if reason.starts_with("the agent") || reason.contains("not permitted") => {
                 test_env::unsupported(format!("guests cannot be confined: {reason}"));
                 None
@@ -52,6 +64,8 @@ impl Node {
         }
     }
 
+    /// Returns a backend that keeps its machines in the subdirectory `name`. Backends with different names
+    /// act as different hosts.
     fn backend(&self, name: &str, settings: Settings) -> KvmBackend {
         let accelerator = Accelerator {
             kind: AcceleratorKind::Tcg,
@@ -67,6 +81,7 @@ impl Node {
         serde_json::from_value(spec).unwrap()
     }
 
+    /// Creates an empty volume. `number` only makes its ID unique.
     async fn volume(&self, number: u32) -> VolumeDisk {
         let id = DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap();
         let path = self
@@ -81,6 +96,7 @@ impl Node {
     }
 }
 
+/// Returns a field of `/proc/PID/status`, with single spaces between its values.
 fn status_field(pid: u32, name: &str) -> String {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let value = status
@@ -89,36 +105,31 @@ fn status_field(pid: u32, name: &str) -> String {
     value.unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Whether a shell command succeeds with the user, the groups and the mounts of a process.
+/// Whether a shell command succeeds with the user, the groups and the mounts of a process. The script gets
+/// `path` as `$0`.
 fn succeeds_as(pid: u32, script: &str, path: &Path) -> bool {
     let owner = fs::metadata(format!("/proc/{pid}")).unwrap();
-    let mut command = Command::new("nsenter");
-    command.args([
-        "--mount",
-        "--target",
-        &pid.to_string(),
-        "setpriv",
-        "--groups",
-        &status_field(pid, "Groups"),
-    ]);
-    command.args([
-        "--reuid",
-        &owner.uid().to_string(),
-        "--regid",
-        &owner.gid().to_string(),
-    ]);
-    command
+    // `nsenter` enters the mount namespace and runs `setpriv`, which changes the user and runs `sh`.
+    let output = Command::new("nsenter")
+        .args(["--mount", "--target", &pid.to_string()])
+        .args(["setpriv", "--groups", &status_field(pid, "Groups")])
+        .args(["--reuid", &owner.uid().to_string()])
+        .args(["--regid", &owner.gid().to_string()])
         .args(["sh", "-c", script])
         .arg(path)
         .output()
-        .unwrap()
-        .status
-        .success()
+        .unwrap();
+    output.status.success()
 }
 
 fn can_read(pid: u32, path: &Path) -> bool {
     assert!(path.is_file(), "{} does not exist", path.display());
     succeeds_as(pid, r#"head -c 1 "$0""#, path)
+}
+
+fn can_open_for_writing(pid: u32, path: &Path) -> bool {
+    // Appending nothing opens or creates the file without changing its contents.
+    succeeds_as(pid, r#": >>"$0""#, path)
 }
 
 fn command_line(machine: &dyn Machine) -> String {
@@ -130,6 +141,9 @@ fn command_line(machine: &dyn Machine) -> String {
 #[tokio::test]
 async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     let Some(node) = Node::new().await else { return };
+
+    // Two guests run on a node that has a world-readable key. The test looks from the side of the guest
+    // `own`, whose volume is attached only later.
     let key = node.dir.path().join("node.key");
     fs::write(&key, "a key").unwrap();
     fs::set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
@@ -169,12 +183,12 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     own.plug(&own_volume).await.unwrap();
     assert!(can_read(pid, &own_volume.path) && !can_read(other_pid, &own_volume.path));
 
-    // It writes its disk, but not the image or the agent's files.
-    let can_open_for_writing = |path: &Path| succeeds_as(pid, r#": >>"$0""#, path);
-    assert!(can_open_for_writing(&own_disk));
+    // QEMU can write its disk, but not the image or the agent's record of the machine. Nor can it create a
+    // file in the machine's directory.
+    assert!(can_open_for_writing(pid, &own_disk));
     for protected in [&node.image, &own_dir.join("intent.json"), &own_dir.join("new")] {
         assert!(
-            !can_open_for_writing(protected),
+            !can_open_for_writing(pid, protected),
             "{} is writable",
             protected.display()
         );
@@ -193,8 +207,8 @@ fn assert_separate_unprivileged_users(pid: u32, other_pid: u32) {
     assert_eq!(status_field(pid, "NoNewPrivs"), "1");
 }
 
-/// Control case: an unconfined QEMU can read the key. A confining agent must still be able to adopt that
-/// guest.
+/// Control case: the key is visible in the mounts of an unconfined QEMU. `backend`, which confines its own
+/// guests, must still be able to take over (adopt) that guest and attach a volume to it.
 async fn check_unconfined_guest(
     node: &Node,
     backend: &KvmBackend,
@@ -254,6 +268,7 @@ async fn user_mode_networking_keeps_only_the_capability_for_its_low_ports() {
     machine.end().await.unwrap();
 }
 
+/// Waits until the machine reports a crash, ends its process, and returns the reported reason.
 async fn wait_for_crash(machine: &mut dyn Machine) -> &'static str {
     let reason = wait::until_async("a crash is reported", GUEST_TIMEOUT, async || {
         machine.status().await.unwrap().crash_reason()
@@ -287,6 +302,7 @@ async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
     Shell::attach(target, console)
 }
 
+/// Returns the spec of a guest that boots from a volume with a copy of the tiny image.
 async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
     let mut spec = node.spec(id);
     let volume = node.volume(9).await;
@@ -297,7 +313,8 @@ async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
 
 /// Creates the multiqueue tap `name` in this thread's network namespace and connects the guest's NIC to it.
 fn use_tap(spec: &mut MachineSpec, name: &str) {
-    tap::create(name, true).unwrap();
+    let multiqueue = true;
+    tap::create(name, multiqueue).unwrap();
     let nic = json!({ "mac": "02:00:00:00:00:09", "backend": { "tap": { "ifname": name } } });
     spec.nic = serde_json::from_value(nic).unwrap();
 }
@@ -312,31 +329,38 @@ const PANIC: Crash = Crash {
     command: "echo c >/proc/sysrq-trigger",
     reason: "the guest's kernel panicked",
 };
-/// The tiny guest has no driver, so this selects the fast clock and arms the timer in the device's configuration space.
+/// The tiny guest has no driver for the i6300esb watchdog, so the command writes to the device's PCI
+/// configuration space. The first write selects the fast clock (register 0x60), and the second arms the timer
+/// (register 0x68).
 const WATCHDOG: Crash = Crash {
     command: r"cd /sys/bus/pci/devices/*:1a.0; printf '\7\0' | dd of=config bs=2 seek=48; printf '\2' | dd of=config bs=1 seek=104",
     reason: "the guest's watchdog expired",
 };
 
-/// Boots on `first` with every feature, migrates to `second`, and crashes there.
-async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend, crash: Crash) {
+/// Boots a guest with every feature on `source`, migrates it to `target`, and crashes it there.
+async fn use_every_feature(node: &Node, source: &KvmBackend, target: &KvmBackend, crash: Crash) {
     let mut spec = with_boot_volume(node, "features").await;
     spec.vcpus = 2;
     spec.platform.cpu_model = Some("x86-64-v3".to_owned());
     use_tap(&mut spec, "first0");
-    let machine = first.start(&spec).await.unwrap();
+    let machine = source.start(&spec).await.unwrap();
     let machine_type = machine.platform().unwrap().machine_type.clone();
+
+    // QEMU uses an I/O thread and direct I/O exactly if the host supports them.
     let cmdline = command_line(&*machine);
     assert_eq!(
         cmdline.contains(r#""iothread":"io0""#),
-        first.host_info().unwrap().has_feature("iothread"),
+        source.host_info().unwrap().has_feature("iothread"),
         "{cmdline}"
     );
     assert_eq!(
         cmdline.contains(r#""direct":true"#),
-        first.host_info().unwrap().has_feature("direct-io"),
+        source.host_info().unwrap().has_feature("direct-io"),
         "{cmdline}"
     );
+
+    // Load the drivers of the balloon and panic devices. The guest is offered no sleep state between running
+    // (S0) and off (S5).
     let mut shell = Shell::open(machine).await;
     shell.run("modprobe -a virtio_balloon pvpanic-mmio").await;
     let sleep_states = shell.run("dmesg | grep 'ACPI.*supports S'").await;
@@ -344,7 +368,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
 
     // The guest still has every feature after the migration.
     use_tap(&mut spec, "second0");
-    let mut shell = migrate(shell, second, &spec).await;
+    let mut shell = migrate(shell, target, &spec).await;
     assert_eq!(shell.machine.platform().unwrap().machine_type, machine_type);
     assert_guest_sees_every_feature(&mut shell).await;
     check_volume_access(node, &mut shell).await;
@@ -362,16 +386,17 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         wait_for_crash(&mut *shell.machine)
     );
     assert_eq!(reported, crash.reason);
-    first.delete(&spec.id).await.unwrap();
-    second.delete(&spec.id).await.unwrap();
+    source.delete(&spec.id).await.unwrap();
+    target.delete(&spec.id).await.unwrap();
 }
 
 async fn assert_guest_sees_every_feature(shell: &mut Shell) {
+    // The NIC has one receive queue for each of the two vCPUs.
     assert_eq!(shell.run("ls /sys/class/net/eth0/queues | grep -c rx").await, "2");
     // x86-64-v3 has AVX2. RDRAND would show that the guest got the default model instead.
     let flags = shell.run("grep -m1 ^flags /proc/cpuinfo").await;
     assert!(flags.contains(" avx2 ") && !flags.contains(" rdrand "), "{flags}");
-    // Bit 5 is VIRTIO_BALLOON_F_REPORTING.
+    // The `features` file has one digit for each bit. The sixth is bit 5, VIRTIO_BALLOON_F_REPORTING.
     let negotiated = shell
         .run("cut -c6 /sys/bus/virtio/drivers/virtio_balloon/virtio*/features")
         .await;
@@ -391,14 +416,12 @@ async fn check_volume_access(node: &Node, shell: &mut Shell) {
     let pid = shell.machine.info().pid;
     let started = Instant::now();
     assert!(can_read(pid, &extra.path));
-    while shell
-        .machine
-        .disks()
-        .await
-        .unwrap()
-        .iter()
-        .any(|disk| disk.id == extra.id)
-    {
+    // The guest releases the device asynchronously, so repeat the request until QEMU has closed the volume.
+    loop {
+        let disks = shell.machine.disks().await.unwrap();
+        if !disks.iter().any(|disk| disk.id == extra.id) {
+            break;
+        }
         assert!(started.elapsed() < GUEST_TIMEOUT, "the volume is not detached");
         shell.machine.unplug(&extra.id).await.unwrap();
         sleep(Duration::from_millis(200)).await;
@@ -406,6 +429,7 @@ async fn check_volume_access(node: &Node, shell: &mut Shell) {
     assert!(!can_read(pid, &extra.path));
 }
 
+/// Gives this thread and the processes that it starts a network of their own, for taps and low ports.
 fn enter_network_namespace() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
 }
@@ -414,9 +438,9 @@ fn enter_network_namespace() {
 async fn a_guest_has_every_feature_keeps_it_across_a_migration_and_reports_its_panic() {
     let Some(node) = Node::new().await else { return };
     enter_network_namespace();
-    let first = node.backend("a", Settings::default());
-    let second = node.backend("b", Settings::default());
-    use_every_feature(&node, &first, &second, PANIC).await;
+    let source = node.backend("a", Settings::default());
+    let target = node.backend("b", Settings::default());
+    use_every_feature(&node, &source, &target, PANIC).await;
 }
 
 #[tokio::test]
@@ -425,6 +449,8 @@ async fn qemu_10_accepts_every_option_and_migration_from_the_installed_qemu() {
         return;
     }
     let Some(node) = Node::new().await else { return };
+
+    // Build QEMU 10 from the packages of Debian 13 (trixie), unless an earlier run has done so.
     let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join("qemu-trixie");
     let program = prefix.join("bin/qemu-system-x86_64");
     if !program.exists() {
@@ -439,17 +465,20 @@ async fn qemu_10_accepts_every_option_and_migration_from_the_installed_qemu() {
         confinement: Confinement::Required,
         ..Settings::default()
     };
-    let newer = node.backend("a", settings.clone());
-    let also_newer = node.backend("b", settings);
-    newer.refresh().await;
+    let qemu_10 = node.backend("a", settings.clone());
+    let other_qemu_10 = node.backend("b", settings);
+    qemu_10.refresh().await;
     assert!(
-        newer.host_info().unwrap().qemu_version.starts_with("10."),
+        qemu_10.host_info().unwrap().qemu_version.starts_with("10."),
         "{:?}",
-        newer.host_info()
+        qemu_10.host_info()
     );
+
+    // Migrate between two hosts with QEMU 10, and then from the installed QEMU to QEMU 10.
     enter_network_namespace();
-    use_every_feature(&node, &newer, &also_newer, WATCHDOG).await;
-    use_every_feature(&node, &node.backend("c", Settings::default()), &newer, PANIC).await;
+    use_every_feature(&node, &qemu_10, &other_qemu_10, WATCHDOG).await;
+    let installed = node.backend("c", Settings::default());
+    use_every_feature(&node, &installed, &qemu_10, PANIC).await;
 }
 
 #[tokio::test]
@@ -476,6 +505,8 @@ async fn a_guest_without_the_optional_devices_migrates_without_them() {
     let shell = Shell::open(node.backend("a", minimal_settings).start(&spec).await.unwrap()).await;
     let target = node.backend("b", Settings::default());
     let mut shell = migrate(shell, &target, &spec).await;
+
+    // The target applies its own I/O thread and sandbox, which the guest cannot see. It adds no devices.
     let cmdline = command_line(&*shell.machine);
     assert_eq!(
         cmdline.contains("iothread"),

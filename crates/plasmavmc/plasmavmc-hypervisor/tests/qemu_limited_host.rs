@@ -13,19 +13,15 @@ use plasmavmc_hypervisor::{
 use crate::qemu_migration::spec;
 use crate::{sweep, tiny};
 
+/// Returns a backend whose QEMU is the wrapper script, copied to `dir/qemu`, and the spec of a guest with an
+/// empty disk.
 async fn limited_host(dir: &Path) -> (KvmBackend, MachineSpec) {
     let program = dir.join("qemu");
     let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/limited-kvm.sh");
     // Copy with `cp`. If this process wrote the file, a child forked by another test could inherit the open
     // descriptor, and executing the file would fail with ETXTBSY.
-    assert!(
-        Command::new("cp")
-            .arg(wrapper)
-            .arg(&program)
-            .status()
-            .unwrap()
-            .success()
-    );
+    let copied = Command::new("cp").arg(wrapper).arg(&program).status().unwrap();
+    assert!(copied.success());
     let settings = Settings {
         program: program.to_str().unwrap().to_owned(),
         confinement: Confinement::Off,
@@ -35,14 +31,13 @@ async fn limited_host(dir: &Path) -> (KvmBackend, MachineSpec) {
         kind: AcceleratorKind::Kvm,
         reason: "test".to_owned(),
     };
-    let spec = spec(dir, 1, &[]);
+    let epoch = 1;
+    let spec = spec(dir, epoch, &[]);
     volume_file::create(&spec.disk.image, 1 << 20, None)
         .await
         .unwrap();
-    (
-        KvmBackend::with_settings(&dir.join("vms"), accelerator, settings).unwrap(),
-        spec,
-    )
+    let backend = KvmBackend::with_settings(&dir.join("vms"), accelerator, settings).unwrap();
+    (backend, spec)
 }
 
 #[tokio::test]
@@ -51,10 +46,13 @@ async fn a_guest_is_fitted_to_36_address_bits() {
         return test_env::skip(reason);
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
     let (backend, mut spec) = limited_host(dir.path()).await;
-    // None of these hot-plug limits fits. At 2816 MiB, QEMU starts to place memory above 4 GiB.
-    for (memory_mib, max_mib) in [(4096, None), (2815, Some(1 << 19)), (2816, Some(1 << 19))] {
+    // None of these hot-plug limits fits into 36 address bits. The guest must start nevertheless, and still
+    // be able to grow. At 2816 MiB, QEMU starts to place memory above 4 GiB, so both sides of that size are
+    // tried.
+    let huge_limit_mib = Some(512 << 10);
+    for (memory_mib, max_mib) in [(4096, None), (2815, huge_limit_mib), (2816, huge_limit_mib)] {
         spec.memory_mib = memory_mib;
         spec.hotplug = HotplugLimits::new(1, memory_mib, None, max_mib);
         let mut machine = backend.start(&spec).await.unwrap();
@@ -76,7 +74,9 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
     if let Err(reason) = tiny::image() {
         return test_env::skip(reason);
     }
-    for (message, is_repeated) in [
+    // The backend probes Hyper-V support before it starts Windows. A refusal by the kernel is final, but a
+    // lack of memory says nothing about Hyper-V, so that probe must be repeated at the next start.
+    for (message, is_probe_repeated) in [
         ("kernel doesn't allow setting HyperV VP_INDEX", false),
         (
             "cannot set up guest memory 'pc.ram': Cannot allocate memory",
@@ -84,7 +84,7 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
         ),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+        let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
         let (backend, mut spec) = limited_host(dir.path()).await;
         spec.hardware.windows = true;
         let starts_with_hyper_v = async || {
@@ -104,7 +104,9 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
             info.missing_reason("hyper-v").unwrap().ends_with(message),
             "{info:?}"
         );
+
+        // The host now accepts Hyper-V, but only a repeated probe can find that out.
         fs::remove_file(refusal).unwrap();
-        assert_eq!(starts_with_hyper_v().await, is_repeated, "{message}");
+        assert_eq!(starts_with_hyper_v().await, is_probe_repeated, "{message}");
     }
 }

@@ -2,7 +2,8 @@
 //! with a model of its contents.
 //!
 //! A snapshot *freezes* the disk's top (*active*) qcow2 layer and *pins* it. Removing the pin deletes the
-//! snapshot, after which the layer can be merged with its child.
+//! snapshot, after which the layer can be merged with its child. A merge copies the smaller of the two
+//! layers: either the child down into the parent (a *commit*), or the parent up into the child.
 //!
 //! No guest OS runs. The tests write to the disk's device through the monitor.
 
@@ -29,16 +30,19 @@ use crate::monitor;
 use crate::shell::GUEST_TIMEOUT;
 use crate::sweep::ProcessCleanup;
 
-const BLOCK: usize = 64 << 10;
+const BLOCK_BYTES: usize = 64 << 10;
 const BLOCKS: usize = 64;
-/// Writing this byte trims the blocks.
+/// Writing this byte trims the blocks, which then read as zeros.
 const TRIM: u8 = 0;
+// The bytes with which blocks are filled. Each shows where a block's data came from.
+const IMAGE_FILL: u8 = 1;
 const PARENT_FILL: u8 = 2;
 const CHILD_FILL: u8 = 3;
 const AFTER_MERGE_FILL: u8 = 4;
+/// The model of a disk: for each block, the byte with which it is filled.
 type Contents = [u8; BLOCKS];
 
-fn id(number: usize) -> DiskId {
+fn snapshot_id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
 }
 
@@ -55,9 +59,13 @@ struct Snapshot {
 /// How far the commit of the active layer into its parent gets before the crash.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 enum Stage {
+    /// QEMU's commit job has copied the layer, and mirrors new writes.
     Ready,
+    /// The job has been told to complete, and waits to be finalized.
     Pending,
+    /// The parent's file has been renamed over the active layer.
     Renamed,
+    /// The job has been finalized, so QEMU now writes to the former parent.
     Finalized,
 }
 
@@ -68,7 +76,7 @@ struct Fixture {
     disk: LayeredDisk,
     expected: Contents,
     snapshots: Vec<Snapshot>,
-    _sweep: ProcessCleanup,
+    _cleanup: ProcessCleanup,
     dir: tempfile::TempDir,
 }
 
@@ -83,20 +91,21 @@ impl Fixture {
             reason: "test".to_owned(),
         };
         let backend = KvmBackend::new(&vms, accelerator).unwrap();
-        fs::write(&image, vec![1; BLOCKS * BLOCK]).unwrap();
+        fs::write(&image, vec![IMAGE_FILL; BLOCKS * BLOCK_BYTES]).unwrap();
         let spec = crate::qemu_volumes::spec("merges", &image, Vec::new());
         Self {
             disk: backend.root_disk(&spec.id).unwrap(),
             expected: [0; BLOCKS],
             snapshots: Vec::new(),
-            _sweep: ProcessCleanup(vms),
+            _cleanup: ProcessCleanup(vms),
             backend,
             spec,
             dir,
         }
     }
 
-    /// Starts a machine whose disk is backed by an image filled with ones, or else is empty.
+    /// Starts a machine. If `on_image` is set, its disk is backed by an image full of [`IMAGE_FILL`].
+    /// Otherwise the disk is empty.
     async fn start(on_image: bool) -> Self {
         let mut fixture = Self::new();
         fixture.replace_machine(on_image).await;
@@ -114,9 +123,13 @@ impl Fixture {
                 size_bytes: 0,
             }
         } else {
-            DiskSpec::empty((BLOCKS * BLOCK) as u64)
+            DiskSpec::empty((BLOCKS * BLOCK_BYTES) as u64)
         };
-        self.expected = if on_image { [1; BLOCKS] } else { [0; BLOCKS] };
+        self.expected = if on_image {
+            [IMAGE_FILL; BLOCKS]
+        } else {
+            [0; BLOCKS]
+        };
         self.snapshots.clear();
         self.boot().await;
     }
@@ -125,7 +138,8 @@ impl Fixture {
         self.backend.start(&self.spec).await.unwrap();
     }
 
-    /// Adopts the running machine, as a restarted agent would.
+    /// Connects to the running machine, as a node's agent does after a restart. QEMU's monitor accepts one
+    /// client, so the handle must be dropped before the next write.
     async fn adopt(&self) -> Box<dyn Machine> {
         match self.backend.adopt(&self.spec.id).await.unwrap() {
             AdoptOutcome::Running(machine) => machine,
@@ -142,6 +156,7 @@ impl Fixture {
 
     /// Fills the blocks with `byte`, or trims them, and flushes.
     fn write(&mut self, blocks: Range<usize>, byte: u8) {
+        // Flags of `qemu-io`: `-z -u` writes zeros and unmaps them, and `-P` writes a byte pattern.
         let flags = if byte == TRIM {
             "-z -u".to_owned()
         } else {
@@ -149,22 +164,26 @@ impl Fixture {
         };
         let write = format!(
             "write -q {flags} {} {}",
-            blocks.start * BLOCK,
-            blocks.len() * BLOCK
+            blocks.start * BLOCK_BYTES,
+            blocks.len() * BLOCK_BYTES
         );
         monitor::disk_io(self.disk.dir(), [write, "flush".to_owned()]);
         self.expected[blocks].fill(byte);
     }
 
+    /// Takes a snapshot, and appends it to `snapshots`. `number` only makes its ID unique.
     async fn snapshot(&mut self, number: usize) {
         let mut machine = self.adopt().await;
         let disks = [self.disk.clone()];
         let layer = machine.layers().unwrap().freeze(&disks).await.unwrap().remove(0);
         self.disk
-            .pin(&id(number), &Pin::new(layer.clone(), self.spec.id.clone()))
+            .pin(
+                &snapshot_id(number),
+                &Pin::new(layer.clone(), self.spec.id.clone()),
+            )
             .unwrap();
         self.snapshots.push(Snapshot {
-            id: id(number),
+            id: snapshot_id(number),
             layer,
             contents: self.expected,
         });
@@ -210,13 +229,14 @@ impl Fixture {
 
     /// Compares every snapshot and the active layer with the model, reading the files as the next QEMU would.
     fn check(&self) {
-        let frozen = self
-            .snapshots
-            .iter()
-            .map(|snapshot| (self.disk.dir().join(snapshot.layer.as_str()), &snapshot.contents));
-        for (layer, contents) in frozen.chain([(self.disk.active.clone(), &self.expected)]) {
+        let mut layers = Vec::new();
+        for snapshot in &self.snapshots {
+            layers.push((self.disk.dir().join(snapshot.layer.as_str()), &snapshot.contents));
+        }
+        layers.push((self.disk.active.clone(), &self.expected));
+        for (layer, contents) in layers {
             let model = self.dir.path().join("model");
-            fs::write(&model, contents.map(|byte| vec![byte; BLOCK]).concat()).unwrap();
+            fs::write(&model, contents.map(|byte| vec![byte; BLOCK_BYTES]).concat()).unwrap();
             let output = Command::new("qemu-img")
                 .args(["compare", "-U", "-F", "raw"])
                 .args([&layer, &model])
@@ -256,16 +276,21 @@ async fn merge_offline(disk: &LayeredDisk) {
 async fn the_larger_layer_is_never_copied() {
     let mut vm = Fixture::new();
     for (large_parent, frozen_child) in [(true, false), (true, true), (false, false), (false, true)] {
+        // The mode says who merges: the QEMU that took the snapshots (live), a new QEMU after the first was
+        // killed (restarted), or `qemu-img` while no QEMU runs (offline).
         for mode in ["live", "restarted", "offline"] {
             println!("{mode}, large parent: {large_parent}, frozen child: {frozen_child}");
             // Half of the cases also get a base image.
             let on_image = frozen_child;
             vm.replace_machine(on_image).await;
+
+            // One layer gets 60 blocks and the other 2. They overlap in block 1.
             vm.write(if large_parent { 0..60 } else { 0..2 }, PARENT_FILL);
-            let parent = inode(&vm.disk.active);
+            let parent_inode = inode(&vm.disk.active);
             vm.snapshot(1).await;
             vm.write(if large_parent { 1..3 } else { 1..61 }, CHILD_FILL);
-            let child = inode(&vm.disk.active);
+            let child_inode = inode(&vm.disk.active);
+            // The merged layer will have the child's file name.
             let mut merged = vm.disk.active.clone();
             if frozen_child {
                 vm.snapshot(2).await;
@@ -282,11 +307,16 @@ async fn the_larger_layer_is_never_copied() {
                 vm.boot().await;
             }
             vm.merge().await;
-            assert_eq!(inode(&merged), if large_parent { parent } else { child });
+            assert_eq!(
+                inode(&merged),
+                if large_parent { parent_inode } else { child_inode }
+            );
             assert_eq!(
                 Chain::read(&vm.disk.active).unwrap().frozen.len(),
                 vm.snapshots.len()
             );
+
+            // The merged disk still takes writes, and no layer has lost any.
             vm.write(62..63, AFTER_MERGE_FILL);
             vm.kill().await;
             vm.check();
@@ -304,6 +334,7 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
     for stage in [Stage::Ready, Stage::Pending, Stage::Renamed, Stage::Finalized] {
         for qemu_dies in [false, true] {
             println!("{stage:?}, QEMU dies: {qemu_dies}");
+            // Each round writes a byte of its own. Take and delete a snapshot, which starts a commit.
             byte += 1;
             vm.snapshot(1).await;
             let parent = vm.disk.dir().join(vm.snapshots[0].layer.as_str());
@@ -311,10 +342,10 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
             vm.unpin_oldest();
             vm.begin_merge().await;
             vm.wait_for_job_status("ready").await;
-            // Write a new block while the job is mirroring.
+            // While the job is mirroring, write a block above the 40 that the parent was filled with.
             let new_block = 40 + usize::from(byte);
             vm.write(new_block..new_block + 1, byte);
-            // Perform the agent's steps by hand, up to the stage.
+            // Perform the backend's remaining steps by hand, up to the stage.
             if stage >= Stage::Pending {
                 vm.qmp("job-complete", json!({ "id": "merge" }));
                 vm.wait_for_job_status("pending").await;
@@ -323,23 +354,21 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
                 fs::rename(parent, &vm.disk.active).unwrap();
             }
             if stage >= Stage::Finalized {
+                // QEMU opens layers through symbolic links (aliases), which must follow the rename.
                 vm.disk.repair_aliases().unwrap();
                 vm.qmp("job-finalize", json!({ "id": "merge" }));
             }
 
-            // Recover as a restarted agent does.
+            // Recover as a restarted agent does. The disk must be intact both before and after the merge
+            // ends.
             if qemu_dies {
                 vm.kill().await;
                 vm.boot().await;
                 assert!(vm.disk.dir().join("qemu-crash.log").exists());
             }
-            vm.adopt()
-                .await
-                .layers()
-                .unwrap()
-                .reconcile_layers()
-                .await
-                .unwrap();
+            let mut machine = vm.adopt().await;
+            machine.layers().unwrap().reconcile_layers().await.unwrap();
+            drop(machine);
             vm.write(2..3, byte);
             vm.check();
             vm.merge().await;
@@ -352,22 +381,23 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
 async fn a_guest_can_be_paused_while_a_commit_ends() {
     let on_image = true;
     let mut vm = Fixture::start(on_image).await;
+    // A large parent makes every merge a commit, because the smaller layer is the one that is copied.
     vm.write(0..60, PARENT_FILL);
     vm.snapshot(0).await;
     for round in 1..6_u8 {
+        // Replace the snapshot with a newer one, and pause the guest repeatedly while the two are merged.
         vm.write(1..21, PARENT_FILL + round);
         vm.snapshot(round.into()).await;
         vm.unpin_oldest();
         let mut machine = vm.adopt().await;
         let step = vm.disk.tree().unwrap().next_step().unwrap();
-        assert!(
-            machine
-                .layers()
-                .unwrap()
-                .begin_merge(&vm.disk, &step)
-                .await
-                .unwrap()
-        );
+        let has_begun = machine
+            .layers()
+            .unwrap()
+            .begin_merge(&vm.disk, &step)
+            .await
+            .unwrap();
+        assert!(has_begun);
         for _ in 0..20 {
             machine.pause().await.unwrap();
             machine.resume().await.unwrap();
@@ -389,15 +419,17 @@ async fn random_merges_keep_every_byte() {
         };
         let on_image = seed % 2 == 0;
         let mut vm = Fixture::start(on_image).await;
-        // By step 36, each of the first two seeds has taken every kind of action.
+        // Each step writes and then takes a random action. The step's number is also the byte that it writes,
+        // so it starts above `IMAGE_FILL`. By step 36, the first two seeds have taken every kind of action.
         for step in 2..=test_env::size(36_u8, 49) {
-            let count = [1, 1, 4, 40][random(4)];
+            // Most writes are small, but some are large enough to reverse the direction of a merge.
+            let block_count = [1, 1, 4, 40][random(4)];
             let action = random(8);
             println!("seed {seed}, step {step}, action {action}");
-            let first_block = random(BLOCKS - count);
+            let first_block = random(BLOCKS - block_count);
             let is_trim = random(4) == 0;
             vm.write(
-                first_block..first_block + count,
+                first_block..first_block + block_count,
                 if is_trim { TRIM } else { step },
             );
             match action {
@@ -405,14 +437,15 @@ async fn random_merges_keep_every_byte() {
                 // Delete a snapshot, and either abandon or complete the merge.
                 3..=6 if !vm.snapshots.is_empty() => {
                     vm.unpin(random(vm.snapshots.len()));
-                    if action < 5 {
+                    let abandons_merge = action < 5;
+                    if abandons_merge {
                         vm.begin_merge().await;
                     } else {
                         vm.merge().await;
                         vm.check();
                     }
                 }
-                // Crash and restart QEMU.
+                // Crash and restart QEMU. Half of the time, merge offline in between.
                 7 => {
                     vm.kill().await;
                     if random(2) == 0 {
@@ -421,6 +454,7 @@ async fn random_merges_keep_every_byte() {
                     vm.check();
                     vm.boot().await;
                 }
+                // There is no snapshot to delete.
                 _ => {}
             }
         }
@@ -447,12 +481,16 @@ async fn cancelling_an_offline_merge_waits_for_qemu_img_to_exit() {
     volume_file::create(&disk.active, 1 << 40, None).await.unwrap();
     disk.freeze().await.unwrap();
     let children = || fs::read_to_string("/proc/thread-self/children").unwrap();
-    let started = async {
+    let qemu_img_has_started = async {
         while children().is_empty() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    let error = disk.apply_until(&Step::Flatten, started).await.unwrap_err();
+    // The step is cancelled as soon as the future completes. No child process may remain afterwards.
+    let error = disk
+        .apply_until(&Step::Flatten, qemu_img_has_started)
+        .await
+        .unwrap_err();
     assert_eq!(children(), "", "{error}");
     assert_eq!(volume_file::size(&disk.active).await.unwrap(), Some(1 << 40));
 }

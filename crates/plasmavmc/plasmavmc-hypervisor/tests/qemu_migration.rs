@@ -1,5 +1,8 @@
-//! Live migration tests with real QEMUs and the tiny image. The guest migrates while it writes a counter to
-//! its disk, and keeps running on the source when a migration is cancelled or fails.
+//! Live migration tests with real QEMUs and the tiny image (a minimal Linux for tests). The guest migrates
+//! while it writes a counter to its disk, and keeps running on the source when a migration is cancelled or
+//! fails.
+//!
+//! Both hosts open the same disk file, as with shared storage. QEMU's image lock lets only one of them write.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,11 +20,15 @@ use crate::shell::{GUEST_TIMEOUT, Shell};
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
+/// The epoch counts a VM's placements on a host, so each migration raises it.
 const FIRST_EPOCH: u64 = 1;
-/// A guest command that increments a counter in memory and on disk, as fast as the disk allows.
+/// A guest command that waits for `/data` to be mounted, and then counts upwards in the background. It stores
+/// each number first on disk (`/data/count`) and then in memory (`/tmp/count`). Both files are replaced by a
+/// rename, so that a reader never finds them empty.
 const WRITER: &str = "until grep -q ' /data ' /proc/mounts; do sleep 0.1; done; { (i=0; while :; do i=$((i+1)); \
     echo $i >/data/n; mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
 
+/// A simulated host: a backend that keeps its machines in a directory of its own.
 pub(crate) struct Host {
     pub(crate) backend: KvmBackend,
 }
@@ -37,6 +44,8 @@ impl Host {
     }
 }
 
+/// Returns the spec of a guest that boots from `dir/boot.qcow2`, which the caller must create. The guest's
+/// cloud-init seed drive is filled with the word `seed`.
 pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
     let boot = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap(),
@@ -76,13 +85,13 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
 fn writer_count(file: &Path) -> usize {
     // Compare by inode, because a confined QEMU may have opened the file under another name.
     let inode = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
-    let file = inode(file).unwrap();
+    let file_inode = inode(file).unwrap();
     let mut count = 0;
     for process in fs::read_dir("/proc").unwrap().flatten() {
         let handles = fs::read_dir(process.path().join("fd")).into_iter().flatten();
         let is_writer = handles.flatten().any(|handle| {
             let fdinfo = process.path().join("fdinfo").join(handle.file_name());
-            inode(&handle.path()).is_ok_and(|target| target == file) && is_open_for_writing(&fdinfo)
+            inode(&handle.path()).is_ok_and(|target| target == file_inode) && is_open_for_writing(&fdinfo)
         });
         if is_writer {
             count += 1;
@@ -101,36 +110,43 @@ fn is_open_for_writing(fdinfo: &Path) -> bool {
     u32::from_str_radix(octal_flags.trim(), 8).is_ok_and(|flags| flags & ACCESS_MODE_MASK != READ_ONLY)
 }
 
-/// Migrates the guest to `to` and returns when it is paused on both sides. Returns the target machine and the
-/// source's final progress.
+/// Migrates the guest to `target_host` and returns when it is paused on both sides. Returns the target
+/// machine and the source's final progress.
 async fn migrate_until_paused(
-    from: &mut dyn Machine,
-    to: &Host,
+    source: &mut dyn Machine,
+    target_host: &Host,
     spec: &MachineSpec,
 ) -> (Box<dyn Machine>, MigrationProgress) {
-    let migration_spec = from.migration_spec().await.unwrap();
-    let (mut machine, mut incoming) = to.backend.receive_migration(spec, &migration_spec).await.unwrap();
+    let migration_spec = source.migration_spec().await.unwrap();
+    let (mut target, mut incoming) = target_host
+        .backend
+        .receive_migration(spec, &migration_spec)
+        .await
+        .unwrap();
+    // The waiting target has not opened the disk for writing. Only the source has.
     assert_eq!(writer_count(&spec.disk.image), 1);
-    let mut outgoing = from.start_migration().await.unwrap();
+    let mut outgoing = source.start_migration().await.unwrap();
     tokio::io::copy(&mut outgoing, &mut incoming).await.unwrap();
     drop(incoming);
     wait::until_async("the migration completes", GUEST_TIMEOUT, async || {
         matches!(
-            machine.migration_progress().await.unwrap(),
+            target.migration_progress().await.unwrap(),
             MigrationProgress::Complete { .. }
         )
     })
     .await;
-    let progress = from.migration_progress().await.unwrap();
+    let progress = source.migration_progress().await.unwrap();
     assert!(
         matches!(progress, MigrationProgress::Complete { .. }),
         "{progress:?}"
     );
-    for machine in [from, &mut *machine] {
+
+    // Both sides are paused, and neither has the disk open for writing until it is resumed.
+    for machine in [source, &mut *target] {
         assert!(matches!(machine.status().await.unwrap(), RunState::Paused(_)));
     }
     assert_eq!(writer_count(&spec.disk.image), 0);
-    (machine, progress)
+    (target, progress)
 }
 
 async fn read_counter(shell: &mut Shell) -> u64 {
@@ -143,6 +159,7 @@ async fn assert_counter_advances(shell: &mut Shell, before: u64) {
         read_counter(shell).await > before
     })
     .await;
+    // Drop the guest's page cache, so that the value really comes from the disk.
     let on_disk = shell
         .run("echo 3 >/proc/sys/vm/drop_caches; cat /data/count")
         .await;
@@ -168,8 +185,8 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     let Some(image) = tiny_image_or_skip(dir.path()) else {
         return;
     };
-    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
-    let extra = VolumeDisk {
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
+    let extra_volume = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
         path: dir.path().join("extra.qcow2"),
         rbd: None,
@@ -180,25 +197,28 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     volume_file::create(&first_spec.disk.image, 512 * MIB, boot)
         .await
         .unwrap();
-    volume_file::create(&extra.path, 16 * MIB, None).await.unwrap();
-    let hosts = ["a", "b"].map(|name| Host::new(dir.path(), name));
-    let [host_a, host_b] = &hosts;
+    volume_file::create(&extra_volume.path, 16 * MIB, None)
+        .await
+        .unwrap();
+    let [host_a, host_b] = &["a", "b"].map(|name| Host::new(dir.path(), name));
 
+    // Boot on host A, and start the counter.
     let mut shell = Shell::open(host_a.backend.start(&first_spec).await.unwrap()).await;
     // A hot-plugged volume must migrate too, and keep its port.
-    shell.machine.plug(&extra).await.unwrap();
+    shell.machine.plug(&extra_volume).await.unwrap();
     shell.run(WRITER).await;
     shell.run("until [ -e /tmp/count ]; do sleep 0.1; done").await;
+    // This shell variable exists only in the guest's memory.
     shell.run("x=carried").await;
     assert_counter_advances(&mut shell, 0).await;
     assert_eq!(writer_count(&first_spec.disk.image), 1);
 
-    // A migration that completes.
-    let second_spec = spec(dir.path(), FIRST_EPOCH + 1, std::slice::from_ref(&extra));
+    // A migration from A to B that completes.
+    let second_spec = spec(dir.path(), FIRST_EPOCH + 1, std::slice::from_ref(&extra_volume));
     let mut before = read_counter(&mut shell).await;
-    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, host_b, &second_spec).await;
+    let (mut target, progress) = migrate_until_paused(&mut *shell.machine, host_b, &second_spec).await;
     println!("to host b: {progress:?}");
-    machine.resume().await.unwrap();
+    target.resume().await.unwrap();
     assert_eq!(writer_count(&first_spec.disk.image), 1);
     // The source cannot resume, because the target now holds the image lock.
     let error = shell.machine.resume().await.unwrap_err().to_string();
@@ -206,71 +226,78 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     shell.machine.end().await.unwrap();
     host_a.backend.delete(&first_spec.id).await.unwrap();
 
-    let console = machine.console().await.unwrap();
-    let mut shell = Shell::attach(machine, console);
-    assert_guest_is_intact(&mut shell, &extra, before).await;
+    let console = target.console().await.unwrap();
+    let mut shell = Shell::attach(target, console);
+    assert_guest_is_intact(&mut shell, &extra_volume, before).await;
 
-    // Cancel a migration after everything has been sent. The source resumes, and the target must not be able
-    // to.
+    // Cancel a migration back to A after everything has been sent. The guest resumes on B, and the image lock
+    // keeps it from resuming on A too.
     before = read_counter(&mut shell).await;
-    let third_spec = spec(dir.path(), FIRST_EPOCH + 2, std::slice::from_ref(&extra));
-    let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, host_a, &third_spec).await;
+    let third_spec = spec(dir.path(), FIRST_EPOCH + 2, std::slice::from_ref(&extra_volume));
+    let (mut target, progress) = migrate_until_paused(&mut *shell.machine, host_a, &third_spec).await;
     println!("to host a: {progress:?}");
     shell.machine.cancel_migration().await.unwrap();
     shell.machine.resume().await.unwrap();
-    let error = machine.resume().await.unwrap_err().to_string();
+    let error = target.resume().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");
     host_a.backend.delete(&third_spec.id).await.unwrap();
     assert_counter_advances(&mut shell, before).await;
 
-    // A guest that an older build started has no guest agent channel, and must not get one on the target.
-    let mut older_spec = serde_json::to_value(shell.machine.migration_spec().await.unwrap()).unwrap();
-    assert_eq!(
-        older_spec.as_object_mut().unwrap().remove("guest_agent"),
-        Some(true.into())
-    );
-    let older_spec = serde_json::from_value(older_spec).unwrap();
-    let (mut machine, _incoming) = host_a
-        .backend
-        .receive_migration(&third_spec, &older_spec)
-        .await
-        .unwrap();
-    let channel = machine.probe_guest().await.unwrap().channel;
-    assert_eq!(channel, plasmavmc_hypervisor::AgentChannel::Absent);
-    drop(machine);
-    host_a.backend.delete(&third_spec.id).await.unwrap();
-
+    check_older_guest_gets_no_agent_channel(&mut shell, host_a, &third_spec).await;
     check_broken_connection(&mut shell, host_a, &third_spec).await;
+
+    // After all of this, no process writes to the disk, and its qcow2 metadata is intact.
     host_a.backend.delete(&third_spec.id).await.unwrap();
     host_b.backend.delete(&third_spec.id).await.unwrap();
     assert_eq!(writer_count(&first_spec.disk.image), 0);
-
     assert_image_is_consistent(&first_spec.disk.image).await;
 }
 
-async fn assert_guest_is_intact(shell: &mut Shell, extra: &VolumeDisk, before: u64) {
+/// A guest that an older release started has no channel to a guest agent, and must not get one on the target.
+async fn check_older_guest_gets_no_agent_channel(shell: &mut Shell, target_host: &Host, spec: &MachineSpec) {
+    // An older release describes its guests without the `guest_agent` field.
+    let mut description = serde_json::to_value(shell.machine.migration_spec().await.unwrap()).unwrap();
+    let removed = description.as_object_mut().unwrap().remove("guest_agent");
+    assert_eq!(removed, Some(true.into()));
+    let older_spec = serde_json::from_value(description).unwrap();
+
+    let (mut target, _incoming) = target_host
+        .backend
+        .receive_migration(spec, &older_spec)
+        .await
+        .unwrap();
+    let channel = target.probe_guest().await.unwrap().channel;
+    assert_eq!(channel, plasmavmc_hypervisor::AgentChannel::Absent);
+    drop(target);
+    target_host.backend.delete(&spec.id).await.unwrap();
+}
+
+/// Checks that a migrated guest has kept its shell variable, its drives and its running counter.
+async fn assert_guest_is_intact(shell: &mut Shell, extra_volume: &VolumeDisk, before: u64) {
     assert_eq!(shell.run("echo $x").await, "carried");
-    // The NoCloud drive has migrated too, and it does not shift the volume's device name.
+    // The seed drive (`sr0`) has migrated too, and it does not shift the volume's device name.
     assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
     assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
     assert_counter_advances(shell, before).await;
     let disks = shell.machine.disks().await.unwrap();
     assert!(
-        disks.iter().any(|disk| disk.id == extra.id && disk.in_guest),
+        disks
+            .iter()
+            .any(|disk| disk.id == extra_volume.id && disk.in_guest),
         "{disks:?}"
     );
 }
 
 /// The connection to the target breaks during the migration. The guest keeps running on the source.
-async fn check_broken_connection(shell: &mut Shell, host_a: &Host, third_spec: &MachineSpec) {
+async fn check_broken_connection(shell: &mut Shell, target_host: &Host, spec: &MachineSpec) {
     let migration_spec = shell.machine.migration_spec().await.unwrap();
-    let (machine, incoming) = host_a
+    let (target, incoming) = target_host
         .backend
-        .receive_migration(third_spec, &migration_spec)
+        .receive_migration(spec, &migration_spec)
         .await
         .unwrap();
     let outgoing = shell.machine.start_migration().await.unwrap();
-    drop((incoming, outgoing, machine));
+    drop((incoming, outgoing, target));
     wait::until_async("the migration fails", GUEST_TIMEOUT, async || {
         matches!(
             shell.machine.migration_progress().await.unwrap(),
@@ -288,7 +315,7 @@ async fn assert_image_is_consistent(image: &Path) {
     let output = wait::until_async("the image is unlocked", GUEST_TIMEOUT, async || {
         let output = Command::new("qemu-img").arg("check").arg(image).output().unwrap();
         let is_locked = String::from_utf8_lossy(&output.stderr).contains("lock");
-        (!is_locked).then_some(output)
+        if is_locked { None } else { Some(output) }
     })
     .await;
     assert!(output.status.success(), "{output:?}");

@@ -25,18 +25,19 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
         return println!("SKIPPED: {reason}");
     }
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
     // The guest starts with 1 vCPU and 128 MiB, and may grow to 4 vCPUs (the default) and 1024 MiB.
-    let first = MachineSpec {
+    let first_epoch = 1;
+    let source_spec = MachineSpec {
         id: format!("qemu-resize-{}", std::process::id()).try_into().unwrap(),
         hotplug: HotplugLimits::new(1, 128, None, Some(1024)),
-        ..spec(dir.path(), 1, &[])
+        ..spec(dir.path(), first_epoch, &[])
     };
-    volume_file::create(&first.disk.image, 1 << 20, None)
+    volume_file::create(&source_spec.disk.image, 1 << 20, None)
         .await
         .unwrap();
     let [source, target] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
-    let mut machine = source.start(&first).await.unwrap();
+    let mut machine = source.start(&source_spec).await.unwrap();
     // QEMU lists the disk behind a root port only once the firmware has configured the port.
     wait::until_async("the machine can be described", GUEST_TIMEOUT, async || {
         machine.migration_spec().await
@@ -44,7 +45,8 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
     .await;
     machine.pause().await.unwrap();
 
-    // A size is ignored if it is above the limits, smaller, or not in whole memory blocks.
+    // A count or size is ignored if it is above the limits, below the current one, or does not add whole
+    // memory blocks of 128 MiB.
     for (requested, expected) in [
         (size(2, 256), size(2, 256)),
         (size(5, 2048), size(2, 256)),
@@ -55,23 +57,27 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
         assert_eq!(machine.size().await.unwrap(), Some(expected), "{requested:?}");
     }
 
-    // A restarted agent sees the same size.
+    // The node's agent sees the same size after a restart, when it adopts the running process.
     drop(machine);
-    let AdoptOutcome::Running(mut machine) = source.adopt(&first.id).await.unwrap() else {
+    let AdoptOutcome::Running(mut machine) = source.adopt(&source_spec.id).await.unwrap() else {
         panic!("the guest is not running");
     };
     assert_eq!(machine.size().await.unwrap(), Some(size(3, 512)));
 
-    // Like the agent, give the target a spec with a pending size that differs from the running guest's.
-    let second = MachineSpec {
-        epoch: 2,
+    // The VM's spec may have a new size that takes effect only at the next start. The agent passes that spec
+    // to the target, which must reproduce the running guest's size instead.
+    let target_spec = MachineSpec {
+        epoch: first_epoch + 1,
         vcpus: 8,
         memory_mib: 64,
         hotplug: HotplugLimits::default(),
-        ..first
+        ..source_spec
     };
     let migration_spec = machine.migration_spec().await.unwrap();
-    let (mut migrated, mut incoming) = target.receive_migration(&second, &migration_spec).await.unwrap();
+    let (mut migrated, mut incoming) = target
+        .receive_migration(&target_spec, &migration_spec)
+        .await
+        .unwrap();
     tokio::io::copy(&mut machine.start_migration().await.unwrap(), &mut incoming)
         .await
         .unwrap();
@@ -84,6 +90,8 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
     })
     .await;
     machine.end().await.unwrap();
+
+    // The migrated guest has its old size, and can still grow.
     assert_eq!(migrated.size().await.unwrap(), Some(size(3, 512)));
     migrated.resize(size(4, 640)).await.unwrap();
     assert_eq!(migrated.size().await.unwrap(), Some(size(4, 640)));

@@ -1,14 +1,14 @@
-//! Tests layered disks with a real QEMU and the tiny image. The guest writes marker bytes, which are read
-//! back from every snapshot and clone.
+//! Tests layered disks with a real QEMU and the tiny image (a minimal Linux for tests). The guest writes a
+//! letter, the *marker*, to its disks. The marker is read back from every snapshot and clone.
 //!
 //! A snapshot *freezes* a disk's top (*active*) qcow2 layer, and *pins* it so that it is not merged away.
-//! `disks[0]` is the root disk (`vda`), and `disks[1]` is a volume (`vdb`). The `check_*` functions are steps of
-//! one test, and each continues from the state that the previous one left.
+//! The `check_*` functions are steps of one test. Each says which state it expects from the earlier steps.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
+use std::slice;
 use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
@@ -26,8 +26,28 @@ use crate::{sweep, tiny};
 const MIB: u64 = 1 << 20;
 /// The offset of the marker byte. It is in the free space of the guest's file system.
 const MARKER_OFFSET_MIB: u64 = 520;
+/// The index of the root disk (`vda`) in `disks`.
+const ROOT: usize = 0;
+/// The index of the volume (`vdb`) in `disks`.
+const VOLUME: usize = 1;
+
+// Snapshots are identified by numbers.
 /// The number and the marker of each of the first snapshots.
 const MARKED_SNAPSHOTS: [(usize, char); 4] = [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')];
+/// The only one of the first snapshots that is never deleted.
+const KEPT_SNAPSHOT: usize = 3;
+const SNAPSHOT_AFTER_TRIM: usize = 5;
+const SNAPSHOT_WITH_BULK_DATA: usize = 6;
+/// The latest snapshot that is kept. It has [`LIVE_MARKER`].
+const LATEST_SNAPSHOT: usize = 7;
+// These two are deleted as soon as they are taken, to cause a merge.
+const TEMPORARY_ROOT_SNAPSHOT: usize = 8;
+const TEMPORARY_VOLUME_SNAPSHOT: usize = 9;
+
+/// The marker that the guest writes after the first snapshots.
+const LIVE_MARKER: char = 'e';
+/// The marker that the guest writes last, before it is killed.
+const FINAL_MARKER: char = 'f';
 
 fn id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
@@ -37,8 +57,14 @@ fn volume_id() -> DiskId {
     id(0)
 }
 
+/// Returns the marker with which one of [`MARKED_SNAPSHOTS`] was taken.
+fn expected_marker(snapshot: usize) -> char {
+    let (_, marker) = MARKED_SNAPSHOTS[snapshot - 1];
+    marker
+}
+
 /// Reads the marker with `qemu-io`, which follows the backing files named in the headers.
-fn read_marker(layer: &Path) -> u8 {
+fn read_marker(layer: &Path) -> char {
     let output = Command::new("qemu-io")
         .args([
             "-r",
@@ -57,41 +83,55 @@ fn read_marker(layer: &Path) -> u8 {
         .split_whitespace()
         .nth(1)
         .unwrap_or_else(|| panic!("{output:?}"));
-    u8::from_str_radix(byte, 16).unwrap()
+    char::from(u8::from_str_radix(byte, 16).unwrap())
 }
 
 fn pinned_layer(disk: &LayeredDisk, snapshot: usize) -> LayerName {
     disk.read_pin(&id(snapshot)).unwrap().unwrap().layer
 }
 
-fn snapshot_marker(disk: &LayeredDisk, snapshot: usize) -> u8 {
+fn snapshot_marker(disk: &LayeredDisk, snapshot: usize) -> char {
     read_marker(&disk.dir().join(pinned_layer(disk, snapshot).as_str()))
 }
 
+/// Returns the space that all layers of a disk occupy on the host.
 fn allocated_bytes(disk: &LayeredDisk) -> u64 {
-    let files = fs::read_dir(disk.dir()).unwrap().map(|entry| entry.unwrap());
-    let layers = files.filter(|entry| {
-        entry
+    let mut bytes = 0;
+    for entry in fs::read_dir(disk.dir()).unwrap() {
+        let entry = entry.unwrap();
+        if entry
             .path()
             .extension()
             .is_some_and(|extension| extension == "qcow2")
-    });
-    layers.map(|entry| entry.metadata().unwrap().blocks() * 512).sum()
+        {
+            bytes += entry.metadata().unwrap().blocks() * 512;
+        }
+    }
+    bytes
+}
+
+/// Returns the next merge or removal that the disk's layers allow, or `None` if every layer is needed.
+fn pending_step(disk: &LayeredDisk) -> Option<Step> {
+    disk.tree().unwrap().next_step()
 }
 
 impl Shell {
+    /// Writes the marker to both disks.
     async fn write_markers(&mut self, marker: char) {
         let write =
             format!("echo {marker} | dd of=/dev/$d bs=1M seek={MARKER_OFFSET_MIB} conv=fsync 2>/dev/null");
         self.run(&format!("for d in vda vdb; do {write}; done")).await;
     }
 
-    async fn read_markers(&mut self) -> String {
+    /// Asserts that the guest reads `marker` from both disks, bypassing its page cache.
+    async fn assert_markers(&mut self, marker: char) {
         let read = format!(
             "dd if=/dev/$d bs=1M skip={MARKER_OFFSET_MIB} count=1 iflag=direct 2>/dev/null | head -c 1"
         );
-        self.run(&format!("for d in vda vdb; do {read}; done; echo"))
-            .await
+        let markers = self
+            .run(&format!("for d in vda vdb; do {read}; done; echo"))
+            .await;
+        assert_eq!(markers, format!("{marker}{marker}"));
     }
 
     async fn snapshot(&mut self, disks: &[LayeredDisk], snapshot: usize) {
@@ -110,31 +150,36 @@ impl Shell {
     }
 }
 
-/// Freezes layers and hard-links them, as clones do, until the depth limit is reached. Then checks that the
-/// disk is flattened.
-async fn flatten_at_depth_limit(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
+/// Freezes layers until the limit of 48 is reached, and checks that the disk is then flattened. Each layer
+/// gets a hard link in `links`, as it would from a clone, so that it cannot be merged.
+async fn flatten_at_depth_limit(guest: &mut Shell, disk: &LayeredDisk, links: &Path) {
     fs::create_dir(links).unwrap();
     let message = loop {
-        match guest.machine.layers().unwrap().freeze(disks).await {
-            Ok(layers) => fs::hard_link(
-                disks[0].dir().join(layers[0].as_str()),
-                links.join(layers[0].as_str()),
-            )
-            .unwrap(),
+        let frozen = guest
+            .machine
+            .layers()
+            .unwrap()
+            .freeze(slice::from_ref(disk))
+            .await;
+        match frozen {
+            Ok(layers) => {
+                let name = layers[0].as_str();
+                fs::hard_link(disk.dir().join(name), links.join(name)).unwrap();
+            }
             Err(error) => break error.to_string(),
         }
     };
     assert!(message.contains("48 layers"), "{message}");
-    assert_eq!(disks[0].tree().unwrap().next_step(), Some(Step::Flatten));
-    merge_all(&mut *guest.machine, &disks[0]).await;
-    assert_eq!(Chain::read(&disks[0].active).unwrap().frozen, []);
+    assert_eq!(pending_step(disk), Some(Step::Flatten));
+    merge_all(&mut *guest.machine, disk).await;
+    assert_eq!(Chain::read(&disk.active).unwrap().frozen, []);
 }
 
 /// Makes the snapshot fail on the second disk, after the first disk's layer has been renamed. The rename
-/// must be undone.
+/// must be undone, so that both disks have exactly the layers of [`MARKED_SNAPSHOTS`].
 async fn check_failed_snapshot_is_undone(guest: &mut Shell, disks: &[LayeredDisk]) {
     // A directory blocks the temporary name of the new layer.
-    let obstacle = disks[1].active.with_extension("part");
+    let obstacle = disks[VOLUME].active.with_extension("part");
     fs::create_dir(&obstacle).unwrap();
     guest.machine.layers().unwrap().freeze(disks).await.unwrap_err();
     fs::remove_dir(&obstacle).unwrap();
@@ -143,73 +188,86 @@ async fn check_failed_snapshot_is_undone(guest: &mut Shell, disks: &[LayeredDisk
             Chain::read(&disk.active).unwrap().frozen.len(),
             MARKED_SNAPSHOTS.len()
         );
-        assert_eq!(disk.tree().unwrap().next_step(), None);
+        assert_eq!(pending_step(disk), None);
     }
 }
 
-/// Deletes snapshots from the middle, the bottom and the top of the chain.
+/// Deletes three of [`MARKED_SNAPSHOTS`]: from the middle, the bottom and the top of the chain.
 async fn check_deletion_keeps_other_snapshots(guest: &mut Shell, disks: &[LayeredDisk]) {
-    for (deleted, remaining) in [(2, &[1, 3, 4][..]), (1, &[3, 4]), (4, &[3])] {
+    let deletions: [(usize, &[usize]); 3] = [(2, &[1, 3, 4]), (1, &[3, 4]), (4, &[KEPT_SNAPSHOT])];
+    for (deleted, remaining) in deletions {
         guest.delete_snapshot(disks, deleted).await;
         for disk in disks {
             assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
             for snapshot in remaining {
-                let (_, marker) = MARKED_SNAPSHOTS[*snapshot - 1];
-                assert_eq!(char::from(snapshot_marker(disk, *snapshot)), marker);
+                assert_eq!(snapshot_marker(disk, *snapshot), expected_marker(*snapshot));
             }
         }
-        assert_eq!(guest.read_markers().await, "ee");
+        guest.assert_markers(LIVE_MARKER).await;
     }
 }
 
-/// The guest writes numbered blocks throughout commits of its active layer.
+/// The guest writes numbered blocks to the volume, while the volume's active layer is repeatedly *committed*:
+/// copied down into its parent. No block may be lost.
 async fn check_commits_keep_concurrent_writes(guest: &mut Shell, disks: &[LayeredDisk]) {
-    // A merge copies the smaller layer, so a large parent makes each merge a commit.
+    // A merge copies the smaller of two layers into the larger. These 8 MiB end up in the parent, so each
+    // merge copies the active layer down, and not the parent up.
     guest
         .run("dd if=/dev/urandom of=/dev/vdb bs=1M count=8 conv=fsync 2>/dev/null")
         .await;
-    guest.run("w() { printf '%4095d\\n' $i | dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null; }").await;
-    guest
-        .run("( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )")
-        .await;
+
+    // The shell function `w` writes the number `$i`, padded to a line of 4 KiB, to block `$i`.
+    let define_writer = "w() { printf '%4095d\\n' $i | dd of=/dev/vdb bs=4k seek=$i iflag=fullblock oflag=direct 2>/dev/null; }";
+    // Calls `w` for blocks 0, 1, 2 and so on until `/tmp/stop` exists, and then stores the number of blocks
+    // in `/tmp/count`. The outer subshell keeps the shell's messages about background jobs off the console.
+    let start_writer = "( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )";
+    let stop_writer = "touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done";
+    guest.run(define_writer).await;
+    guest.run(start_writer).await;
+    let volume = slice::from_ref(&disks[VOLUME]);
     for _ in 0..test_env::size(4, 10) {
-        guest.snapshot(&disks[1..], 9).await;
-        guest.delete_snapshot(&disks[1..], 9).await;
+        guest.snapshot(volume, TEMPORARY_VOLUME_SNAPSHOT).await;
+        guest.delete_snapshot(volume, TEMPORARY_VOLUME_SNAPSHOT).await;
     }
-    guest
-        .run("touch /tmp/stop; until [ -s /tmp/count ]; do sleep 0.1; done")
-        .await;
-    let numbers = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
-    // Prints 1 if any block was read, followed by the number of wrong blocks.
-    let summary = guest
-        .run(&format!(
-            "{numbers} | awk '$1 != NR - 1 {{ n++ }} END {{ print (NR > 0), n + 0 }}'"
-        ))
-        .await;
-    assert_eq!(summary, "1 0");
+    guest.run(stop_writer).await;
+
+    // Each block is one line, and line `NR` must hold the number `NR - 1`. The awk program prints 1 if it has
+    // read any block, followed by the number of wrong blocks.
+    let read_blocks = "dd if=/dev/vdb bs=4k count=$(cat /tmp/count) iflag=direct 2>/dev/null";
+    let count_wrong_blocks = "awk '$1 != NR - 1 { n++ } END { print (NR > 0), n + 0 }'";
+    let summary = guest.run(&format!("{read_blocks} | {count_wrong_blocks}")).await;
+    let some_read_and_none_wrong = "1 0";
+    assert_eq!(summary, some_read_and_none_wrong);
 }
 
-/// TRIM frees the active layer at once, and a frozen one when it is merged.
+/// TRIM frees the active layer at once, and a frozen one when it is merged. Leaves [`LATEST_SNAPSHOT`]
+/// behind.
 async fn check_trim_frees_space(guest: &mut Shell, disks: &[LayeredDisk]) {
-    let root = &disks[0];
+    let root = &disks[ROOT];
     let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
     let trim = "rm /data/bulk; sync; fstrim /data";
-    let empty = allocated_bytes(root);
+    // The bulk file has 8 MiB. The bounds leave a margin for other changes in the disk's size.
+    let initial_bytes = allocated_bytes(root);
+    let min_filled_bytes = initial_bytes + 6 * MIB;
+    let max_freed_bytes = initial_bytes + 4 * MIB;
+
+    // The data is in the active layer, so the trim frees it.
     guest.run(fill).await;
-    assert!(allocated_bytes(root) >= empty + 6 * MIB);
+    assert!(allocated_bytes(root) >= min_filled_bytes);
     assert_eq!(guest.run(trim).await, "");
-    guest.snapshot(disks, 5).await;
-    assert!(allocated_bytes(root) < empty + 4 * MIB);
-    // This time snapshot 6 holds the data, so the space is freed only when that snapshot is deleted.
+    guest.snapshot(disks, SNAPSHOT_AFTER_TRIM).await;
+    assert!(allocated_bytes(root) < max_freed_bytes);
+
+    // This time a snapshot holds the data, so the space is freed only when that snapshot is deleted.
     guest.run(fill).await;
-    guest.snapshot(disks, 6).await;
+    guest.snapshot(disks, SNAPSHOT_WITH_BULK_DATA).await;
     guest.run(trim).await;
-    // The marker was trimmed too, so write it again.
-    guest.write_markers('e').await;
-    guest.snapshot(disks, 7).await;
-    assert!(allocated_bytes(root) >= empty + 6 * MIB);
-    guest.delete_snapshot(disks, 6).await;
-    assert!(allocated_bytes(root) < empty + 4 * MIB);
+    // The marker is in the file system's free space, so it was trimmed too. Write it again.
+    guest.write_markers(LIVE_MARKER).await;
+    guest.snapshot(disks, LATEST_SNAPSHOT).await;
+    assert!(allocated_bytes(root) >= min_filled_bytes);
+    guest.delete_snapshot(disks, SNAPSHOT_WITH_BULK_DATA).await;
+    assert!(allocated_bytes(root) < max_freed_bytes);
 }
 
 #[tokio::test]
@@ -219,12 +277,14 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         Err(reason) => return println!("SKIPPED: {reason}"),
     };
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::ProcessCleanup(dir.path().join("vms"));
+    let _cleanup = sweep::ProcessCleanup(dir.path().join("vms"));
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
     };
     let backend = KvmBackend::new(&dir.path().join("vms"), accelerator).unwrap();
+
+    // Boot a guest with a root disk and a volume, both large enough to hold the marker.
     let volume = LayeredDisk {
         volume: Some(volume_id()),
         active: dir.path().join("volume/disk.qcow2"),
@@ -238,8 +298,9 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     let mut spec = spec("snapshots", &image, vec![attached]);
     spec.disk.size_bytes = 576 * MIB;
     let disks = [backend.root_disk(&spec.id).unwrap(), volume];
-    let root = &disks[0];
+    let root = &disks[ROOT];
     let mut guest = Shell::open(backend.start(&spec).await.unwrap()).await;
+    // The guest writes this file once it has formatted and mounted `/data`, the rest of its root disk.
     guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
 
     // Take four snapshots, each with its own marker.
@@ -247,7 +308,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         guest.write_markers(marker).await;
         guest.snapshot(&disks, snapshot).await;
     }
-    guest.write_markers('e').await;
+    guest.write_markers(LIVE_MARKER).await;
     assert!(root.freeze().await.is_err(), "the guest has the disk open");
 
     check_failed_snapshot_is_undone(&mut guest, &disks).await;
@@ -258,14 +319,14 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     while !guest.machine.poll_copy(&volume_id()).await.unwrap() {
         sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(read_marker(&copy), b'e');
+    assert_eq!(read_marker(&copy), LIVE_MARKER);
 
     check_deletion_keeps_other_snapshots(&mut guest, &disks).await;
     check_commits_keep_concurrent_writes(&mut guest, &disks).await;
     check_trim_frees_space(&mut guest, &disks).await;
     if !test_env::requires_full("a chain at its depth limit") {
-        flatten_at_depth_limit(&mut guest, &disks[..1], &dir.path().join("links")).await;
-        assert_eq!(guest.read_markers().await, "ee");
+        flatten_at_depth_limit(&mut guest, root, &dir.path().join("links")).await;
+        guest.assert_markers(LIVE_MARKER).await;
     }
 
     check_grow_and_detach(&mut guest, &disks).await;
@@ -273,55 +334,62 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     check_rollback_and_clone(&backend, &spec, root).await;
 }
 
-/// A volume with snapshots can still be grown and detached.
+/// A volume with snapshots can still be grown and detached. Leaves [`FINAL_MARKER`] on both disks.
 async fn check_grow_and_detach(guest: &mut Shell, disks: &[LayeredDisk]) {
-    guest.write_markers('f').await;
+    guest.write_markers(FINAL_MARKER).await;
     guest.machine.grow(&volume_id(), 580 * MIB).await.unwrap();
     guest.unplug_and_wait(&volume_id()).await;
     assert_eq!(
-        volume_file::size(&disks[1].active).await.unwrap(),
+        volume_file::size(&disks[VOLUME].active).await.unwrap(),
         Some(580 * MIB)
     );
 }
 
+/// A completed merge is durable. Expects [`FINAL_MARKER`] on both disks, and leaves the guest stopped.
 async fn check_merge_survives_kill(guest: &mut Shell, disks: &[LayeredDisk]) {
-    let root = &disks[0];
+    let root = &disks[ROOT];
     // Merge the layer that holds the marker with the active layer, then kill QEMU before it or the guest
     // flushes again.
-    guest.snapshot(&disks[..1], 8).await;
-    guest.delete_snapshot(&disks[..1], 8).await;
+    guest
+        .snapshot(slice::from_ref(root), TEMPORARY_ROOT_SNAPSHOT)
+        .await;
+    guest
+        .delete_snapshot(slice::from_ref(root), TEMPORARY_ROOT_SNAPSHOT)
+        .await;
     let pid = guest.machine.info().pid.to_string();
-    assert!(
-        Command::new("sh")
-            .args(["-c", "kill -9 $0", &pid])
-            .status()
-            .unwrap()
-            .success()
-    );
+    let killed = Command::new("sh")
+        .args(["-c", "kill -9 $0", &pid])
+        .status()
+        .unwrap();
+    assert!(killed.success());
     guest.machine.end().await.unwrap();
-    assert_eq!(read_marker(&root.active), b'f');
-    assert_eq!(read_marker(&disks[1].active), b'f');
+    assert_eq!(read_marker(&root.active), FINAL_MARKER);
+    assert_eq!(read_marker(&disks[VOLUME].active), FINAL_MARKER);
 }
 
-/// A rollback keeps later snapshots, and a clone outlives its source.
+/// A rollback keeps later snapshots, and a clone outlives its source. Expects a stopped guest that has
+/// [`KEPT_SNAPSHOT`] and [`LATEST_SNAPSHOT`].
 async fn check_rollback_and_clone(backend: &KvmBackend, spec: &MachineSpec, root: &LayeredDisk) {
-    root.roll_back(&pinned_layer(root, 3)).await.unwrap();
-    assert_eq!(read_marker(&root.active), b'c');
-    assert_eq!(snapshot_marker(root, 7), b'e');
+    root.roll_back(&pinned_layer(root, KEPT_SNAPSHOT)).await.unwrap();
+    assert_eq!(read_marker(&root.active), expected_marker(KEPT_SNAPSHOT));
+    assert_eq!(snapshot_marker(root, LATEST_SNAPSHOT), LIVE_MARKER);
+
+    // The clone shares its frozen layers with the source.
     let clone_id = MachineId::try_from(format!("{}-clone", spec.id)).unwrap();
     let clone = backend.root_disk(&clone_id).unwrap();
-    clone.clone_from(root, &pinned_layer(root, 7)).await.unwrap();
-    assert_eq!(
-        clone.tree().unwrap().next_step(),
-        None,
-        "shared layers are not merged"
-    );
+    clone
+        .clone_from(root, &pinned_layer(root, LATEST_SNAPSHOT))
+        .await
+        .unwrap();
+    assert_eq!(pending_step(&clone), None, "shared layers are not merged");
+
+    // Once the source is deleted, all layers are merged, so the clone's only file is its active layer.
     backend.delete(&spec.id).await.unwrap();
-    while let Some(step) = clone.tree().unwrap().next_step() {
+    while let Some(step) = pending_step(&clone) {
         clone.apply(&step).await.unwrap();
     }
     assert_eq!(fs::read_dir(clone.dir()).unwrap().count(), 1);
-    assert_eq!(read_marker(&clone.active), b'e');
+    assert_eq!(read_marker(&clone.active), LIVE_MARKER);
     let check = Command::new("qemu-img")
         .arg("check")
         .arg(&clone.active)

@@ -1,5 +1,5 @@
-//! Tests volumes with a real QEMU and the tiny image: hot-plug, online resize, copy, unplug, and attachment
-//! to another guest.
+//! Tests volumes with a real QEMU and the tiny image (a minimal Linux for tests): hot-plug, online resize,
+//! copy, unplug, and attachment to another guest.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -50,13 +50,14 @@ pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> Machin
 impl Shell {
     /// Waits until the guest sees the volume, identified by its serial number, and returns its device name.
     async fn wait_for_disk(&mut self, id: &DiskId) -> String {
+        // Prints the name of each virtio disk that has this serial number, such as `vdb`.
         let script = format!(
             "for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {} ] && echo ${{d##*/}}; done",
             id.serial()
         );
         wait::until_async("the guest sees the disk", GUEST_TIMEOUT, async || {
             let name = self.run(&script).await;
-            (!name.is_empty()).then_some(name)
+            if name.is_empty() { None } else { Some(name) }
         })
         .await
     }
@@ -67,6 +68,7 @@ impl Shell {
         self.run(&command).await;
     }
 
+    /// Reads the line that [`Self::write_line`] wrote.
     async fn read_line(&mut self, device: &str) -> String {
         let command = format!("dd if=/dev/{device} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
         self.run(&command).await
@@ -82,8 +84,10 @@ impl Shell {
             let Some(disk) = disks.iter().find(|disk| disk.id == *id) else {
                 break;
             };
-            // Once the guest has released the device, one more call closes the file.
-            if last_request.elapsed() > Duration::from_secs(3) || !disk.in_guest {
+            // The guest may miss a request, so it is repeated. Once the guest has released the device, one
+            // more call closes the file.
+            let is_request_due = last_request.elapsed() > Duration::from_secs(3);
+            if is_request_due || !disk.in_guest {
                 self.machine.unplug(id).await.unwrap();
                 last_request = Instant::now();
             }
@@ -108,7 +112,7 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     };
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("vms");
-    let _sweep = sweep::ProcessCleanup(root.clone());
+    let _cleanup = sweep::ProcessCleanup(root.clone());
     let accelerator = Accelerator {
         kind: AcceleratorKind::Tcg,
         reason: "test".to_owned(),
@@ -123,6 +127,7 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     };
     volume_file::create(&disk.path, 16 * MIB, None).await.unwrap();
 
+    // Guest A boots without the volume, and gets it while it runs.
     let spec_a = spec("a", &image, Vec::new());
     let mut guest_a = Shell::open(backend.start(&spec_a).await.unwrap()).await;
     let device = plug_write_and_grow(&mut guest_a, &id, &disk).await;
@@ -138,7 +143,8 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
 
     check_copy(&mut guest_a, &id, &device, dir.path()).await;
 
-    // Simulate an agent restart: the adopted machine still reports the attached volume.
+    // Simulate a restart of the node's agent, which then adopts the running process. The adopted machine
+    // still reports the attached volume.
     let Shell { machine, console, .. } = guest_a;
     drop((machine, console));
     let plasmavmc_hypervisor::AdoptOutcome::Running(machine) = backend.adopt(&spec_a.id).await.unwrap()
@@ -151,12 +157,14 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     assert_eq!(plugged.len(), 1);
     assert!(plugged[0].in_guest);
     assert_eq!(plugged[0].size_bytes, 24 * MIB);
+
+    // After the unplug, guest A has only its root disk.
     guest_a.unplug_and_wait(&id).await;
     assert_eq!(guest_a.run("ls /sys/block | grep -c vd").await, "1");
 
-    // The second guest reads the data, and locks the first one out until it releases the volume.
+    // Guest B can now start with the volume.
     let mut guest_b = Shell::open(backend.start(&spec_b).await.unwrap()).await;
-    check_handover(&mut guest_a, &id, &mut guest_b, &disk).await;
+    check_move_between_guests(&mut guest_a, &id, &mut guest_b, &disk).await;
     for machine in [&spec_a, &spec_b] {
         backend.delete(&machine.id).await.unwrap();
     }
@@ -201,12 +209,13 @@ async fn check_copy(guest_a: &mut Shell, id: &DiskId, device: &str, dir: &Path) 
     guest_a.machine.plug(&copy).await.unwrap();
     let copy_device = guest_a.wait_for_disk(&copy.id).await;
     assert_eq!(guest_a.read_line(&copy_device).await, "written by a");
-    // Restore the first text, which the second guest expects below.
+    // Restore the first text, which `check_move_between_guests` expects.
     guest_a.write_line(device, "written by a").await;
     guest_a.unplug_and_wait(&copy.id).await;
 }
 
-async fn check_handover(guest_a: &mut Shell, id: &DiskId, guest_b: &mut Shell, disk: &VolumeDisk) {
+/// Guest B has the volume and reads what guest A wrote. Guest A is locked out until B releases the volume.
+async fn check_move_between_guests(guest_a: &mut Shell, id: &DiskId, guest_b: &mut Shell, disk: &VolumeDisk) {
     let device_in_b = guest_b.wait_for_disk(id).await;
     assert_eq!(guest_b.read_line(&device_in_b).await, "written by a");
     let plug_error = guest_a.machine.plug(disk).await.unwrap_err().to_string();
@@ -227,7 +236,8 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+    let _cleanup = sweep::ProcessCleanup(dir.path().to_owned());
+    // `-S` starts QEMU with its CPUs stopped, so the firmware never runs.
     let program = dir.path().join("paused-qemu");
     std::fs::write(&program, "#!/bin/sh\nexec qemu-system-x86_64 -S \"$@\"\n").unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -250,6 +260,8 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
     for disk in &disks {
         volume_file::create(&disk.path, MIB, None).await.unwrap();
     }
+
+    // The first volume is attached at startup, and the other three are hot-plugged.
     let mut machine = backend
         .start(&spec("early", &image, disks[..1].to_vec()))
         .await
@@ -257,9 +269,12 @@ async fn volumes_get_free_ports_before_the_firmware_has_run() {
     for disk in &disks[1..] {
         machine.plug(disk).await.unwrap();
     }
-    // The target of a migration learns the ports from this. `rp0` has the root disk, and `rp3` the random number generator.
+
+    // The migration spec tells a target which PCIe root port each volume has. The first volume has `rp4`. The
+    // others take the lowest free ports: `rp0` has the root disk, and `rp3` the random number generator.
     let migration_spec = serde_json::to_value(machine.migration_spec().await.unwrap()).unwrap();
     let mut ports: Vec<(DiskId, String)> = serde_json::from_value(migration_spec["disks"].clone()).unwrap();
+    // Sorting by ID restores the order of `disks`.
     ports.sort();
     let ports: Vec<&str> = ports.iter().map(|(_, port)| port.as_str()).collect();
     assert_eq!(ports, ["rp4", "rp1", "rp2", "rp5"]);

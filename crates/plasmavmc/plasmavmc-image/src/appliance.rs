@@ -1,4 +1,5 @@
-//! Matches the members of an archive with the disks that its OVF descriptor names.
+//! Matches the members of an archive with the disks that its OVF descriptor names. Such an archive (an OVA)
+//! holds a whole VM, an *appliance*.
 
 use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat};
@@ -22,8 +23,10 @@ pub(crate) enum ApplianceDisk {
     Empty(u64),
 }
 
-/// Finds and parses the first OVF descriptor among `files`. The inner error is the reason that it could not
-/// be parsed.
+/// Finds and parses the first OVF descriptor among `files`, which are the archive's members with their names.
+///
+/// Returns `Ok(None)` if there is no descriptor, and `Ok(Some(Err(reason)))` if it cannot be parsed. The
+/// outer error means that a file could not be read.
 pub(crate) fn find_descriptor(
     files: &[(String, UnpackedFile)],
 ) -> Result<Option<Result<Definition, String>>, ImportError> {
@@ -50,6 +53,14 @@ pub(crate) fn matches_reference(member: &str, reference: &str) -> bool {
         .any(|name| printable(base_name(name)) == base_name(member))
 }
 
+/// Returns the index of the member that `reference` names, unless that member cannot be a disk.
+fn find_disk_member(files: &[(String, UnpackedFile)], reference: &str) -> Option<usize> {
+    files.iter().position(|(name, file)| {
+        let may_be_disk = !matches!(file.content, Content::Other(_));
+        matches_reference(name, reference) && may_be_disk
+    })
+}
+
 /// Removes the descriptor's disks from `files` and returns the root disk, with the other disks in its
 /// `appliance` field.
 ///
@@ -59,24 +70,19 @@ pub(crate) fn assemble(
     definition: Definition,
     files: &mut Vec<(String, UnpackedFile)>,
 ) -> Result<UnpackedFile, String> {
-    let position = |files: &[(String, UnpackedFile)], reference: &str| {
-        files.iter().position(|(name, file)| {
-            matches_reference(name, reference) && !matches!(file.content, Content::Other(_))
-        })
-    };
     let vm = &definition.vm;
-    let mut used_indices = Vec::new();
     if vm.disks.len() > MAX_DISKS {
         return Err(format!("it has more than {MAX_DISKS} disks"));
     }
 
     // Check that each disk has a member of its own before removing any.
-    for file in vm
-        .disks
-        .iter()
-        .filter_map(|disk| definition.files.get(&disk.name))
-    {
-        match position(files, &file.location) {
+    let mut used_indices = Vec::new();
+    for disk in &vm.disks {
+        // A disk without a file is an empty disk.
+        let Some(file) = definition.files.get(&disk.name) else {
+            continue;
+        };
+        match find_disk_member(files, &file.location) {
             Some(index) if !used_indices.contains(&index) => used_indices.push(index),
             _ => {
                 let location = printable(&file.location);
@@ -89,11 +95,8 @@ pub(crate) fn assemble(
     let mut root = None;
     let mut data_disks = Vec::new();
     for disk in &vm.disks {
-        let Some(index) = definition
-            .files
-            .get(&disk.name)
-            .and_then(|file| position(files, &file.location))
-        else {
+        let source = definition.files.get(&disk.name);
+        let Some(index) = source.and_then(|source| find_disk_member(files, &source.location)) else {
             data_disks.push(ApplianceDisk::Empty(disk.size_bytes));
             continue;
         };

@@ -20,7 +20,8 @@ pub(crate) struct Member {
     pub(crate) path: PathBuf,
 }
 
-/// A reader that fails once it has read more than `allowance` bytes.
+/// A reader that fails once it has read more than `allowance` bytes. The allowance is a shared `Cell`, so
+/// that the caller can change it while an archive library owns the reader.
 struct LimitedReader<'a> {
     source: BufReader<File>,
     allowance: &'a Cell<u64>,
@@ -43,11 +44,13 @@ impl Seek for LimitedReader<'_> {
     }
 }
 
+/// Extracts a zip archive. `depth` counts the layers of packing around it.
 pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Result<Vec<Member>, ImportError> {
     let damaged = |error| ImportError::damaged("zip", error);
     let allowance = &Cell::new(MAX_METADATA_BYTES);
     let mut archive = zip::ZipArchive::new(LimitedReader { source, allowance }).map_err(damaged)?;
-    // The directory has been read. The job limits the members' data.
+    // The directory has been read, so lift the allowance. The members' data counts against the limits of
+    // `job`.
     allowance.set(u64::MAX);
     let mut members = Vec::new();
     for index in 0..archive.len() {
@@ -66,7 +69,7 @@ pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
         let size = entry.size();
         let mut output = job.output("zip", depth)?;
         output.append_exact(&mut entry, size)?;
-        // The CRC is compared when the reader reaches the end.
+        // Read on to the member's end, because only then does the library compare the CRC.
         let surplus_bytes = output.append(&mut entry)?;
         if surplus_bytes > 0 {
             return Err(ImportError::damaged(
@@ -84,6 +87,7 @@ fn bad_tar(detail: impl ToString) -> ImportError {
     ImportError::damaged("tar", detail)
 }
 
+/// Extracts a tar archive. `depth` counts the layers of packing around it.
 pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Result<Vec<Member>, ImportError> {
     let allowance = &Cell::new(MAX_METADATA_BYTES);
     let mut archive = tar::Archive::new(LimitedReader { source, allowance });
@@ -99,7 +103,7 @@ pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
         let name = printable(&String::from_utf8_lossy(&entry.path_bytes()));
         let size = entry.size();
         let mut output = job.output("tar", depth)?;
-        // The allowance applies only to metadata. The job limits the member's data.
+        // Lift the allowance while the member's data is read. That data counts against the limits of `job`.
         allowance.set(u64::MAX);
         match sparse {
             Some(sparse) => sparse.extract(&mut entry, &mut output)?,
@@ -123,6 +127,7 @@ struct PaxSparse {
 }
 
 impl PaxSparse {
+    /// Returns `None` if the entry is not a pax sparse member.
     fn from_entry(entry: &mut tar::Entry<'_, LimitedReader<'_>>) -> Result<Option<Self>, ImportError> {
         let Some(extensions) = entry.pax_extensions().map_err(bad_tar)? else {
             return Ok(None);
@@ -145,8 +150,12 @@ impl PaxSparse {
                 _ => {}
             }
         }
-        let map = (!map_in_data).then_some(map);
-        Ok(size.map(|size| Self { size, map }))
+        // Only sparse members have a size record.
+        let Some(size) = size else {
+            return Ok(None);
+        };
+        let map = if map_in_data { None } else { Some(map) };
+        Ok(Some(Self { size, map }))
     }
 
     fn extract(self, data: &mut dyn Read, output: &mut SparseOutput<'_>) -> Result<(), ImportError> {
@@ -154,7 +163,8 @@ impl PaxSparse {
             Some(map) => map,
             None => read_sparse_map(data)?,
         };
-        for [offset, length] in map.as_chunks().0 {
+        let (segments, _) = map.as_chunks::<2>();
+        for [offset, length] in segments {
             output.skip_to(*offset)?;
             output.append_exact(data, *length)?;
         }
@@ -180,6 +190,7 @@ fn read_sparse_map(data: &mut dyn Read) -> Result<Vec<u64>, ImportError> {
                 continue;
             }
             numbers.push(parse_decimal(&std::mem::take(&mut digits))?);
+            // The map is complete when it has two numbers for each announced segment.
             if let Some((count, map)) = numbers.split_first()
                 && count.checked_mul(2) == Some(map.len() as u64)
             {

@@ -1,5 +1,7 @@
 //! Inspects the first sectors of a disk to find its partitions, its file system and the firmware that can
 //! boot it.
+//!
+//! Throughout, `head` is the first [`HEAD_BYTES`] of the disk, or all of a smaller disk.
 
 use crate::bytes::{SECTOR, array, be32, be64, has_magic, is_zero, le32, le64};
 use crate::{ImportError, Kind};
@@ -32,10 +34,12 @@ pub(crate) fn is_optical(head: &[u8]) -> bool {
 }
 
 pub(crate) fn kind(head: &[u8]) -> Kind {
-    match (is_optical(head), has_boot_signature(head)) {
-        (true, true) => Kind::HybridIso,
-        (true, false) => Kind::Iso,
-        (false, _) => Kind::Disk,
+    if !is_optical(head) {
+        Kind::Disk
+    } else if has_boot_signature(head) {
+        Kind::HybridIso
+    } else {
+        Kind::Iso
     }
 }
 
@@ -65,10 +69,12 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
         (0, b"LUKS\xba\xbe", "LUKS volume"),
         (512, b"LABELONE", "LVM physical volume"),
     ];
-    let matched = others
-        .into_iter()
-        .find(|(offset, magic, _)| has_magic(head, *offset, magic));
-    matched.map(|(.., name)| (name, None))
+    for (offset, magic, description) in others {
+        if has_magic(head, offset, magic) {
+            return Some((description, None));
+        }
+    }
+    None
 }
 
 fn ext_size(head: &[u8]) -> Option<u64> {
@@ -84,6 +90,7 @@ fn iso_size(head: &[u8]) -> Option<u64> {
     Some(blocks * u64::from(block_bytes))
 }
 
+/// Returns `None` if the first sector has no valid MBR partition table.
 fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let mut partitions = Vec::new();
     for index in 0..4 {
@@ -106,29 +113,28 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     Some(partitions)
 }
 
-/// Parses a GPT (UEFI specification, section 5.3).
+/// Parses a GPT (UEFI specification, section 5.3). Returns `None` if the disk has no valid GPT header.
 fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let header = head.get(512..).filter(|header| header.starts_with(b"EFI PART"))?;
     let table_offset = le64(header, 72)?.checked_mul(SECTOR)?;
     let count = le32(header, 80)?;
     let entry_bytes = le32(header, 84).filter(|size| *size >= 128)?;
-    let table = head
-        .get(usize::try_from(table_offset).ok()?..)
-        .unwrap_or_default();
+
+    // Only the entries that lie within `head` are read.
+    let table_start = usize::try_from(table_offset).ok()?;
+    let table = head.get(table_start..).unwrap_or_default();
     let entries = table.chunks_exact(usize::try_from(entry_bytes).ok()?);
-    // An entry starts with its type GUID, which is zero if the entry is unused.
-    let used = entries
-        .take(usize::try_from(count).ok()?)
-        .filter(|entry| !has_magic(entry, 0, &[0; 16]));
-    let mut partitions: Vec<_> = used
-        .filter_map(|entry| {
-            let last_sector = le64(entry, 40)?;
-            Some(Partition {
+    let mut partitions = Vec::new();
+    for entry in entries.take(usize::try_from(count).ok()?) {
+        // An entry starts with its type GUID, which is zero if the entry is unused.
+        let is_used = !has_magic(entry, 0, &[0; 16]);
+        if is_used && let Some(last_sector) = le64(entry, 40) {
+            partitions.push(Partition {
                 end_bytes: last_sector.saturating_add(1).saturating_mul(SECTOR),
                 is_efi_system: entry.starts_with(GPT_EFI_SYSTEM),
-            })
-        })
-        .collect();
+            });
+        }
+    }
     // Count the table itself as a partition, to detect a file that is truncated inside it.
     partitions.push(Partition {
         end_bytes: table_offset.saturating_add(count * entry_bytes),
@@ -146,14 +152,18 @@ fn partitions(head: &[u8]) -> Vec<Partition> {
         .unwrap_or_default()
 }
 
+/// Fails if a disk of `size` bytes is shorter than its partition table or file system says.
 fn check_length(head: &[u8], size: u64) -> Result<(), ImportError> {
     let partitions_end = partitions(head).iter().map(|partition| partition.end_bytes).max();
-    let (structure, needed) = match (partitions_end, file_system(head)) {
-        // Hybrid images round their partitions up past the end of the file.
-        _ if is_iso(head) => ("ISO 9660 file system", iso_size(head)),
-        (Some(end), _) => ("partition table", Some(end)),
-        (None, Some(file_system)) => file_system,
-        (None, None) => return Ok(()),
+    let (structure, needed) = if is_iso(head) {
+        // The partitions of a hybrid ISO are ignored, because they are rounded up past the end of the file.
+        ("ISO 9660 file system", iso_size(head))
+    } else if let Some(end) = partitions_end {
+        ("partition table", Some(end))
+    } else if let Some(description_and_size) = file_system(head) {
+        description_and_size
+    } else {
+        return Ok(());
     };
     match needed {
         Some(needed) if needed > size => Err(ImportError::ShortDisk {

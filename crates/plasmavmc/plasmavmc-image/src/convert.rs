@@ -12,6 +12,7 @@ use crate::job::Job;
 use crate::sandbox::{INPUT, OUTPUT, qemu_img};
 use crate::{ImportError, contents};
 
+/// The output of `qemu-img info`.
 #[derive(Deserialize)]
 struct Info {
     #[serde(rename = "virtual-size")]
@@ -38,6 +39,7 @@ pub(crate) fn source(format: DiskFormat) -> String {
 /// Checks that an image is complete, and returns the size of its disk.
 pub(crate) fn check(job: &Job<'_>, image: &Path, format: DiskFormat) -> Result<u64, ImportError> {
     let unreadable = |error| ImportError::damaged(format.name(), error);
+    // Runs a `qemu-img` command, and opens the file that holds its JSON output.
     let report = |command| -> Result<_, ImportError> {
         let output = qemu_img(job, image, format, &[command, "--output=json", &source(format)])?;
         Ok(BufReader::new(File::open(output)?))
@@ -53,17 +55,17 @@ pub(crate) fn check(job: &Job<'_>, image: &Path, format: DiskFormat) -> Result<u
         return Err(ImportError::damaged(format.name(), "its disk has a size of zero"));
     }
     job.check_disk_size(info.virtual_size)?;
+
     // QEMU reads zeros past the end of a file, so a conversion alone would hide that data is missing.
-    let size = fs::metadata(image)?.len();
+    let file_bytes = fs::metadata(image)?.len();
     for line in report("map")?.lines() {
         let line = line?;
         // The map is a JSON array with one element per line. Parsing it by line bounds the memory used.
         let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ','])).map_err(unreadable)?;
-        if extent
-            .offset
-            .is_some_and(|offset| offset.saturating_add(extent.length) > size)
+        if let Some(offset) = extent.offset
+            && offset.saturating_add(extent.length) > file_bytes
         {
-            let detail = format!("it refers to data past its end at byte {size}");
+            let detail = format!("it refers to data past its end at byte {file_bytes}");
             return Err(ImportError::damaged(format.name(), detail));
         }
     }

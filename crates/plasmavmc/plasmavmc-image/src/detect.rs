@@ -88,9 +88,9 @@ pub(crate) enum Content {
     /// A CD or DVD image.
     Iso,
     Packed(Packing),
-    /// Not recognisable as a disk, but accepted as one if the uploader declares it raw.
+    /// Content of no recognised disk format. It is accepted as a disk only if the uploader declares it raw.
     Data(Description),
-    /// Never a disk.
+    /// A recognised type of file that is never a disk.
     Other(Description),
 }
 
@@ -127,18 +127,19 @@ const UNPACK_HINT: &str = "unpack it yourself and import the disk in it";
 const CONVERT_HINT: &str = "convert it with `qemu-img convert -O qcow2 OLD NEW` and import the result";
 const DECLARE_RAW_HINT: &str = "if it really is the content of a disk, import it with `--format raw`";
 
-const fn other(text: &'static str, hint: &'static str) -> Content {
+const fn not_a_disk(text: &'static str, hint: &'static str) -> Content {
     Content::Other(Description { text, hint })
 }
 
-const fn data(text: &'static str, hint: &'static str) -> Content {
+const fn maybe_raw(text: &'static str, hint: &'static str) -> Content {
     Content::Data(Description { text, hint })
 }
 
 pub(crate) const VMDK_DESCRIPTOR: Content =
-    other("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
-/// Its magic number is so short that a raw disk may start with the same bytes.
-pub(crate) const LZMA_DATA: Content = data("LZMA-compressed data", UNPACK_HINT);
+    not_a_disk("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
+/// This is `Data` and not `Other`, because LZMA's magic number is so short that a raw disk may start with the
+/// same bytes.
+pub(crate) const LZMA_DATA: Content = maybe_raw("LZMA-compressed data", UNPACK_HINT);
 pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
 
 /// Known signatures as (offset, magic number, file type). The first match wins.
@@ -167,46 +168,62 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
     (
         0,
         b"PK\x07\x08",
-        other("a part of a split zip archive", UNPACK_HINT),
+        not_a_disk("a part of a split zip archive", UNPACK_HINT),
     ),
-    (0, b"7z\xbc\xaf\x27\x1c", other("a 7z archive", UNPACK_HINT)),
-    (0, b"Rar!\x1a\x07", other("a RAR archive", UNPACK_HINT)),
-    (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK_HINT)),
-    (0, b"LZIP", other("lzip-compressed data", UNPACK_HINT)),
+    (0, b"7z\xbc\xaf\x27\x1c", not_a_disk("a 7z archive", UNPACK_HINT)),
+    (0, b"Rar!\x1a\x07", not_a_disk("a RAR archive", UNPACK_HINT)),
+    (
+        0,
+        b"\x04\x22\x4d\x18",
+        not_a_disk("LZ4-compressed data", UNPACK_HINT),
+    ),
+    (0, b"LZIP", not_a_disk("lzip-compressed data", UNPACK_HINT)),
     (0, b"\x89LZO\0", Content::Packed(Packing::Lzop)),
     (0, b"\x5d\0\0", LZMA_DATA),
     (
         0,
         b"VMA\0",
-        other("a Proxmox backup (VMA)", "import the VM with `hearth vm import`"),
+        not_a_disk("a Proxmox backup (VMA)", "import the VM with `hearth vm import`"),
     ),
-    (0, b"WithoutFreeSpace", other("a Parallels image", CONVERT_HINT)),
-    (0, b"WithouFreSpacExt", other("a Parallels image", CONVERT_HINT)),
+    (
+        0,
+        b"WithoutFreeSpace",
+        not_a_disk("a Parallels image", CONVERT_HINT),
+    ),
+    (
+        0,
+        b"WithouFreSpacExt",
+        not_a_disk("a Parallels image", CONVERT_HINT),
+    ),
     (
         0,
         b"MSWIM\0",
-        other("a Windows installation archive (WIM)", WRONG_FILE_HINT),
+        not_a_disk("a Windows installation archive (WIM)", WRONG_FILE_HINT),
     ),
     (
         0,
         b"!<arch>\n",
-        other("a Debian package or ar archive", WRONG_FILE_HINT),
+        not_a_disk("a Debian package or ar archive", WRONG_FILE_HINT),
     ),
-    (0, b"\xed\xab\xee\xdb", other("an RPM package", WRONG_FILE_HINT)),
+    (
+        0,
+        b"\xed\xab\xee\xdb",
+        not_a_disk("an RPM package", WRONG_FILE_HINT),
+    ),
     (
         0,
         b"07070",
-        other("a cpio archive, such as an initramfs", WRONG_FILE_HINT),
+        not_a_disk("a cpio archive, such as an initramfs", WRONG_FILE_HINT),
     ),
-    (0x202, b"HdrS", other("a Linux kernel", WRONG_FILE_HINT)),
-    (0, b"\x7fELF", other("an ELF program", WRONG_FILE_HINT)),
-    (0, b"%PDF-", other("a PDF document", WRONG_FILE_HINT)),
-    (0, b"\x89PNG", other("a PNG picture", WRONG_FILE_HINT)),
-    (0, b"\xff\xd8\xff", other("a JPEG picture", WRONG_FILE_HINT)),
+    (0x202, b"HdrS", not_a_disk("a Linux kernel", WRONG_FILE_HINT)),
+    (0, b"\x7fELF", not_a_disk("an ELF program", WRONG_FILE_HINT)),
+    (0, b"%PDF-", not_a_disk("a PDF document", WRONG_FILE_HINT)),
+    (0, b"\x89PNG", not_a_disk("a PNG picture", WRONG_FILE_HINT)),
+    (0, b"\xff\xd8\xff", not_a_disk("a JPEG picture", WRONG_FILE_HINT)),
     (
         0,
         b"d8:announce",
-        other("a torrent file", "download the image with it first"),
+        not_a_disk("a torrent file", "download the image with it first"),
     ),
 ];
 
@@ -214,94 +231,99 @@ const MAGICS: &[(usize, &[u8], Content)] = &[
 /// instead of 512.
 pub(crate) fn vhd_footer(file: &File) -> io::Result<Option<Vec<u8>>> {
     let tail = read_at(file, file.metadata()?.len().saturating_sub(SECTOR), SECTOR)?;
-    let start = [0, 1]
-        .into_iter()
-        .find(|offset| has_magic(&tail, *offset, VHD_COOKIE));
-    Ok(start.and_then(|offset| tail.get(offset..)).map(<[u8]>::to_vec))
+    // In the file's last 512 bytes, the shorter footer starts at byte 1.
+    for start in [0, 1] {
+        if has_magic(&tail, start, VHD_COOKIE) {
+            return Ok(tail.get(start..).map(<[u8]>::to_vec));
+        }
+    }
+    Ok(None)
 }
 
 pub(crate) fn detect(file: &File) -> io::Result<Content> {
     let head = read_at(file, 0, contents::HEAD_BYTES)?;
     if head.is_empty() {
-        return Ok(other(
+        return Ok(not_a_disk(
             "empty",
             "a download or copy probably failed; fetch the file again",
         ));
     }
-    if let Some((.., content)) = MAGICS
-        .iter()
-        .find(|(offset, magic, _)| has_magic(&head, *offset, magic))
-    {
-        return Ok(*content);
+    for (offset, magic, content) in MAGICS {
+        if has_magic(&head, *offset, magic) {
+            return Ok(*content);
+        }
     }
     // A fixed VHD is a raw disk followed by a footer.
     if vhd_footer(file)?.is_some() {
         return Ok(Content::Disk(DiskFormat::Vhd));
     }
-    Ok(
-        match (contents::is_optical(&head), contents::has_boot_signature(&head)) {
-            (true, _) => Content::Iso,
-            (false, true) => Content::Disk(DiskFormat::Raw),
-            (false, false) => classify_text(&head).unwrap_or_else(|| classify_binary(&head)),
-        },
-    )
+    // A hybrid ISO also has a boot signature, so test for an ISO first.
+    if contents::is_optical(&head) {
+        return Ok(Content::Iso);
+    }
+    if contents::has_boot_signature(&head) {
+        return Ok(Content::Disk(DiskFormat::Raw));
+    }
+    Ok(classify_text(&head).unwrap_or_else(|| classify_binary(&head)))
 }
 
 fn classify_binary(head: &[u8]) -> Content {
     if contents::file_system(head).is_some() {
         Content::Disk(DiskFormat::Raw)
     } else if has_magic(head, 0, b"MZ") {
-        other("a Windows or UEFI program", WRONG_FILE_HINT)
+        not_a_disk("a Windows or UEFI program", WRONG_FILE_HINT)
     } else if is_zero(head) {
-        data(
+        maybe_raw(
             "blank at its start, without a partition table or file system",
             DECLARE_RAW_HINT,
         )
     } else {
-        data(
+        maybe_raw(
             "data of no known format, without a partition table or file system",
             DECLARE_RAW_HINT,
         )
     }
 }
 
+/// Returns `None` if the file is not text.
 fn classify_text(head: &[u8]) -> Option<Content> {
     if has_magic(head, 0, b"\xff\xfe") || has_magic(head, 0, b"\xfe\xff") {
-        return Some(data("UTF-16 text", WRONG_FILE_HINT));
+        return Some(maybe_raw("UTF-16 text", WRONG_FILE_HINT));
     }
-    // VMware pads descriptors with zeros.
+    // The text ends at the first zero byte, because VMware pads vmdk descriptors with zeros.
     let end = head.iter().position(|byte| *byte == 0).unwrap_or(head.len());
-    let (line_bytes, padding) = head.split_at(end);
+    let (text_bytes, padding) = head.split_at(end);
     let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
-    if line_bytes.is_empty() || line_bytes.iter().any(is_control) {
+    if text_bytes.is_empty() || text_bytes.iter().any(is_control) {
         return None;
     }
-    let text = String::from_utf8_lossy(line_bytes).to_ascii_lowercase();
+    let text = String::from_utf8_lossy(text_bytes).to_ascii_lowercase();
     let text = text.trim_start_matches('\u{feff}').trim_start();
     if text.starts_with("# disk descriptorfile") || text.contains("createtype=") {
         return Some(VMDK_DESCRIPTOR);
     }
+    // No other kind of text has zero bytes.
     if !padding.is_empty() {
         return None;
     }
-    Some(
-        if text.starts_with('<')
-            && (text.contains("<html") || text.contains("<!doctype html") || text.contains("<body"))
-        {
-            other("an HTML page", DOWNLOAD_HINT)
-        } else if text.starts_with('<') && text.contains("schemas.dmtf.org/ovf") {
-            other(
-                "an OVF descriptor",
-                "import the VM with `hearth vm import`, or the vmdk file beside it",
-            )
-        } else if text.starts_with('<') {
-            other("an XML or HTML document", DOWNLOAD_HINT)
-        } else if text.starts_with("version https://git-lfs") {
-            other("a Git LFS pointer", "fetch the file itself with `git lfs pull`")
-        } else if text.starts_with('{') {
-            data("JSON text", DOWNLOAD_HINT)
-        } else {
-            data("plain text", WRONG_FILE_HINT)
-        },
-    )
+
+    let is_markup = text.starts_with('<');
+    let has_html_tags = text.contains("<html") || text.contains("<!doctype html") || text.contains("<body");
+    let content = if is_markup && has_html_tags {
+        not_a_disk("an HTML page", DOWNLOAD_HINT)
+    } else if is_markup && text.contains("schemas.dmtf.org/ovf") {
+        not_a_disk(
+            "an OVF descriptor",
+            "import the VM with `hearth vm import`, or the vmdk file beside it",
+        )
+    } else if is_markup {
+        not_a_disk("an XML or HTML document", DOWNLOAD_HINT)
+    } else if text.starts_with("version https://git-lfs") {
+        not_a_disk("a Git LFS pointer", "fetch the file itself with `git lfs pull`")
+    } else if text.starts_with('{') {
+        maybe_raw("JSON text", DOWNLOAD_HINT)
+    } else {
+        maybe_raw("plain text", WRONG_FILE_HINT)
+    };
+    Some(content)
 }

@@ -19,7 +19,9 @@ use crate::{
 /// The [`ImportError`] says why the file is not a usable disk or which limit it exceeds.
 pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<PreparedImage, ImportError> {
     let job = Job::new(options);
-    let mut root = unpack::unpack(&job, upload.to_owned(), 0)?;
+    let depth = 0;
+    let mut root = unpack::unpack(&job, upload.to_owned(), depth)?;
+    // An OVA (an *appliance*) also has hardware requirements and data disks. Other uploads have neither.
     let appliance = root.appliance.take().unwrap_or_default();
     let mut prepared = prepare_disk(&job, root, options.declared)?;
     prepared.requirements = Requirements {
@@ -27,17 +29,23 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<PreparedImage, Im
         ..appliance.requirements
     };
     for disk in appliance.data_disks {
-        prepared.data_disks.push(match disk {
-            appliance::ApplianceDisk::File(file) => DataDisk::Image(prepare_disk(&job, file, None)?),
+        let data_disk = match disk {
+            appliance::ApplianceDisk::File(file) => {
+                // The uploader's declared format applies only to the root disk.
+                let declared = None;
+                DataDisk::Image(prepare_disk(&job, file, declared)?)
+            }
             appliance::ApplianceDisk::Empty(size) => {
                 job.check_disk_size(size)?;
                 DataDisk::Empty(size)
             }
-        });
+        };
+        prepared.data_disks.push(data_disk);
     }
     Ok(prepared)
 }
 
+/// Checks one unpacked disk, converts it if necessary, and finds out how it boots.
 fn prepare_disk(
     job: &Job<'_>,
     disk: UnpackedFile,
@@ -54,7 +62,7 @@ fn prepare_disk(
     let was_packed = !layers.is_empty();
     let format = disk_format(content, declared, &layers)?;
     let mut kind = Kind::Disk;
-    let mut uefi = false;
+    let mut needs_uefi = false;
 
     // Check that the disk is complete and self-contained.
     let file = File::open(&path)?;
@@ -73,20 +81,22 @@ fn prepare_disk(
         let head = bytes::read_at(&file, 0, contents::HEAD_BYTES)?;
         warnings.extend(contents::check_raw(&head, virtual_size_bytes)?);
         kind = contents::kind(&head);
-        uefi = match kind {
+        needs_uefi = match kind {
             Kind::Disk => contents::needs_uefi(&head),
             Kind::Iso | Kind::HybridIso => iso::needs_uefi(&file)?,
         };
     }
 
     let (path, stored_format) = match format {
-        // A qcow2 file is kept, unless unpacking made it longer than the size limit. That happens with a
-        // preallocated file, whose holes would be copied along with its data. Conversion removes them.
-        DiskFormat::Qcow2 if !was_packed || file.metadata()?.len() <= job.options.limits.max_file_bytes => {
+        // A raw or qcow2 file that was not packed is stored as it is.
+        DiskFormat::Raw if !was_packed => (path, StoredFormat::Raw),
+        DiskFormat::Qcow2 if !was_packed => (path, StoredFormat::Qcow2),
+        // A qcow2 file from an archive is kept if its length, including holes, is within the size limit.
+        DiskFormat::Qcow2 if file.metadata()?.len() <= job.options.limits.max_file_bytes => {
             (path, StoredFormat::Qcow2)
         }
-        DiskFormat::Raw if !was_packed => (path, StoredFormat::Raw),
-        // An unpacked raw disk is mostly zeros, which would otherwise be copied to every server and node.
+        // Everything else is converted. This includes a preallocated qcow2 file and a raw disk that were
+        // packed: both are mostly zeros, which would otherwise be copied to every server and node.
         _ => (convert::to_qcow2(job, &path, format)?, StoredFormat::Qcow2),
     };
 
@@ -95,7 +105,7 @@ fn prepare_disk(
         match convert::qcow2_head(job, &path) {
             Ok(head) => {
                 warnings.extend(contents::boot_warning(&head, virtual_size_bytes));
-                uefi = contents::needs_uefi(&head);
+                needs_uefi = contents::needs_uefi(&head);
                 kind = contents::kind(&head);
             }
             // A server that cannot run qemu-img still accepts qcow2. It only skips the boot checks.
@@ -115,7 +125,7 @@ fn prepare_disk(
         warnings,
         kind,
         requirements: Requirements {
-            uefi,
+            uefi: needs_uefi,
             ..Requirements::default()
         },
         data_disks: Vec::new(),
@@ -128,28 +138,37 @@ fn disk_format(
     declared: Option<StoredFormat>,
     layers: &[&str],
 ) -> Result<DiskFormat, ImportError> {
-    let subject = match layers.last() {
-        Some(layer) => format!("the content of the {layer} file"),
-        None => "the file".to_owned(),
-    };
-    let mismatch = |declared, actual| ImportError::FormatMismatch {
-        declared,
-        detected: actual,
-    };
-    match (content, declared) {
-        (Content::Disk(DiskFormat::Qcow2), Some(StoredFormat::Raw)) if layers.is_empty() => {
-            Err(mismatch("raw", "qcow2"))
+    // Older clients declare everything but qcow2 as raw. A declaration as raw is therefore wrong only for a
+    // qcow2 file that was not packed. In all other cases the detected format wins over it.
+    let is_qcow2 = content == Content::Disk(DiskFormat::Qcow2);
+    let is_declared_raw = declared == Some(StoredFormat::Raw);
+    if is_declared_raw && is_qcow2 && layers.is_empty() {
+        return Err(ImportError::FormatMismatch {
+            declared: "raw",
+            detected: "qcow2",
+        });
+    }
+    if declared == Some(StoredFormat::Qcow2) && !is_qcow2 {
+        return Err(ImportError::FormatMismatch {
+            declared: "qcow2",
+            detected: content.description(),
+        });
+    }
+
+    match content {
+        Content::Disk(format) => Ok(format),
+        Content::Iso => Ok(DiskFormat::Raw),
+        Content::Data(_) if is_declared_raw => Ok(DiskFormat::Raw),
+        _ => {
+            let subject = match layers.last() {
+                Some(layer) => format!("the content of the {layer} file"),
+                None => "the file".to_owned(),
+            };
+            Err(ImportError::NotADisk {
+                subject,
+                detected: content.description(),
+                hint: content.hint(),
+            })
         }
-        (Content::Disk(DiskFormat::Qcow2), _) => Ok(DiskFormat::Qcow2),
-        (other, Some(StoredFormat::Qcow2)) => Err(mismatch("qcow2", other.description())),
-        // Older clients declare everything but qcow2 as raw, so a recognised format wins over that.
-        (Content::Disk(format), _) => Ok(format),
-        (Content::Iso, _) => Ok(DiskFormat::Raw),
-        (Content::Data(_), Some(StoredFormat::Raw)) => Ok(DiskFormat::Raw),
-        (other, _) => Err(ImportError::NotADisk {
-            subject,
-            detected: other.description(),
-            hint: other.hint(),
-        }),
     }
 }

@@ -29,6 +29,7 @@ pub fn is_iso_file(path: &Path) -> bool {
 /// Whether the image has boot entries for UEFI and none for a BIOS.
 pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
     let record = read_at(file, BOOT_RECORD_OFFSET, SECTOR)?;
+    // Without a boot record, the image does not boot at all.
     if !has_magic(&record, 0, b"\0CD001\x01EL TORITO") {
         return Ok(false);
     }
@@ -36,9 +37,9 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
         return Ok(false);
     };
     let catalog = read_at(file, sector * SECTOR, SECTOR)?;
-    let entries = catalog.as_chunks::<ENTRY_BYTES>().0;
-    // Some ISO tools leave the platform id at its default, so also inspect the boot image: for UEFI it is a
-    // FAT file system, and for a BIOS it is code.
+    let (entries, _) = catalog.as_chunks::<ENTRY_BYTES>();
+
+    // In the catalog, a header sets the platform for the boot entries that follow it.
     let mut platform = 0;
     let mut has_uefi_entry = false;
     for entry in entries {
@@ -47,9 +48,13 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
             [BOOTABLE_ENTRY, emulation, ..] => {
                 let image_sector = le32(entry, 8).unwrap_or(0);
                 let image = read_at(file, image_sector * SECTOR, 512)?;
+                // Some ISO tools leave the platform id at its default, so also inspect the boot image: for
+                // UEFI it is a FAT file system, and for a BIOS it is code. FAT12 and FAT16 have their name at
+                // byte 54, and FAT32 at byte 82.
                 let is_fat = emulation == NO_EMULATION
                     && (has_magic(&image, 54, b"FAT") || has_magic(&image, 82, b"FAT32"));
-                if platform != PLATFORM_EFI && !is_fat {
+                let is_bios_entry = platform != PLATFORM_EFI && !is_fat;
+                if is_bios_entry {
                     return Ok(false);
                 }
                 has_uefi_entry = true;

@@ -131,16 +131,19 @@ impl SparseOutput<'_> {
             self.job.check_running()?;
             block.clear();
             let read = source.take(BLOCK_BYTES).read_to_end(&mut block);
-            if read.map_err(|error| ImportError::damaged(self.format, error))? == 0 {
+            let count = read.map_err(|error| ImportError::damaged(self.format, error))?;
+            if count == 0 {
                 return Ok(self.length - start);
             }
+            // Extend the file by a hole, and then fill the hole unless the block is all zeros.
             let offset = self.length;
             self.skip_to(offset + block.len() as u64)?;
             self.write_at(offset, &block)?;
         }
     }
 
-    /// Writes `data` into a hole. All-zero data is skipped and does not count against the size limit.
+    /// Writes `data` into a hole that [`Self::skip_to`] has left. All-zero data is skipped and does not count
+    /// against the size limit.
     pub(crate) fn write_at(&mut self, offset: u64, data: &[u8]) -> Result<(), ImportError> {
         if !is_zero(data) {
             self.unpacked_bytes
@@ -159,6 +162,7 @@ impl SparseOutput<'_> {
         if length <= limits.max_disk_bytes.saturating_add(limits.max_file_bytes) {
             return Ok(());
         }
+        // The length is above the maximum disk size too, so this returns the matching error.
         self.job.check_disk_size(length)
     }
 

@@ -28,9 +28,10 @@ const MAX_LAYERS: usize = 256;
 /// The server's default limit on the size of an upload, which includes holes.
 const LARGE_FILE_BYTES: u64 = 64 << 30;
 
-/// The directories that must contain a disk's files, or `None` for no restriction. Without it, a downloaded
-/// disk could refer to any of the user's files.
+/// The directories that must contain a disk's files, or `None` for no restriction. Without a restriction, a
+/// downloaded disk could refer to any of the user's files.
 pub(crate) type AllowedDirs<'a> = Option<&'a [PathBuf]>;
+const ANY_DIR: AllowedDirs<'static> = None;
 
 /// A disk whose files have been checked.
 #[derive(Debug)]
@@ -39,11 +40,19 @@ pub(crate) struct LocalDisk {
     pub(crate) size_bytes: u64,
     /// The disk's own file, then its backing files, each with its length.
     pub(crate) layers: Vec<(Arc<Path>, u64)>,
-    /// The extents, if they are known without running `qemu-img`.
+    /// Where the disk's data is, if the disk is raw or has only flat extents. Otherwise `qemu-img` must be
+    /// asked.
     flat_extents: Option<Vec<Extent>>,
-    /// Whether `qemu-img map` can be trusted for this disk. It does not say which extent file has the data,
-    /// and does not notice a changed vmdk parent.
+    /// Whether `qemu-img map` can be trusted for this disk. It cannot for a vmdk that has several files: the
+    /// map does not say which extent file has the data, and does not notice a changed parent.
     is_mappable: bool,
+}
+
+/// A layer that has yet to be opened.
+struct LayerReference {
+    path: PathBuf,
+    /// The format that the caller or the layer above declares. `None` means that it is detected.
+    format: Option<DiskFormat>,
 }
 
 /// An entry of `qemu-img map`. `depth` is the index of the layer that has the data.
@@ -53,6 +62,7 @@ struct MapEntry {
     length: u64,
     depth: usize,
     zero: bool,
+    /// The position of the data in the layer's file. Absent for holes and compressed data.
     offset: Option<u64>,
 }
 
@@ -85,7 +95,8 @@ fn is_large_and_sparse(path: &Path, file: &File, format: DiskFormat) -> Option<b
     let path = path.canonicalize().ok()?;
     let sizes: Value = qemu_img_json(&["measure", "-O", "qcow2"], format, &path).ok()?;
     // Compacting pays off if it brings the file below the upload limit, or halves it.
-    Some(sizes["required"].as_u64()? < LARGE_FILE_BYTES.max(length / 2))
+    let compacted_bytes = sizes["required"].as_u64()?;
+    Some(compacted_bytes < LARGE_FILE_BYTES || compacted_bytes < length / 2)
 }
 
 /// Writes a disk whose files are all in one directory as one qcow2 file.
@@ -95,15 +106,19 @@ fn is_large_and_sparse(path: &Path, file: &File, format: DiskFormat) -> Option<b
 pub fn flatten(path: &Path, target: &Path) -> Result<(), ImportError> {
     let path = path.canonicalize()?;
     let allowed_dirs = Vec::from_iter(path.parent().map(Path::to_owned));
-    LocalDisk::open(&path, None, Some(&allowed_dirs))?.convert("qcow2", target)
+    let declared_format = None;
+    let disk = LocalDisk::open(&path, declared_format, Some(&allowed_dirs))?;
+    disk.convert("qcow2", target)
 }
 
 impl LocalDisk {
+    /// Checks the image at `path` and its whole backing chain. Without `format`, the format is detected.
     pub(crate) fn open(
         path: &Path,
         format: Option<DiskFormat>,
         allowed_dirs: AllowedDirs<'_>,
     ) -> Result<Self, ImportError> {
+        // The top layer replaces these placeholders.
         let mut disk = Self {
             format: DiskFormat::Raw,
             size_bytes: 0,
@@ -111,22 +126,26 @@ impl LocalDisk {
             flat_extents: None,
             is_mappable: true,
         };
-        let mut next = Some((std::path::absolute(path)?, format));
-        while let Some((path, format)) = next {
+        let mut next = Some(LayerReference {
+            path: std::path::absolute(path)?,
+            format,
+        });
+        while let Some(layer) = next {
             next = disk
-                .add_layer(&path, format, allowed_dirs)
-                .map_err(|error| error.in_file(&path.display()))?;
+                .add_layer(&layer.path, layer.format, allowed_dirs)
+                .map_err(|error| error.in_file(&layer.path.display()))?;
         }
         Ok(disk)
     }
 
-    /// Checks one layer, appends it to `layers`, and returns the path and format of its backing file, if any.
+    /// Checks one layer, appends it to `layers`, and returns its backing file, if it has one.
     fn add_layer(
         &mut self,
         path: &Path,
         declared: Option<DiskFormat>,
         allowed_dirs: AllowedDirs<'_>,
-    ) -> Result<Option<(PathBuf, Option<DiskFormat>)>, ImportError> {
+    ) -> Result<Option<LayerReference>, ImportError> {
+        let is_top_layer = self.layers.is_empty();
         let (file, length) = open_file(path, allowed_dirs)?;
         let content = if path.is_file() {
             detect(&file)?
@@ -140,23 +159,25 @@ impl LocalDisk {
             return Err(damaged("its backing files form a loop"));
         }
 
-        // Run the checks that do not need `qemu-img`.
-        let mut size = None;
-        let mut flat = None;
+        // Run the checks that do not need `qemu-img`. For a raw disk and a vmdk descriptor, they also yield
+        // the disk's size and possibly its extents.
+        let mut known_size = None;
+        let mut flat_extents = None;
         match format {
             DiskFormat::Raw => {
-                // Skip the truncation check for a top layer that is declared raw, because the caller may know
-                // its size.
-                if declared.is_none() || !self.layers.is_empty() {
+                // The caller may know the size of a disk that it declares raw, and then checks for truncation
+                // itself.
+                let is_checked_by_caller = is_top_layer && declared.is_some();
+                if !is_checked_by_caller {
                     check_raw(path)?;
                 }
-                size = Some(length);
-                flat = Some(vec![Extent::whole(path, length)]);
+                known_size = Some(length);
+                flat_extents = Some(vec![Extent::whole(path, length)]);
             }
             DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
                 let layout = parse_vmdk_descriptor(path, allowed_dirs)?;
-                size = Some(layout.size_bytes);
-                flat = layout.flat_extents;
+                known_size = Some(layout.size_bytes);
+                flat_extents = layout.flat_extents;
                 self.is_mappable = false;
             }
             DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
@@ -165,8 +186,9 @@ impl LocalDisk {
             _ => foreign::check(&file, format)?,
         }
 
-        // Ask `qemu-img` for the backing file and, for a vmdk, its extent files.
-        let info: Value = if flat.is_some() {
+        // Ask `qemu-img` for the backing file and, for a vmdk, its extent files. A flat layer needs no such
+        // question, and every lookup in `Value::Null` finds nothing.
+        let info: Value = if flat_extents.is_some() {
             Value::Null
         } else {
             qemu_img_json(&["info"], format, path)?
@@ -174,42 +196,53 @@ impl LocalDisk {
         let backing = info["full-backing-filename"]
             .as_str()
             .or(info["backing-filename"].as_str());
-        if let Some(extents) = info["format-specific"]["data"]["extents"].as_array() {
-            // QEMU skips the extents that it does not understand.
-            if size.is_some_and(|size| info["virtual-size"] != size) {
+        if let Some(vmdk_extents) = info["format-specific"]["data"]["extents"].as_array() {
+            // QEMU skips the extents that it does not understand, and then reports a smaller disk.
+            if known_size.is_some_and(|size| info["virtual-size"] != size) {
                 return Err(damaged("it has extents of an unsupported kind"));
             }
-            extents
-                .iter()
-                .try_for_each(|extent| check_vmdk_extent(extent, allowed_dirs))?;
-            let is_single_file = extents
+            for extent in vmdk_extents {
+                check_vmdk_extent(extent, allowed_dirs)?;
+            }
+            let is_single_file = vmdk_extents
                 .iter()
                 .all(|extent| extent["filename"].as_str() == path.to_str());
-            self.is_mappable &= backing.is_none() && is_single_file;
+            if backing.is_some() || !is_single_file {
+                self.is_mappable = false;
+            }
             check_vmdk_tables(path)?;
         }
 
         // The top layer determines the disk's size and format.
-        if self.layers.is_empty() {
-            let size = size.or(info["virtual-size"].as_u64()).filter(|size| *size > 0);
-            self.size_bytes = size.ok_or_else(|| damaged("it is empty"))?;
+        if is_top_layer {
+            let size = known_size.or(info["virtual-size"].as_u64()).unwrap_or(0);
+            if size == 0 {
+                return Err(damaged("it is empty"));
+            }
+            self.size_bytes = size;
             self.format = format;
-            self.flat_extents = flat;
+            self.flat_extents = flat_extents;
         }
         self.layers.push((path.into(), length));
-        match backing.map(PathBuf::from) {
-            Some(backing) if !backing.is_absolute() => Err(ImportError::NotSelfContained {
+
+        let Some(backing) = backing.map(PathBuf::from) else {
+            return Ok(None);
+        };
+        // QEMU reports the full path of a local backing file. Anything else is a URL or a `json:` name.
+        if !backing.is_absolute() {
+            return Err(ImportError::NotSelfContained {
                 format: format.name(),
                 reference: "has a backing file that is not a local file",
-            }),
-            Some(backing) => {
-                let format_name = info["backing-filename-format"].as_str();
-                Ok(Some((backing, format_name.and_then(DiskFormat::from_name))))
-            }
-            None => Ok(None),
+            });
         }
+        let format_name = info["backing-filename-format"].as_str();
+        Ok(Some(LayerReference {
+            path: backing,
+            format: format_name.and_then(DiskFormat::from_name),
+        }))
     }
 
+    /// Returns the path of the top layer.
     fn path(&self) -> &Path {
         self.layers.first().map_or(Path::new(""), |(path, _)| path)
     }
@@ -236,16 +269,22 @@ impl LocalDisk {
         let entries: Vec<MapEntry> = qemu_img_json(&["map"], self.format, self.path())
             .map_err(|error| error.in_file(&self.path().display()))?;
         let mut extents = Vec::new();
-        // QEMU reports the missing part of a truncated file as zeros, so zero ranges that have an offset must
-        // be checked too. The tables of a qcow2 file have already been checked.
-        let has_data =
-            |entry: &MapEntry| !entry.zero || (entry.offset.is_some() && self.format != DiskFormat::Qcow2);
-        for entry in entries.into_iter().filter(has_data) {
+        for entry in entries {
+            // Ranges of zeros are normally left out. But QEMU also reports the missing part of a truncated
+            // file as zeros, with an offset, and that must fail the check below. A qcow2 file is exempt,
+            // because `add_layer` has already checked its tables.
+            let may_be_truncated = entry.offset.is_some() && self.format != DiskFormat::Qcow2;
+            if entry.zero && !may_be_truncated {
+                continue;
+            }
             // Compressed data has no offset.
-            let Some((offset, (file, end))) = entry.offset.zip(self.layers.get(entry.depth)) else {
+            let Some(offset) = entry.offset else {
                 return Ok(None);
             };
-            if offset + entry.length > end.next_multiple_of(SECTOR) {
+            let Some((file, file_bytes)) = self.layers.get(entry.depth) else {
+                return Ok(None);
+            };
+            if offset + entry.length > file_bytes.next_multiple_of(SECTOR) {
                 return Err(
                     ImportError::damaged(self.format.name(), "it refers to data past its end")
                         .in_file(&file.display()),
@@ -253,7 +292,7 @@ impl LocalDisk {
             }
             extents.push(Extent {
                 start: entry.start,
-                length: entry.length.min(end.saturating_sub(offset)),
+                length: entry.length.min(file_bytes.saturating_sub(offset)),
                 file: file.clone(),
                 offset,
             });
@@ -264,14 +303,9 @@ impl LocalDisk {
     fn convert(&self, output_format: &str, target: &Path) -> Result<(), ImportError> {
         let target = std::path::absolute(target)?;
         let files = [self.path().as_os_str(), target.as_os_str()];
-        let result = qemu_img(
-            &["convert", "-O", output_format, "-f", self.format.driver()],
-            self.format,
-            &files,
-        );
-        result
-            .map(drop)
-            .map_err(|error| error.in_file(&self.path().display()))
+        let arguments = ["convert", "-O", output_format, "-f", self.format.driver()];
+        qemu_img(&arguments, self.format, &files).map_err(|error| error.in_file(&self.path().display()))?;
+        Ok(())
     }
 }
 
@@ -281,27 +315,27 @@ fn layer_format(
     declared: Option<DiskFormat>,
     content: Content,
 ) -> Result<DiskFormat, ImportError> {
-    let format = match (declared, content) {
-        (Some(format), _) | (None, Content::Disk(format)) => format,
-        (None, VMDK_DESCRIPTOR) => DiskFormat::Vmdk,
+    if let Some(format) = declared {
+        return Ok(format);
+    }
+    match content {
+        Content::Disk(format) => Ok(format),
+        VMDK_DESCRIPTOR => Ok(DiskFormat::Vmdk),
         // Trust the file extension, so that a disk with a damaged header is not mistaken for raw data.
-        (None, Content::Data(_) | Content::Iso) => format_from_extension(path).unwrap_or(DiskFormat::Raw),
-        (None, other) => {
-            return Err(ImportError::NotADisk {
-                subject: "the file".to_owned(),
-                detected: other.description(),
-                hint: other.hint(),
-            });
-        }
-    };
-    Ok(format)
+        Content::Data(_) | Content::Iso => Ok(format_from_extension(path).unwrap_or(DiskFormat::Raw)),
+        other => Err(ImportError::NotADisk {
+            subject: "the file".to_owned(),
+            detected: other.description(),
+            hint: other.hint(),
+        }),
+    }
 }
 
 /// Rejects a raw file that is shorter than its partitions. Block devices are not checked, because they cannot
 /// be truncated.
 pub(crate) fn check_raw(path: &Path) -> Result<(), ImportError> {
     if path.is_file() {
-        let (file, length) = open_file(path, None)?;
+        let (file, length) = open_file(path, ANY_DIR)?;
         contents::check_raw(&read_at(&file, 0, contents::HEAD_BYTES)?, length)?;
     }
     Ok(())
@@ -391,6 +425,16 @@ fn read_descriptor_text(descriptor: &Path) -> Result<String, ImportError> {
     Ok(text)
 }
 
+/// Converts a number of sectors to bytes. The upper bound keeps products and sums from overflowing.
+fn parse_sectors_as_bytes(sectors: &str) -> Option<u64> {
+    const MAX_SECTORS: u64 = (1 << 40) - 1;
+    let count: u64 = sectors.parse().ok()?;
+    if count > MAX_SECTORS {
+        return None;
+    }
+    Some(count * SECTOR)
+}
+
 /// Extent lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
 fn parse_vmdk_descriptor(
     descriptor: &Path,
@@ -398,59 +442,61 @@ fn parse_vmdk_descriptor(
 ) -> Result<VmdkLayout, ImportError> {
     let text = read_descriptor_text(descriptor)?;
 
-    let mut size = 0_u64;
-    let mut flat = Vec::new();
-    let mut is_flat = true;
+    let mut size_bytes = 0_u64;
+    let mut flat_extents = Vec::new();
+    let mut has_sparse_extent = false;
     for (number, line) in text::lines(&text) {
         let invalid = || ImportError::damaged("vmdk", format!("line {number} is not a valid extent"));
-        let sectors_to_bytes = |sectors: &str| {
-            sectors
-                .parse::<u64>()
-                .ok()
-                .filter(|count| *count < 1 << 40)
-                .map(|count| count * SECTOR)
-                .ok_or_else(invalid)
-        };
+        // The quotes split an extent line into `ACCESS SECTORS TYPE`, `FILE` and `OFFSET`.
         let mut parts = line.split('"');
-        let head = parts.next().unwrap_or_default();
-        if head.trim_start().starts_with("encryption.keySafe") {
+        let before_quotes = parts.next().unwrap_or_default();
+        if before_quotes.trim_start().starts_with("encryption.keySafe") {
             return Err(ImportError::Encrypted("vmdk"));
         }
-        let (length, kind) = match Vec::from_iter(head.split_whitespace())[..] {
-            ["RW" | "RDONLY", sectors, kind] => (sectors_to_bytes(sectors)?, kind),
+        let words: Vec<&str> = before_quotes.split_whitespace().collect();
+        let (sectors, kind) = match words[..] {
+            ["RW" | "RDONLY", sectors, kind] => (sectors, kind),
             // A `key=value` setting.
-            _ if head.contains('=') => continue,
+            _ if before_quotes.contains('=') => continue,
             _ => return Err(invalid()),
         };
+        let length = parse_sectors_as_bytes(sectors).ok_or_else(invalid)?;
+
+        // A `ZERO` extent has no file.
         if kind != "ZERO" {
-            let path = descriptor.with_file_name(parts.next().ok_or_else(invalid)?);
+            let file_name = parts.next().ok_or_else(invalid)?;
+            let path = descriptor.with_file_name(file_name);
             let offset = match parts.next().map(str::trim) {
                 None | Some("") => 0,
-                Some(sectors) => sectors_to_bytes(sectors)?,
+                Some(sectors) => parse_sectors_as_bytes(sectors).ok_or_else(invalid)?,
             };
             let (_, available) = open_file(&path, allowed_dirs)?;
-            match kind {
-                "FLAT" | "VMFS" if available < offset + length => {
-                    return Err(ImportError::damaged(
-                        "vmdk",
-                        format!("it has {available} of {} bytes", offset + length),
-                    )
-                    .in_file(&path.display()));
+            let is_flat = matches!(kind, "FLAT" | "VMFS");
+            if is_flat {
+                let needed = offset + length;
+                if available < needed {
+                    let error = ImportError::damaged("vmdk", format!("it has {available} of {needed} bytes"));
+                    return Err(error.in_file(&path.display()));
                 }
-                "FLAT" | "VMFS" => flat.push(Extent {
-                    start: size,
+                flat_extents.push(Extent {
+                    start: size_bytes,
                     length,
                     file: path.into(),
                     offset,
-                }),
-                _ => is_flat = false,
+                });
+            } else {
+                has_sparse_extent = true;
             }
         }
-        size = size.checked_add(length).ok_or_else(invalid)?;
+        size_bytes = size_bytes.checked_add(length).ok_or_else(invalid)?;
     }
     Ok(VmdkLayout {
-        size_bytes: size,
-        flat_extents: is_flat.then_some(flat),
+        size_bytes,
+        flat_extents: if has_sparse_extent {
+            None
+        } else {
+            Some(flat_extents)
+        },
     })
 }
 
@@ -466,19 +512,19 @@ fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<()
             .unwrap_or(0)
             .saturating_mul(SECTOR)
     };
-    let capacity = field(12);
-    let grain = field(20);
-    let overhead = field(64);
-    // Uncompressed grains all have the same size. They are aligned either to the start of the file or to the end
-    // of its metadata (`overhead`).
+    let capacity_bytes = field(12);
+    let grain_bytes = field(20);
+    let metadata_bytes = field(64);
+    // The length can be judged only if all grains have the same size: the extent is sparse (it has a cluster
+    // size and the `KDMV` magic number), is not compressed, and does not end in a partial grain.
     let has_whole_grains = extent["cluster-size"].is_u64()
         && head.starts_with(b"KDMV")
         && extent["compressed"] != true
-        && capacity.is_multiple_of(grain);
-    if has_whole_grains
-        && !length.is_multiple_of(grain)
-        && !length.saturating_sub(overhead).is_multiple_of(grain)
-    {
+        && capacity_bytes.is_multiple_of(grain_bytes);
+    // Grains are aligned either to the start of the file or to the end of its metadata.
+    let ends_at_grain_boundary = length.is_multiple_of(grain_bytes)
+        || length.saturating_sub(metadata_bytes).is_multiple_of(grain_bytes);
+    if has_whole_grains && !ends_at_grain_boundary {
         return Err(ImportError::damaged("vmdk", "it ends inside a grain").in_file(&path.display()));
     }
     Ok(())
@@ -486,7 +532,8 @@ fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<()
 
 /// Runs `qemu-img check` with the backing file disabled, because the parent has not been checked yet.
 fn check_vmdk_tables(path: &Path) -> Result<(), ImportError> {
-    let image = serde_json::json!({ "driver": "vmdk", "backing": null, "file": { "driver": "file", "filename": path.to_string_lossy() } });
+    let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
+    let image = serde_json::json!({ "driver": "vmdk", "backing": null, "file": file });
     qemu_img(&["check", &format!("json:{image}")], DiskFormat::Vmdk, &[]).map(drop)
 }
 
@@ -503,6 +550,8 @@ fn qemu_img_json<T: DeserializeOwned>(
     serde_json::from_slice(&output).map_err(|error| ImportError::damaged(format.name(), error))
 }
 
+/// Runs `qemu-img` and returns its output. A failure is reported as damage to an image of `format`, unless
+/// `qemu-img` could not be started or could not write its result.
 fn qemu_img(arguments: &[&str], format: DiskFormat, files: &[&OsStr]) -> Result<Vec<u8>, ImportError> {
     let output = Command::new("qemu-img")
         .args(arguments)

@@ -1,6 +1,8 @@
 //! Decompresses lzop files, which Proxmox VE used for backups before zstd.
 //!
 //! The LZO1X instructions are described in Linux's `Documentation/staging/lzo.rst`.
+//! A compressed block alternates between *literals*, which are copied from the input, and *matches*, which
+//! repeat earlier output.
 
 use std::io::{self, BufRead, Read};
 
@@ -9,15 +11,18 @@ use crate::unpack::Sink;
 
 const MAGIC: &[u8] = b"\x89LZO\0\r\n\x1a\n";
 const MAX_BLOCK_BYTES: usize = 64 << 20;
+// These flags say which checksums each block has of its decompressed data.
 const FLAG_ADLER32: usize = 1;
 const FLAG_CRC32: usize = 0x100;
-const COMPRESSED_CHECKSUM_FLAGS: usize = 0x202;
+/// The flags for an Adler-32 and for a CRC-32 checksum of each block's compressed data.
+const COMPRESSED_CHECKSUM_FLAGS: usize = 0x2 | 0x200;
 const FLAG_HEADER_CRC32: usize = 0x1000;
 /// Flags of unsupported features: an extra header field, multiple parts, or a filter.
 const UNSUPPORTED_FLAGS: usize = 0x40 | 0x400 | 0x800;
 
 pub(crate) fn decompress(source: &mut dyn BufRead, sink: &mut Sink<'_>) -> Result<(), ImportError> {
     let damaged = |error| ImportError::damaged("lzop", error);
+    // Several lzop files may be concatenated.
     while !source.fill_buf()?.is_empty() {
         let flags = read_header(source).map_err(damaged)?;
         while let Some(data) = read_block(source, flags).map_err(damaged)? {
@@ -60,8 +65,10 @@ impl Checksum {
     }
 }
 
-/// Reads the file header and returns its flags. Since lzop 0.94 the header has three version numbers, then
-/// the method, level, flags, mode, time and name.
+/// Reads the file header and returns its flags.
+///
+/// Since lzop 0.94, 25 bytes follow the magic number: three version numbers (0..6), the method (6), the level
+/// (7), the flags (8..12), the mode and time (12..24), and the length of the file name (24).
 fn read_header(source: &mut dyn BufRead) -> io::Result<usize> {
     let magic = read_bytes(source, MAGIC.len())?;
     let mut header = read_bytes(source, 25)?;
@@ -104,10 +111,8 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
     }
     let data = if stored_size < size {
         // Skip the checksums of the compressed data. Those of the decompressed data are verified below.
-        read_bytes(
-            source,
-            4 * (flags & COMPRESSED_CHECKSUM_FLAGS).count_ones() as usize,
-        )?;
+        let checksum_count = (flags & COMPRESSED_CHECKSUM_FLAGS).count_ones() as usize;
+        read_bytes(source, 4 * checksum_count)?;
         decompress_lzo1x(&read_bytes(source, stored_size)?, size)
     } else {
         // A block that did not shrink is stored uncompressed.
@@ -118,6 +123,7 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
             .iter()
             .all(|(checksum, expected)| checksum.of(data) == *expected)
     };
+    // A block that cannot be decompressed gets the same error as one with a wrong checksum.
     match data {
         Some(data) if is_intact(&data) => Ok(Some(data)),
         _ => Err(io::Error::other("the checksum of a block does not match")),
@@ -126,6 +132,12 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
 
 fn next_byte(input: &mut &[u8]) -> Option<usize> {
     input.split_off_first().map(|byte| usize::from(*byte))
+}
+
+fn next_le16(input: &mut &[u8]) -> Option<usize> {
+    let low = next_byte(input)?;
+    let high = next_byte(input)?;
+    Some(low | (high << 8))
 }
 
 /// Decodes the length in the `mask` bits of an instruction. If those bits are zero, the length is encoded in
@@ -137,12 +149,82 @@ fn decode_length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<u
     // Each zero byte adds 255, and the first other byte ends the length.
     let zeros = input.iter().position(|byte| *byte != 0)?;
     input.split_off(..zeros)?;
-    zeros.checked_mul(255)?.checked_add(mask + next_byte(input)?)
+    let last_byte = next_byte(input)?;
+    zeros.checked_mul(255)?.checked_add(mask + last_byte)
+}
+
+enum Instruction {
+    /// Copy this many literals.
+    Literals(usize),
+    /// Repeat `length` bytes from `distance` bytes back, and then copy up to three literals.
+    Match {
+        length: usize,
+        distance: usize,
+        literals_after: usize,
+    },
+    End,
+}
+
+/// Decodes the next instruction. Its first byte is the *code*. The meaning of codes below 16 depends on how
+/// many literals were just copied.
+///
+/// In a match, the two lowest bits of the code, or of the 16-bit word if there is one, give the number of
+/// literals that follow.
+fn decode_instruction(input: &mut &[u8], literals_before: usize) -> Option<Instruction> {
+    const FAR_MATCH_BASE: usize = 16 << 10;
+    let code = next_byte(input)?;
+    let instruction = match code {
+        // A run of at least four literals.
+        0..16 if literals_before == 0 => Instruction::Literals(3 + decode_length(input, code, 15)?),
+        // Two bytes from the last 1 KiB.
+        0..16 if literals_before < 4 => Instruction::Match {
+            length: 2,
+            distance: (next_byte(input)? << 2) + (code >> 2) + 1,
+            literals_after: code & 3,
+        },
+        // Three bytes from 2 to 3 KiB back.
+        0..16 => Instruction::Match {
+            length: 3,
+            distance: (next_byte(input)? << 2) + (code >> 2) + 2049,
+            literals_after: code & 3,
+        },
+        // Any length from 16 to 48 KiB back. Bit 3 of the code adds 16 KiB to the distance.
+        16..32 => {
+            let length = 2 + decode_length(input, code, 7)?;
+            let word = next_le16(input)?;
+            let distance = FAR_MATCH_BASE + ((code & 8) << 11) + (word >> 2);
+            // A distance of exactly 16 KiB marks the end of the stream.
+            if distance == FAR_MATCH_BASE {
+                return Some(Instruction::End);
+            }
+            Instruction::Match {
+                length,
+                distance,
+                literals_after: word & 3,
+            }
+        }
+        // Any length from the last 16 KiB.
+        32..64 => {
+            let length = 2 + decode_length(input, code, 31)?;
+            let word = next_le16(input)?;
+            Instruction::Match {
+                length,
+                distance: (word >> 2) + 1,
+                literals_after: word & 3,
+            }
+        }
+        // Three to eight bytes from the last 2 KiB.
+        _ => Instruction::Match {
+            length: (code >> 5) + 1,
+            distance: (next_byte(input)? << 3) + ((code >> 2) & 7) + 1,
+            literals_after: code & 3,
+        },
+    };
+    Some(instruction)
 }
 
 /// Decompresses one LZO1X block of `size` bytes. Returns `None` if the input is malformed.
 fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
-    const FAR_MATCH_BASE: usize = 16 << 10;
     let input = &mut input;
     let mut output = Vec::with_capacity(size);
     // A first byte above 17 announces a run of literals.
@@ -152,52 +234,36 @@ fn decompress_lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
         0
     };
     loop {
+        // Copy the literals that the previous instruction announced.
         output.extend_from_slice(input.split_off(..literals)?);
-        let code = next_byte(input)?;
-        // Decode a match: its length, its distance, and the value whose low two bits give the number of
-        // literals that follow. The meaning of codes below 16 depends on how many literals were just copied.
-        let (mut count, distance, low_bits) = match (code, literals) {
-            // A run of at least four literals, without a match.
-            (0..16, 0) => {
-                literals = 3 + decode_length(input, code, 15)?;
-                continue;
-            }
-            // Two bytes from the last 1 KiB.
-            (0..16, 1..4) => (2, (next_byte(input)? << 2) + (code >> 2) + 1, code),
-            // Three bytes from 2 to 3 KiB back.
-            (0..16, _) => (3, (next_byte(input)? << 2) + (code >> 2) + 2049, code),
-            // Any length: from 16 to 48 KiB back for codes below 32, and otherwise from the last 16 KiB.
-            (16..64, _) => {
-                let (mask, base) = if code < 32 {
-                    (7, FAR_MATCH_BASE + ((code & 8) << 11))
-                } else {
-                    (31, 1)
-                };
-                let count = 2 + decode_length(input, code, mask)?;
-                let word = next_byte(input)? | next_byte(input)? << 8;
-                // A distance of exactly 16 KiB marks the end of the stream.
-                if base == FAR_MATCH_BASE && word >> 2 == 0 {
-                    return (output.len() == size && input.is_empty()).then_some(output);
+        match decode_instruction(input, literals)? {
+            Instruction::Literals(count) => literals = count,
+            Instruction::Match {
+                length,
+                distance,
+                literals_after,
+            } => {
+                let start = output.len().checked_sub(distance)?;
+                if output.len() + length > size {
+                    return None;
                 }
-                (count, base + (word >> 2), word)
+                copy_match(&mut output, start, length);
+                literals = literals_after;
             }
-            // Three to eight bytes from the last 2 KiB.
-            _ => (
-                (code >> 5) + 1,
-                (next_byte(input)? << 3) + (code >> 2 & 7) + 1,
-                code,
-            ),
-        };
-        let start = output.len().checked_sub(distance)?;
-        if output.len() + count > size {
-            return None;
+            Instruction::End => break,
         }
-        // A match may overlap its own output, so copy it in steps.
-        while count > 0 {
-            let step = count.min(output.len() - start);
-            output.extend_from_within(start..start + step);
-            count -= step;
-        }
-        literals = low_bits & 3;
+    }
+    let is_complete = output.len() == size && input.is_empty();
+    if is_complete { Some(output) } else { None }
+}
+
+/// Appends `length` bytes of the output from `start` on. A match may overlap its own output, so it is copied
+/// in steps.
+fn copy_match(output: &mut Vec<u8>, start: usize, length: usize) {
+    let mut remaining = length;
+    while remaining > 0 {
+        let step = remaining.min(output.len() - start);
+        output.extend_from_within(start..start + step);
+        remaining -= step;
     }
 }

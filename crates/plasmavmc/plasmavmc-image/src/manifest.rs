@@ -1,9 +1,12 @@
 //! Verifies the manifest of an OVF package and joins its chunked files (DMTF DSP0243, sections 5.1 and 7.1).
+//!
+//! The package has a descriptor (`.ovf`) and may have a manifest (`.mf`) with the digests of its files. A
+//! large file may be split into numbered *chunks*.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use sha2::digest::DynDigest;
 
@@ -23,31 +26,36 @@ pub(crate) fn parse_chunk_name(name: &str) -> Option<(&str, usize)> {
     Some((file, number.parse().ok()?))
 }
 
+/// Reads the first member with this extension as text. Returns `None` if there is none, or if it is too large
+/// to be a configuration file.
+fn read_text_member(members: &[Member], extension: &str) -> io::Result<Option<String>> {
+    for member in members {
+        // macOS adds a companion `._NAME` for each file, which has the same extension.
+        let is_macos_companion = base_name(&member.name).starts_with("._");
+        if member.name.to_ascii_lowercase().ends_with(extension) && !is_macos_companion {
+            return text::read(&member.path);
+        }
+    }
+    Ok(None)
+}
+
 /// Verifies the members against the manifest and joins chunked files. An archive that is not an OVF package
 /// is returned unchanged.
 pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec<Member>, ImportError> {
-    let read_member_text = |extension| {
-        // Ignore the `._NAME` companion that macOS adds for each file.
-        let has_extension =
-            |name: &str| name.to_ascii_lowercase().ends_with(extension) && !base_name(name).starts_with("._");
-        members
-            .iter()
-            .find(|member| has_extension(&member.name))
-            .map_or(Ok(None), |member| text::read(&member.path))
-    };
-    let Some(descriptor) = read_member_text(".ovf")? else {
+    let Some(descriptor) = read_text_member(&members, ".ovf")? else {
         return Ok(members);
     };
-    let manifest = read_member_text(".mf")?.unwrap_or_default();
+    // A missing manifest is treated as an empty one, which verifies nothing.
+    let manifest = read_text_member(&members, ".mf")?.unwrap_or_default();
 
     // Verify each member, and group the chunks by their file.
     let mut files = Vec::new();
-    let mut chunked = BTreeMap::<_, BTreeMap<_, _>>::new();
+    let mut chunks_by_file = BTreeMap::<String, BTreeMap<usize, PathBuf>>::new();
     for member in members {
         verify(job, &manifest, &member)?;
         match parse_chunk_name(&member.name) {
             Some((file, number)) => {
-                let chunks = chunked.entry(file.to_owned()).or_default();
+                let chunks = chunks_by_file.entry(file.to_owned()).or_default();
                 chunks.insert(number, member.path);
             }
             None => files.push(member),
@@ -55,8 +63,8 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
     }
 
     // Join each file's chunks.
-    let references = ovf::references(&descriptor);
-    for (name, chunks) in chunked {
+    let declared_sizes = ovf::references(&descriptor);
+    for (name, chunks) in chunks_by_file {
         let (path, mut file) = job.scratch_file()?;
         let missing = |number: usize| {
             ImportError::damaged(
@@ -73,9 +81,10 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
         }
 
         // Only the declared size or the manifest can reveal that the last chunk is missing.
-        let is_short = references
+        let is_short = declared_sizes
             .iter()
             .any(|(href, declared)| matches_reference(&name, href) && *declared > size);
+        // In the manifest, a closing parenthesis follows the file name.
         let next_chunk_entry = format!("{}.{:09})", base_name(&name), chunks.len());
         if is_short || manifest.contains(&next_chunk_entry) {
             return Err(missing(chunks.len()));
@@ -93,27 +102,27 @@ fn verify(job: &Job<'_>, manifest: &str, member: &Member) -> Result<(), ImportEr
     const HINT: &str =
         "download or export it again; if you have edited that file, remove its line from the .mf file";
     for (number, line) in text::lines(manifest) {
-        let parts = line
-            .split_once('(')
-            .and_then(|(algorithm, rest)| Some((algorithm, rest.rsplit_once(')')?)));
-        let (algorithm, (name, expected)) = parts.unwrap_or_default();
+        let not_a_digest = || {
+            ImportError::unusable(
+                format!("line {number} of the manifest is not a SHA1, SHA256 or SHA512 digest"),
+                HINT,
+            )
+        };
+        let (algorithm, rest) = line.split_once('(').ok_or_else(not_a_digest)?;
+        let (name, rest) = rest.rsplit_once(')').ok_or_else(not_a_digest)?;
+        let expected = rest.trim_start_matches(['=', ' ', '\t']);
         let mut hash: Box<dyn DynDigest> = match algorithm.trim().to_ascii_uppercase().as_str() {
             "SHA1" => Box::<sha1::Sha1>::default(),
             // OpenSSL 3 prints the second spelling.
             "SHA256" | "SHA2-256" => Box::<sha2::Sha256>::default(),
             "SHA512" | "SHA2-512" => Box::<sha2::Sha512>::default(),
-            _ => {
-                return Err(ImportError::unusable(
-                    format!("line {number} of the manifest is not a SHA1, SHA256 or SHA512 digest"),
-                    HINT,
-                ));
-            }
+            _ => return Err(not_a_digest()),
         };
         if !matches_reference(&member.name, name) {
             continue;
         }
         let actual = digest(job, &member.path, &mut *hash)?;
-        if !actual.eq_ignore_ascii_case(expected.trim_start_matches(['=', ' ', '\t'])) {
+        if !actual.eq_ignore_ascii_case(expected) {
             return Err(ImportError::unusable(
                 format!("`{}` does not match its checksum in the manifest", member.name),
                 HINT,

@@ -11,7 +11,7 @@ use crate::ImportError;
 use crate::bytes::{SECTOR, be32, be64, read_at};
 
 const HEAD_BYTES: u64 = 4096;
-/// Constants that end in `_AT` are the byte offsets of header fields.
+// Constants that end in `_AT` are the byte offsets of header fields.
 const VERSION_AT: usize = 4;
 const BACKING_FILE_OFFSET_AT: usize = 8;
 const CLUSTER_BITS_AT: usize = 20;
@@ -36,8 +36,10 @@ const MAX_L1_BYTES: u64 = 32 << 20;
 const MAX_REFCOUNT_TABLE_BYTES: u64 = 8 << 20;
 /// Bits 9 to 55 of a table entry.
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
+// Flags of an L2 entry.
 const COMPRESSED: u64 = 1 << 62;
 const READS_AS_ZEROS: u64 = 1;
+/// The number of subclusters into which an extended L2 entry divides its cluster.
 const SUBCLUSTERS: u64 = 32;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -74,14 +76,13 @@ pub(crate) fn check(file: &File) -> Result<u64, ImportError> {
     Ok(header.size)
 }
 
-/// Like [`check`], but for a layer, which may have a backing file.
+/// Like [`check`], but for an image in a backing chain (a *layer*), which may have a backing file.
 pub(crate) fn check_layer(file: &File) -> Result<(), ImportError> {
     let mut head = read_at(file, 0, HEAD_BYTES)?;
-    // Hide the backing file from `parse_header`.
-    head.iter_mut()
-        .skip(BACKING_FILE_OFFSET_AT)
-        .take(8)
-        .for_each(|byte| *byte = 0);
+    // Hide the backing file from `parse_header`, by zeroing the 8-byte field that locates its name.
+    for byte in head.iter_mut().skip(BACKING_FILE_OFFSET_AT).take(8) {
+        *byte = 0;
+    }
     check_complete(file, &parse_header(&head)?)
 }
 
@@ -147,7 +148,8 @@ fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
 /// data padded to 8 bytes. Type 0 ends the list.
 fn names_data_file(head: &[u8], header_length: u64) -> bool {
     let mut offset = header_length as usize;
-    // QEMU writes no extension beyond the first 4 KiB, and ignores this one unless the feature bit is set.
+    // `head` has only the first 4 KiB, but QEMU writes no extension beyond that. Missing a later one is
+    // harmless, because QEMU ignores the name unless the feature bit is set, which the caller checks.
     while let (Some(kind), Some(length)) = (be32(head, offset), be32(head, offset + 4)) {
         match kind {
             0 => break,
@@ -172,22 +174,19 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
     let read_table = |table: Table| -> Result<Vec<u64>, ImportError> {
         require_in_file(table.offset, table.bytes)?;
         let bytes = read_at(file, table.offset, table.bytes)?;
-        Ok(bytes
-            .as_chunks()
-            .0
-            .iter()
-            .copied()
-            .map(u64::from_be_bytes)
-            .collect())
+        let (words, _) = bytes.as_chunks::<8>();
+        Ok(words.iter().copied().map(u64::from_be_bytes).collect())
     };
 
-    let cluster = 1 << header.cluster_bits;
-    for block in read_table(header.refcount_table)? {
-        require_in_file(block & OFFSET_MASK, 1)?;
+    // Each refcount block must at least begin inside the file.
+    for refcount_entry in read_table(header.refcount_table)? {
+        require_in_file(refcount_entry & OFFSET_MASK, 1)?;
     }
 
+    // Follow the L1 table to each L2 table, and that to each data cluster.
+    let cluster_bytes = 1 << header.cluster_bits;
     let words_per_entry = if header.extended_l2 { 2 } else { 1 };
-    let entries_per_table = cluster / 8 / words_per_entry;
+    let entries_per_table = cluster_bytes / 8 / words_per_entry;
     let mut table_count = 0;
     for (l1_index, l1_entry) in (0..).zip(read_table(header.l1_table)?) {
         if l1_entry & OFFSET_MASK == 0 {
@@ -195,15 +194,16 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
         }
         let l2_table = read_table(Table {
             offset: l1_entry & OFFSET_MASK,
-            bytes: cluster,
+            bytes: cluster_bytes,
         })?;
-        // Bound the work: otherwise a small file could refer to the same table millions of times.
+        // Each L2 table has a cluster of its own, so a valid file has no more tables than clusters. Without
+        // this bound, a small file could make the check read the same table millions of times.
         table_count += 1;
-        if table_count > file_bytes / cluster {
+        if table_count > file_bytes / cluster_bytes {
             return Err(damaged("its tables overlap"));
         }
         for (l2_index, entry) in (0..).zip(l2_table.chunks(words_per_entry as usize)) {
-            let guest_offset = (l1_index * entries_per_table + l2_index) * cluster;
+            let guest_offset = (l1_index * entries_per_table + l2_index) * cluster_bytes;
             let (offset, length) = stored_range(entry, header.cluster_bits);
             // The disk may end inside its last cluster.
             let bytes_left_in_disk = header.size.saturating_sub(guest_offset);
@@ -213,10 +213,12 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
     Ok(())
 }
 
-/// Returns the offset and minimum length of the bytes that an L2 entry refers to.
+/// Returns the offset and minimum length of the bytes that an L2 entry refers to. The entry is one word, the
+/// cluster's descriptor. An extended entry has a bitmap of subclusters as its second word.
 fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
-    let cluster = 1 << cluster_bits;
+    let cluster_bytes = 1 << cluster_bits;
     match *entry {
+        // A compressed cluster, with either kind of entry.
         [descriptor, ..] if descriptor & COMPRESSED != 0 => {
             // The low 62 bits hold a byte offset and, above it, a sector count of `cluster_bits - 8` bits.
             let offset_bits = 62 - (cluster_bits - 8);
@@ -225,14 +227,18 @@ fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
             // The data ends somewhere in the last sector.
             (offset / SECTOR * SECTOR, extra_sectors * SECTOR + 1)
         }
+        // An allocated cluster with data.
         [descriptor] if descriptor & OFFSET_MASK != 0 && descriptor & READS_AS_ZEROS == 0 => {
-            (descriptor & OFFSET_MASK, cluster)
+            (descriptor & OFFSET_MASK, cluster_bytes)
         }
         // An extended entry. The low half of its bitmap marks the allocated subclusters.
         [descriptor, bitmap] => {
             // The file must reach the end of the last allocated subcluster.
-            let allocated = SUBCLUSTERS - u64::from((bitmap as u32).leading_zeros());
-            (descriptor & OFFSET_MASK, allocated * cluster / SUBCLUSTERS)
+            let needed_subclusters = SUBCLUSTERS - u64::from((bitmap as u32).leading_zeros());
+            (
+                descriptor & OFFSET_MASK,
+                needed_subclusters * cluster_bytes / SUBCLUSTERS,
+            )
         }
         // An unallocated or zero cluster needs no bytes in the file.
         _ => (0, 0),
@@ -249,16 +255,28 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Returns a valid header whose extensions start at byte 104.
-    ///
-    /// The tests patch single bytes of big-endian fields. `+ 3` and `+ 7` are the lowest byte of a 32-bit and a
-    /// 64-bit field; `+ 2` and `+ 6` count in units of 256.
+    /// The length of a version 3 header, and so the offset of its first extension.
+    const EXTENSIONS_AT: usize = 104;
+
+    fn set_u32(bytes: &mut [u8], offset: usize, value: u32) {
+        bytes[offset..offset + 4].copy_from_slice(&value.to_be_bytes());
+    }
+
+    fn set_u64(bytes: &mut [u8], offset: usize, value: u64) {
+        bytes[offset..offset + 8].copy_from_slice(&value.to_be_bytes());
+    }
+
+    fn set_extensions(head: &mut [u8], extensions: &[u8]) {
+        head[EXTENSIONS_AT..EXTENSIONS_AT + extensions.len()].copy_from_slice(extensions);
+    }
+
+    /// Returns a valid header without tables or extensions.
     fn header() -> Vec<u8> {
         let mut head = vec![0; 512];
         head[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-        head[CLUSTER_BITS_AT + 3] = 16;
-        head[SIZE_AT..SIZE_AT + 8].copy_from_slice(&GIB.to_be_bytes());
-        head[HEADER_LENGTH_AT + 3] = 104;
+        set_u32(&mut head, CLUSTER_BITS_AT, 16);
+        set_u64(&mut head, SIZE_AT, GIB);
+        set_u32(&mut head, HEADER_LENGTH_AT, EXTENSIONS_AT as u32);
         head
     }
 
@@ -280,48 +298,65 @@ mod tests {
     fn plain_images_pass_and_hostile_ones_do_not() {
         assert_eq!(check_bytes(&header()).unwrap(), GIB);
         assert_rejected(
-            |head| head[BACKING_FILE_OFFSET_AT + 6] = 1,
+            |head| set_u64(head, BACKING_FILE_OFFSET_AT, 256),
             "names a backing file",
         );
         assert_rejected(
-            |head| head[INCOMPATIBLE_FEATURES_AT + 7] = 4,
+            |head| set_u64(head, INCOMPATIBLE_FEATURES_AT, EXTERNAL_DATA_FILE),
             "data in another file",
         );
+        assert_rejected(|head| set_extensions(head, b"DATA"), "data in another file");
         assert_rejected(
-            |head| head[104..108].copy_from_slice(b"DATA"),
-            "data in another file",
+            |head| set_u64(head, INCOMPATIBLE_FEATURES_AT, CORRUPT),
+            "marked as corrupt",
         );
-        assert_rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 2, "marked as corrupt");
-        assert_rejected(|head| head[CRYPT_METHOD_AT + 3] = 2, "encrypted");
+        assert_rejected(|head| set_u32(head, CRYPT_METHOD_AT, 2), "encrypted");
         assert_rejected(|head| head.truncate(60), "it ends before the header does");
-        assert_rejected(|head| head[VERSION_AT + 3] = 4, "its version is neither 2 nor 3");
-        assert_rejected(|head| head[SIZE_AT..SIZE_AT + 8].fill(0), "a size of zero");
-        assert_rejected(|head| head[L1_SIZE_AT] = 1, "larger than QEMU allows");
-        assert_rejected(|head| head[L1_SIZE_AT + 2] = 1, "past its end");
-        assert_rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 32, "does not know");
-        assert_rejected(|head| head[CLUSTER_BITS_AT + 3] = 8, "its cluster size");
-        assert_rejected(|head| head[CLUSTER_BITS_AT + 3] = 22, "its cluster size");
         assert_rejected(
-            |head| head[REFCOUNT_TABLE_CLUSTERS_AT + 2] = 1,
+            |head| set_u32(head, VERSION_AT, 4),
+            "its version is neither 2 nor 3",
+        );
+        assert_rejected(|head| set_u64(head, SIZE_AT, 0), "a size of zero");
+        assert_rejected(
+            |head| set_u32(head, L1_SIZE_AT, 1 << 24),
             "larger than QEMU allows",
         );
+        assert_rejected(|head| set_u32(head, L1_SIZE_AT, 256), "past its end");
         assert_rejected(
-            |head| head[104..124].copy_from_slice(b"NAME\0\0\0\x01x\0\0\0\0\0\0\0DATA"),
+            |head| set_u64(head, INCOMPATIBLE_FEATURES_AT, 1 << 5),
+            "does not know",
+        );
+        assert_rejected(|head| set_u32(head, CLUSTER_BITS_AT, 8), "its cluster size");
+        assert_rejected(|head| set_u32(head, CLUSTER_BITS_AT, 22), "its cluster size");
+        assert_rejected(
+            |head| set_u32(head, REFCOUNT_TABLE_CLUSTERS_AT, 256),
+            "larger than QEMU allows",
+        );
+        // The data file's extension comes after another one, whose single byte is padded to 8.
+        assert_rejected(
+            |head| set_extensions(head, b"NAME\0\0\0\x01x\0\0\0\0\0\0\0DATA"),
             "data in another file",
         );
     }
 
-    /// Five clusters of 512 bytes: the header, the L1 table, an L2 table, the refcount table, and data.
+    // The layout of `small_image`, whose clusters have 512 bytes. The header is in the first.
+    const L1_TABLE_AT: usize = 512;
+    const L2_TABLE_AT: usize = 1024;
+    const REFCOUNT_TABLE_AT: usize = 1536;
+    const DATA_AT: usize = 2048;
+    const END_OF_FILE: usize = 2560;
+
+    /// Returns a valid image with one data cluster.
     fn small_image() -> Vec<u8> {
         let mut bytes = header();
-        bytes.resize(2560, 0);
-        bytes[CLUSTER_BITS_AT + 3] = 9;
-        bytes[L1_SIZE_AT + 3] = 1;
-        bytes[L1_OFFSET_AT + 6] = 2;
-        bytes[REFCOUNT_TABLE_OFFSET_AT + 6] = 6;
-        bytes[REFCOUNT_TABLE_CLUSTERS_AT + 3] = 1;
-        bytes[512 + 6] = 4; // the L1 entry points to byte 1024
-        bytes[1024 + 6] = 8; // the L2 entry points to byte 2048
+        bytes.resize(END_OF_FILE, 0);
+        set_u32(&mut bytes, CLUSTER_BITS_AT, 9);
+        set_u32(&mut bytes, L1_SIZE_AT, 1);
+        set_u64(&mut bytes, L1_OFFSET_AT, L1_TABLE_AT as u64);
+        set_u64(&mut bytes, REFCOUNT_TABLE_OFFSET_AT, REFCOUNT_TABLE_AT as u64);
+        set_u32(&mut bytes, REFCOUNT_TABLE_CLUSTERS_AT, 1);
+        set_u64(&mut bytes, L1_TABLE_AT, L2_TABLE_AT as u64);
+        set_u64(&mut bytes, L2_TABLE_AT, DATA_AT as u64);
         bytes
     }
 
@@ -330,9 +365,14 @@ mod tests {
         let image = small_image();
         check_bytes(&image).unwrap();
         check_bytes(&image[..image.len() - 1]).unwrap_err();
-        for (case, entry_offset) in [("an L2 table", 512), ("data", 1024), ("a refcount block", 1536)] {
+        // Make the first entry of each table point past the end of the file.
+        for (case, table_at) in [
+            ("an L2 table", L1_TABLE_AT),
+            ("data", L2_TABLE_AT),
+            ("a refcount block", REFCOUNT_TABLE_AT),
+        ] {
             let mut bytes = small_image();
-            bytes[entry_offset + 6] = 10; // byte 2560, the end of the file
+            set_u64(&mut bytes, table_at, END_OF_FILE as u64);
             let message = check_bytes(&bytes).unwrap_err().to_string();
             assert!(message.contains("past its end"), "{case}: {message}");
         }
@@ -340,13 +380,13 @@ mod tests {
 
     #[test]
     fn a_layer_may_name_a_backing_file_but_must_pass_every_other_check() {
-        for (offset, byte, is_accepted) in [
-            (BACKING_FILE_OFFSET_AT + 6, 1, true),
-            (INCOMPATIBLE_FEATURES_AT + 7, 4, false), // an external data file
-            (1024 + 6, 10, false),                    // data past the end
+        for (offset, value, is_accepted) in [
+            (BACKING_FILE_OFFSET_AT, 256, true),
+            (INCOMPATIBLE_FEATURES_AT, EXTERNAL_DATA_FILE, false),
+            (L2_TABLE_AT, END_OF_FILE as u64, false),
         ] {
             let mut bytes = small_image();
-            bytes[offset] = byte;
+            set_u64(&mut bytes, offset, value);
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(&bytes).unwrap();
             assert_eq!(check_layer(&file).is_ok(), is_accepted, "byte {offset}");
@@ -362,10 +402,10 @@ mod tests {
             // Clusters of 512 bytes: the header, an L1 table of one entry, and its L2 table.
             let mut bytes = header();
             bytes.resize(2048, 0);
-            bytes[CLUSTER_BITS_AT + 3] = 9;
-            bytes[L1_SIZE_AT + 3] = 1;
-            bytes[L1_OFFSET_AT + 6] = 2;
-            bytes[512 + 6] = 4;
+            set_u32(&mut bytes, CLUSTER_BITS_AT, 9);
+            set_u32(&mut bytes, L1_SIZE_AT, 1);
+            set_u64(&mut bytes, L1_OFFSET_AT, L1_TABLE_AT as u64);
+            set_u64(&mut bytes, L1_TABLE_AT, L2_TABLE_AT as u64);
             for (offset, byte) in changes {
                 bytes[offset] = byte;
             }

@@ -16,7 +16,6 @@ use hearth_disk::durable;
 use crate::bytes::{SECTOR, is_zero};
 
 const CLUSTER_BITS: u32 = 16;
-const CLUSTER_LEN: usize = 1 << CLUSTER_BITS;
 const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
 /// Number of 8-byte table entries in one cluster.
 const ENTRIES_PER_CLUSTER: u64 = CLUSTER_BYTES / 8;
@@ -27,6 +26,10 @@ const COPIED: u64 = 1 << 63;
 /// Marks a cluster that reads as zeros, whatever the backing file has.
 const ZERO: u64 = 1;
 const HEADER_BYTES: u64 = 104;
+/// The header extension that declares the backing file's format: its type, its length, and `qcow2`.
+const BACKING_FORMAT_EXTENSION: &[u8] = b"\xe2\x79\x2a\xca\0\0\0\x05qcow2";
+/// A refcount has 2^4 = 16 bits.
+const REFCOUNT_ORDER: u64 = 4;
 /// Offset of the backing file's name, after the header and its extensions.
 const BACKING_NAME_OFFSET: u64 = 128;
 /// Maximum disk size. It bounds the L1 table, which is kept in memory.
@@ -37,10 +40,10 @@ const MAX_SIZE_BYTES: u64 = 64 << 40;
 pub struct Qcow2Writer {
     file: File,
     size_bytes: u64,
-    /// The length of the file.
-    end: u64,
-    /// The lowest offset in the disk that may still be written.
-    next_offset: u64,
+    /// The length of the file, which is where the next cluster is appended.
+    file_end: u64,
+    /// The lowest offset in the guest's disk that may still be written.
+    next_disk_offset: u64,
     /// The entries for all L2 tables before the current one.
     l1: Vec<u64>,
     /// The entries of the current L2 table, up to the last cluster that was written.
@@ -63,6 +66,11 @@ fn big_endian(entries: &[u64]) -> Vec<u8> {
     entries.iter().flat_map(|entry| entry.to_be_bytes()).collect()
 }
 
+/// Joins two adjacent 32-bit header fields into one big-endian word.
+fn two_fields(first: u64, second: u64) -> u64 {
+    (first << 32) | second
+}
+
 impl Qcow2Writer {
     /// Starts writing a disk of `size_bytes`, rounded up to whole sectors, to an empty file.
     ///
@@ -75,8 +83,9 @@ impl Qcow2Writer {
         Ok(Self {
             file,
             size_bytes: size_bytes.next_multiple_of(SECTOR),
-            end: CLUSTER_BYTES,
-            next_offset: 0,
+            // The first cluster is reserved for the header.
+            file_end: CLUSTER_BYTES,
+            next_disk_offset: 0,
             l1: Vec::new(),
             l2: Vec::new(),
             backing: String::new(),
@@ -93,7 +102,7 @@ impl Qcow2Writer {
     /// The length of the file so far.
     #[must_use]
     pub const fn file_bytes(&self) -> u64 {
-        self.end
+        self.file_end
     }
 
     /// Writes `data` at `offset`, which must be a multiple of 64 KiB and come after everything written
@@ -103,7 +112,8 @@ impl Qcow2Writer {
     /// Fails if the range is misaligned, out of order or outside the disk, or if the file cannot be written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.advance(offset, data.len() as u64)?;
-        for (index, cluster) in (offset / CLUSTER_BYTES..).zip(data.chunks(CLUSTER_LEN)) {
+        let first_index = offset / CLUSTER_BYTES;
+        for (index, cluster) in (first_index..).zip(data.chunks(CLUSTER_BYTES as usize)) {
             let contents = if is_zero(cluster) { None } else { Some(cluster) };
             self.write_cluster(index, contents)?;
         }
@@ -116,19 +126,24 @@ impl Qcow2Writer {
     /// Fails in the same cases as [`Self::write`].
     pub fn write_zeros(&mut self, offset: u64, length: u64) -> io::Result<()> {
         self.advance(offset, length)?;
-        (offset / CLUSTER_BYTES..self.next_offset.div_ceil(CLUSTER_BYTES))
-            .try_for_each(|index| self.write_cluster(index, None))
+        let first_index = offset / CLUSTER_BYTES;
+        let end_index = self.next_disk_offset.div_ceil(CLUSTER_BYTES);
+        for index in first_index..end_index {
+            self.write_cluster(index, None)?;
+        }
+        Ok(())
     }
 
+    /// Checks that the range may be written next, and moves `next_disk_offset` to its end.
     fn advance(&mut self, offset: u64, length: u64) -> io::Result<()> {
         let end = offset.saturating_add(length);
-        if !offset.is_multiple_of(CLUSTER_BYTES) || offset < self.next_offset || end > self.size_bytes {
+        if !offset.is_multiple_of(CLUSTER_BYTES) || offset < self.next_disk_offset || end > self.size_bytes {
             return Err(invalid(format!(
                 "bytes {offset} to {end} are misaligned, out of order or outside the disk of {} bytes",
                 self.size_bytes
             )));
         }
-        self.next_offset = end;
+        self.next_disk_offset = end;
         Ok(())
     }
 
@@ -144,8 +159,8 @@ impl Qcow2Writer {
             None => ZERO,
         };
         // Skipped clusters get the entry 0, which leaves them unmapped.
-        let missing = index % ENTRIES_PER_CLUSTER - self.l2.len() as u64;
-        self.l2.extend((0..missing).map(|_| 0));
+        let index_in_table = (index % ENTRIES_PER_CLUSTER) as usize;
+        self.l2.resize(index_in_table, 0);
         self.l2.push(entry);
         Ok(())
     }
@@ -155,48 +170,48 @@ impl Qcow2Writer {
         let l1_entries = self.size_bytes.div_ceil(CLUSTER_BYTES * ENTRIES_PER_CLUSTER);
         self.close_tables_before(l1_entries)?;
         let l1_offset = self.append(&big_endian(&self.l1))?;
-
         let refcount_table = self.append_refcounts()?;
 
         let backing_len = self.backing.len() as u64;
         if backing_len > 0 {
-            // The header extension with the backing file's format.
-            self.file
-                .write_all_at(b"\xe2\x79\x2a\xca\0\0\0\x05qcow2", HEADER_BYTES)?;
+            self.file.write_all_at(BACKING_FORMAT_EXTENSION, HEADER_BYTES)?;
             self.file
                 .write_all_at(self.backing.as_bytes(), BACKING_NAME_OFFSET)?;
         }
         // The header is written as 64-bit words, so adjacent 32-bit fields share a word.
+        let backing_file_offset = if backing_len > 0 { BACKING_NAME_OFFSET } else { 0 };
         let header = [
-            u64::from_be_bytes(*b"QFI\xfb\0\0\0\x03"),
-            if backing_len > 0 { BACKING_NAME_OFFSET } else { 0 },
-            backing_len << 32 | u64::from(CLUSTER_BITS), // backing_file_size, cluster_bits
+            u64::from_be_bytes(*b"QFI\xfb\0\0\0\x03"), // magic, version
+            backing_file_offset,
+            two_fields(backing_len, u64::from(CLUSTER_BITS)), // backing_file_size, cluster_bits
             self.size_bytes,
-            l1_entries, // crypt_method, l1_size
+            two_fields(0, l1_entries), // crypt_method, l1_size
             l1_offset,
             refcount_table.offset,
-            refcount_table.clusters << 32, // refcount_table_clusters, nb_snapshots
-            0,                             // snapshots_offset
-            0,                             // incompatible_features
-            0,                             // compatible_features
-            0,                             // autoclear_features
-            4 << 32 | HEADER_BYTES,        // refcount_order, header_length
+            two_fields(refcount_table.clusters, 0), // refcount_table_clusters, nb_snapshots
+            0,                                      // snapshots_offset
+            0,                                      // incompatible_features
+            0,                                      // compatible_features
+            0,                                      // autoclear_features
+            two_fields(REFCOUNT_ORDER, HEADER_BYTES), // refcount_order, header_length
         ];
-        self.file.set_len(self.end)?;
+        self.file.set_len(self.file_end)?;
         self.file.write_all_at(&big_endian(&header), 0)?;
         durable::sync_file(&self.file)
     }
 
     /// Appends the refcount blocks and their table. Nothing may be appended afterwards.
     fn append_refcounts(&mut self) -> io::Result<RefcountTable> {
-        // Every cluster of the file is used exactly once.
-        let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER_BYTES);
-        let total = self.end / CLUSTER_BYTES + blocks + table_clusters;
+        // Every cluster of the file, including those that are appended here, has the refcount 1.
+        let written_clusters = self.file_end / CLUSTER_BYTES;
+        let (blocks, table_clusters) = refcount_clusters(written_clusters);
+        let total_clusters = written_clusters + blocks + table_clusters;
         let mut table = Vec::new();
         for block in 0..blocks {
-            let used = REFCOUNTS_PER_CLUSTER.min(total - block * REFCOUNTS_PER_CLUSTER);
-            let ones: Vec<u8> = (0..used).flat_map(|_| 1_u16.to_be_bytes()).collect();
-            table.push(self.append(&ones)?);
+            let uncounted_clusters = total_clusters - block * REFCOUNTS_PER_CLUSTER;
+            let count = uncounted_clusters.min(REFCOUNTS_PER_CLUSTER);
+            let refcounts = 1_u16.to_be_bytes().repeat(count as usize);
+            table.push(self.append(&refcounts)?);
         }
         Ok(RefcountTable {
             offset: self.append(&big_endian(&table))?,
@@ -207,9 +222,12 @@ impl Qcow2Writer {
     /// Completes the L2 tables with an index below `table`, and enters them in the L1 table.
     fn close_tables_before(&mut self, table: u64) -> io::Result<()> {
         while (self.l1.len() as u64) < table {
-            let entry = match std::mem::take(&mut self.l2) {
-                l2 if l2.is_empty() => 0,
-                l2 => self.append(&big_endian(&l2))? | COPIED,
+            let l2 = std::mem::take(&mut self.l2);
+            // A table without entries is not written, and stays unmapped.
+            let entry = if l2.is_empty() {
+                0
+            } else {
+                self.append(&big_endian(&l2))? | COPIED
             };
             self.l1.push(entry);
         }
@@ -218,23 +236,25 @@ impl Qcow2Writer {
 
     /// Appends whole clusters and returns their offset. The rest of the last one stays a hole.
     fn append(&mut self, bytes: &[u8]) -> io::Result<u64> {
-        let offset = self.end;
+        let offset = self.file_end;
         self.file.write_all_at(bytes, offset)?;
-        self.end += (bytes.len() as u64).next_multiple_of(CLUSTER_BYTES);
+        self.file_end += (bytes.len() as u64).next_multiple_of(CLUSTER_BYTES);
         #[cfg(target_os = "linux")]
-        write_behind(&self.file, offset, self.end);
+        write_behind(&self.file, offset, self.file_end);
         Ok(offset)
     }
 }
 
-/// Starts writing back new data and drops older data from the page cache, so that the disk works during the transfer rather
-/// than in the final sync.
+/// Starts writing new data to the disk, and drops older data from the page cache. The disk then works during
+/// the transfer, and not only in the final sync.
 #[cfg(target_os = "linux")]
 fn write_behind(file: &File, old_end: u64, end: u64) {
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
     const STEP_BYTES: u64 = 8 << 20;
-    if old_end / STEP_BYTES != end / STEP_BYTES {
-        // Dirty pages are not dropped, so the range also covers earlier steps, which may be clean by now.
+    let has_crossed_step = old_end / STEP_BYTES != end / STEP_BYTES;
+    if has_crossed_step {
+        // `DONTNEED` starts the writeback of dirty pages, but drops only clean ones. So the range also covers
+        // earlier steps, which may be clean by now.
         let start = end.saturating_sub(8 * STEP_BYTES).cast_signed();
         let to_end_of_file = 0;
         // This call is only advisory. The final sync reports write errors.

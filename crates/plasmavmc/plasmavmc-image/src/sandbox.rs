@@ -55,7 +55,9 @@ pub(crate) fn qemu_img(
     if stderr.contains("No space left on device") || stderr.contains("Disk quota exceeded") {
         return Err(io::Error::from(io::ErrorKind::StorageFull).into());
     }
-    // A failure of the launcher, the dynamic linker or the sandbox must not be reported as a damaged image.
+    // Only a message from `qemu-img` itself can mean a damaged image. A failure of `setpriv`, `prlimit` or
+    // the dynamic linker has no such message, and a path that the sandbox blocks is not the image's fault
+    // either.
     let message = stderr.lines().find_map(|line| line.strip_prefix("qemu-img: "));
     let is_environment_error = |message: &str| {
         message.ends_with("Permission denied") || message.ends_with("No such file or directory")
@@ -94,7 +96,8 @@ fn run(
     ];
     let [setpriv, prlimit, program] = programs;
     let limits = job.options.limits;
-    let command = || -> io::Result<Command> {
+    // `setpriv` starts `prlimit`, which starts the program. Each of the two applies its restrictions first.
+    let build_command = || -> io::Result<Command> {
         let mut command = Command::new(setpriv);
         command
             .args(["--no-new-privs", "--pdeathsig", "KILL", "--"])
@@ -115,39 +118,49 @@ fn run(
         Ok(command)
     };
 
-    // Reopening through /proc checks the file's own mode. The work directory keeps other users out.
+    // The child reopens its files through `/proc`, possibly as `nobody`, so their modes must allow that. The
+    // work directory keeps other users out.
     input.set_permissions(Permissions::from_mode(0o644))?;
     output.set_permissions(Permissions::from_mode(0o666))?;
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let (status, stderr) = thread::scope(|scope| {
+
+    // A launcher thread starts the child, hands it to this thread, and collects its stderr. This thread waits
+    // for the child, and kills it if the import must stop.
+    let (child_sender, child_receiver) = std::sync::mpsc::sync_channel(1);
+    let (wait_result, join_result) = thread::scope(|scope| {
         // Landlock restricts a thread and its children irreversibly, so the child is spawned from a dedicated
         // thread. That thread must outlive the child, because the parent-death signal is sent when the thread
         // exits.
         let launcher = scope.spawn(move || -> io::Result<String> {
             restrict_thread(programs, input, output).map_err(io::Error::other)?;
-            // A server that may not change its user runs the child as itself.
-            let mut child = command()?
-                .uid(NOBODY)
-                .gid(NOBODY)
-                .spawn()
-                .or_else(|_| command()?.spawn())?;
+            let spawned_as_nobody = build_command()?.uid(NOBODY).gid(NOBODY).spawn();
+            let mut child = match spawned_as_nobody {
+                Ok(child) => child,
+                // A server that may not change its user runs the child as itself.
+                Err(_) => build_command()?.spawn()?,
+            };
             let pipe = child.stderr.take();
-            let _ = sender.send(child);
+            let _ = child_sender.send(child);
             drain_stderr(pipe)
         });
         // No child arrives if the launcher failed. Joining the launcher then gives the error.
-        let status = receiver.recv().ok().map(|child| wait(job, child));
-        (status, launcher.join())
+        let wait_result = match child_receiver.recv() {
+            Ok(child) => Some(wait(job, child)),
+            Err(_) => None,
+        };
+        (wait_result, launcher.join())
     });
 
     input.set_permissions(Permissions::from_mode(0o600))?;
     output.set_permissions(Permissions::from_mode(0o600))?;
+
+    // Report a panic or an error of the launcher before an error from waiting.
     let launcher_failed = || io::Error::other("the thread that starts qemu-img failed");
-    let stderr = stderr.map_err(|_| launcher_failed())??;
-    let Some(status) = status else {
+    let launcher_result = join_result.map_err(|_| launcher_failed())?;
+    let stderr = launcher_result?;
+    let Some(wait_result) = wait_result else {
         return Err(launcher_failed().into());
     };
-    Ok((status?, stderr))
+    Ok((wait_result?, stderr))
 }
 
 /// Returns the start of the child's stderr. The rest is discarded, so that a full pipe cannot block the child.
@@ -160,10 +173,16 @@ fn drain_stderr(pipe: Option<std::process::ChildStderr>) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&stderr).into_owned())
 }
 
+/// Returns the child's exit status, or `None` while it runs. Fails if the import must stop.
+fn poll_child(job: &Job<'_>, child: &mut Child) -> Result<Option<ExitStatus>, ImportError> {
+    job.check_running()?;
+    child.try_wait().map_err(ImportError::from)
+}
+
 /// Waits for the child, and kills it when the import is cancelled or out of time.
 fn wait(job: &Job<'_>, mut child: Child) -> Result<ExitStatus, ImportError> {
     loop {
-        match job.check_running().and_then(|()| Ok(child.try_wait()?)) {
+        match poll_child(job, &mut child) {
             Ok(Some(status)) => return Ok(status),
             Ok(None) => thread::sleep(POLL_INTERVAL),
             Err(error) => {
@@ -205,7 +224,8 @@ mod tests {
     use super::*;
     use crate::{Limits, Options};
 
-    /// Runs a shell script in the sandbox, with a file `secret` beside its input.
+    /// Runs a shell script in the sandbox, and returns its output. `$1` is the path of a file that lies
+    /// beside the script's input, and that the script is not meant to read.
     fn run_script(text: &str, timeout: Duration) -> Result<String, ImportError> {
         let directory = tempfile::tempdir().unwrap();
         let secret = directory.path().join("secret");
@@ -238,6 +258,8 @@ mod tests {
 
     #[test]
     fn the_child_has_limits_and_is_not_root() {
+        // Prints the limits on memory (KiB), file size (KiB), open files and core dumps, then `none` if the
+        // environment has no `HOME`, and 1 if the user is not root.
         let text = "echo $(ulimit -v) $(ulimit -f) $(ulimit -n) $(ulimit -c) ${HOME-none} $((UID != 0))";
         assert_eq!(
             run_script(text, Duration::MAX).unwrap(),

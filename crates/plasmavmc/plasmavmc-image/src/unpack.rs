@@ -1,4 +1,7 @@
 //! Removes layers of compression and archives until one file is left.
+//!
+//! An archive may be an OVA, also called an *appliance* or an *OVF package*: a whole VM, whose OVF descriptor
+//! names its root disk and further disks.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -48,9 +51,15 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
     };
     let source = open_and_consume(job, &path)?;
     let mut inner = match packing {
-        Packing::Tar | Packing::Zip => root_disk(job, extract_members(job, packing, source, depth)?),
-        _ => unpack(job, decompress_to_file(job, packing, source, depth)?, depth + 1),
-    }?;
+        Packing::Tar | Packing::Zip => {
+            let files = extract_members(job, packing, source, depth)?;
+            root_disk(job, files)?
+        }
+        _ => {
+            let decompressed = decompress_to_file(job, packing, source, depth)?;
+            unpack(job, decompressed, depth + 1)?
+        }
+    };
     inner.layers.insert(0, packing.name());
     Ok(inner)
 }
@@ -95,35 +104,34 @@ pub(crate) fn decompress_to_file(
     output.finish()
 }
 
-/// Extracts and unpacks the files of a tar or zip archive.
+/// Extracts and unpacks the files of a tar or zip archive. Returns each with its name in the archive.
 pub(crate) fn extract_members(
     job: &Job<'_>,
     packing: Packing,
     source: BufReader<File>,
     depth: usize,
 ) -> Result<Vec<(String, UnpackedFile)>, ImportError> {
-    let extract = if packing == Packing::Zip {
-        archive::zip
+    let members = if packing == Packing::Zip {
+        archive::zip(job, source, depth)?
     } else {
-        archive::tar
+        archive::tar(job, source, depth)?
     };
-    unpack_package(job, extract(job, source, depth)?, depth)
+    unpack_package(job, members, depth)
 }
 
-/// Verifies, joins and unpacks files that may be an OVF package.
+/// Unpacks each member. If the members are an OVF package, first verifies their digests and joins split
+/// files.
 pub(crate) fn unpack_package(
     job: &Job<'_>,
     members: Vec<Member>,
     depth: usize,
 ) -> Result<Vec<(String, UnpackedFile)>, ImportError> {
-    let unpack_member = |member: Member| {
+    let mut files = Vec::new();
+    for member in manifest::verify_and_join(job, members)? {
         let file = unpack(job, member.path, depth + 1).map_err(|error| error.in_file(&member.name))?;
-        Ok((member.name, file))
-    };
-    manifest::verify_and_join(job, members)?
-        .into_iter()
-        .map(unpack_member)
-        .collect()
+        files.push((member.name, file));
+    }
+    Ok(files)
 }
 
 fn xz(source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
@@ -139,6 +147,7 @@ fn bzip2(source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError
 /// Decompresses any number of gzip members (RFC 1952 section 2.2). Trailing zeros are allowed, because `tar`
 /// pads its output when it writes to a pipe.
 fn gzip(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportError> {
+    // No member starts with a zero byte, so a zero marks the start of the padding.
     while source.fill_buf()?.first().is_some_and(|byte| *byte != 0) {
         sink(&mut flate2::bufread::GzDecoder::new(&mut source))?;
     }
@@ -174,7 +183,8 @@ fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportEr
                 length, ..
             })) => {
                 let length = u64::from(length);
-                if io::copy(&mut (&mut source).take(length), &mut io::sink())? < length {
+                let skipped = io::copy(&mut (&mut source).take(length), &mut io::sink())?;
+                if skipped < length {
                     return Err(damaged("it ends inside a skippable frame"));
                 }
             }
@@ -193,20 +203,17 @@ fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportEr
 /// Returns the root disk of an appliance or, without a usable OVF descriptor, the only disk among an
 /// archive's members.
 fn root_disk(job: &Job<'_>, mut files: Vec<(String, UnpackedFile)>) -> Result<UnpackedFile, ImportError> {
-    let parsed_descriptor = appliance::find_descriptor(&files)?;
-    let assembled = parsed_descriptor.map(|descriptor| appliance::assemble(descriptor?, &mut files));
-    let mut disk = match assembled {
-        Some(Ok(disk)) => disk,
-        None => take_only_disk(job, &mut files)?,
-        Some(Err(reason)) => {
-            let problem = format!("the OVF descriptor cannot be used, because {reason}");
-            let disk = take_only_disk(job, &mut files);
-            let mut disk = disk.map_err(|error| ImportError::Archive(format!("{problem}; {error}")))?;
-            disk.warnings
-                .push(format!("{problem}; only the disk was imported"));
-            disk
+    let mut disk = match appliance::find_descriptor(&files)? {
+        Some(parsed) => {
+            let assembled = parsed.and_then(|definition| appliance::assemble(definition, &mut files));
+            match assembled {
+                Ok(disk) => disk,
+                Err(reason) => fall_back_to_only_disk(job, &mut files, &reason)?,
+            }
         }
+        None => take_only_disk(job, &mut files)?,
     };
+
     // The members that remain in `files` are not imported.
     let mut notable = Vec::new();
     for (name, file) in files {
@@ -221,21 +228,38 @@ fn root_disk(job: &Job<'_>, mut files: Vec<(String, UnpackedFile)>) -> Result<Un
     Ok(disk)
 }
 
+/// Like [`take_only_disk`], but also tells the uploader the `reason` why the OVF descriptor was not used.
+fn fall_back_to_only_disk(
+    job: &Job<'_>,
+    files: &mut Vec<(String, UnpackedFile)>,
+    reason: &str,
+) -> Result<UnpackedFile, ImportError> {
+    let problem = format!("the OVF descriptor cannot be used, because {reason}");
+    let disk = take_only_disk(job, files);
+    let mut disk = disk.map_err(|error| ImportError::Archive(format!("{problem}; {error}")))?;
+    disk.warnings
+        .push(format!("{problem}; only the disk was imported"));
+    Ok(disk)
+}
+
 /// Removes the only disk from `files` and returns it. Other files, such as manifests, stay in `files`.
 fn take_only_disk(
     job: &Job<'_>,
     files: &mut Vec<(String, UnpackedFile)>,
 ) -> Result<UnpackedFile, ImportError> {
-    let is_disk = |file: &UnpackedFile| matches!(file.content, Content::Disk(_));
-    let has_disk = files.iter().any(|(_, file)| is_disk(file));
+    let has_disk = files
+        .iter()
+        .any(|(_, file)| matches!(file.content, Content::Disk(_)));
     let is_single_file = files.len() == 1;
     let declared_raw = job.options.declared == Some(StoredFormat::Raw);
-    let (mut disks, skipped): (Vec<_>, Vec<_>) = files.drain(..).partition(|(_, file)| match file.content {
-        // An appliance may carry a CD image beside its disk.
+    let counts_as_disk = |file: &UnpackedFile| match file.content {
+        Content::Disk(_) => true,
+        // An appliance may carry a CD image beside its disk. The CD counts only if there is no such disk.
         Content::Iso => !has_disk,
         Content::Data(_) => is_single_file && declared_raw,
-        _ => is_disk(file),
-    });
+        Content::Packed(_) | Content::Other(_) => false,
+    };
+    let (mut disks, skipped): (Vec<_>, Vec<_>) = files.drain(..).partition(|(_, file)| counts_as_disk(file));
     if disks.len() > 1 {
         let message = format!("the archive holds {} disks: {}", disks.len(), describe(&disks));
         return Err(ImportError::Archive(message));

@@ -11,11 +11,14 @@ use crate::shell::GUEST_TIMEOUT;
 
 /// Runs one command on the machine whose directory is `dir`.
 pub(crate) fn qmp(dir: &Path, command: &str, arguments: Value) -> Value {
+    // A sandboxed QEMU has its sockets in a subdirectory.
     let mut stream = ["sockets/qmp.sock", "qmp.sock"]
         .iter()
         .find_map(|path| UnixStream::connect(dir.join(path)).ok())
         .unwrap();
     stream.set_read_timeout(Some(GUEST_TIMEOUT)).unwrap();
+    // QMP requires `qmp_capabilities` first. The ID tells the command's response apart from the greeting,
+    // events and the response to `qmp_capabilities`.
     let request = json!({ "execute": command, "arguments": arguments, "id": "test" });
     writeln!(stream, r#"{{"execute": "qmp_capabilities"}} {request}"#).unwrap();
     let mut messages = BufReader::new(stream)
@@ -48,6 +51,7 @@ pub(crate) fn volume_io(dir: &Path, commands: impl IntoIterator<Item = String>) 
 fn device_io(dir: &Path, device: &str, commands: impl IntoIterator<Item = String>) {
     for command in commands {
         let line = json!({ "command-line": format!("qemu-io -d {device} \"{command}\"") });
+        // The monitor answers with an empty text if the command was accepted.
         assert_eq!(qmp(dir, "human-monitor-command", line), "");
     }
 }

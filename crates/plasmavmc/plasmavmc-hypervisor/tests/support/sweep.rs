@@ -14,8 +14,11 @@ pub(crate) struct ProcessCleanup(pub(crate) PathBuf);
 impl Drop for ProcessCleanup {
     fn drop(&mut self) {
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let number = entry.file_name().to_str().and_then(|n| n.parse::<i32>().ok());
-            if let Some(pid) = number
+            let pid = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<i32>().ok());
+            if let Some(pid) = pid
                 && uses_directory(&entry.path(), &self.0)
             {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -26,7 +29,7 @@ impl Drop for ProcessCleanup {
 
 fn uses_directory(process: &Path, dir: &Path) -> bool {
     let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
-    // The kernel appends " (deleted)" to the link target of a removed path.
+    // `starts_with` also matches a removed file, although the kernel appends " (deleted)" to its name.
     let points_into_dir =
         |link| fs::read_link(process.join(link)).is_ok_and(|target| target.starts_with(dir));
     String::from_utf8_lossy(&cmdline).contains(&*dir.to_string_lossy())

@@ -1,4 +1,5 @@
-//! Provides the tiny guest image: from `HEARTH_TINY_IMAGE`, or built once by `images/tiny/build.sh`.
+//! Provides the tiny guest image, a minimal Linux for tests: from `HEARTH_TINY_IMAGE`, or built once by
+//! `images/tiny/build.sh`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -20,23 +21,24 @@ pub(crate) fn image() -> Result<PathBuf, String> {
         let path = PathBuf::from(path);
         return path
             .canonicalize()
-            .map_err(|e| format!("HEARTH_TINY_IMAGE `{}`: {e}", path.display()));
+            .map_err(|error| format!("HEARTH_TINY_IMAGE `{}`: {error}", path.display()));
     }
+
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../images/tiny");
     let image = Path::new(env!("CARGO_TARGET_TMPDIR")).join("hearth-tiny.qcow2");
-    let lock = File::create(image.with_extension("lock")).map_err(|e| e.to_string())?;
-    let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, e)| e.to_string())?;
+    // Tests run in parallel, and only one of them may build the image.
+    let lock = File::create(image.with_extension("lock")).map_err(|error| error.to_string())?;
+    let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, error)| error.to_string())?;
     let sources_modified = latest_mtime(&sources);
-    if fs::metadata(&image)
-        .and_then(|m| m.modified())
-        .is_ok_and(|built| Some(built) > sources_modified)
-    {
+    let image_modified = fs::metadata(&image).and_then(|metadata| metadata.modified());
+    let is_up_to_date = image_modified.is_ok_and(|modified| Some(modified) > sources_modified);
+    if is_up_to_date {
         return Ok(image);
     }
     let built = Command::new(sources.join("build.sh"))
         .arg(&image)
         .output()
-        .map_err(|e| e.to_string())?;
+        .map_err(|error| error.to_string())?;
     if built.status.success() {
         Ok(image)
     } else {
@@ -52,9 +54,9 @@ fn latest_mtime(path: &Path) -> Option<std::time::SystemTime> {
         fs::read_dir(path)
             .ok()?
             .flatten()
-            .filter_map(|e| latest_mtime(&e.path()))
+            .filter_map(|entry| latest_mtime(&entry.path()))
             .max()
     } else {
-        fs::metadata(path).and_then(|m| m.modified()).ok()
+        fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
     }
 }

@@ -71,7 +71,8 @@ impl Definition {
             "sata" | "ahci" | "vmware.sata.ahci" => return Bus::Sata,
             "pvscsi" | "vmpvscsi" | "virtualscsi" => return Bus::Pvscsi,
             name if name.starts_with("virtio") => return Bus::Scsi,
-            name if name == "ide" || self.vm.windows => Bus::Sata,
+            "ide" => Bus::Sata,
+            _ if self.vm.windows => Bus::Sata,
             _ => fallback,
         };
         self.warn(&format!(
@@ -109,12 +110,11 @@ impl Definition {
     /// disks are skipped.
     pub(super) fn apply_boot_order<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
         let disks = &mut self.vm.disks;
-        let Some(index) = order
-            .into_iter()
-            .find_map(|name| disks.iter().position(|disk| disk.name == name.trim()))
-        else {
+        let find_disk = |name: &str| disks.iter().position(|disk| disk.name == name.trim());
+        let Some(index) = order.into_iter().find_map(find_disk) else {
             return;
         };
+        // This moves the boot disk to the front, and keeps the order of the others.
         disks[..=index].rotate_right(1);
         if index > 0 {
             let warning = format!(
@@ -125,6 +125,7 @@ impl Definition {
         }
     }
 
+    /// Adds a CD-ROM drive. The CD in it, if any, is not imported and causes a warning.
     pub(super) fn add_cdrom(&mut self, medium: Option<&str>) {
         self.vm.cdrom_drives = self.vm.cdrom_drives.saturating_add(1);
         if let Some(medium) = medium.filter(|medium| !["", "none"].contains(medium)) {
@@ -152,14 +153,17 @@ impl Definition {
                 Model::E1000
             }
         };
-        let mac = mac
-            .filter(|mac| !mac.is_empty())
-            .map(|mac| text::parse_hex_bytes::<6>(mac, "a MAC address"))
-            .transpose()?;
+        let mac = match mac {
+            None | Some("") => None,
+            Some(written) => {
+                let bytes = text::parse_hex_bytes::<6>(written, "a MAC address")?;
+                Some(bytes.map(|byte| format!("{byte:02x}")).join(":"))
+            }
+        };
         self.vm.nics.push(Nic {
             name: name.to_owned(),
             model,
-            mac: mac.map(|bytes| bytes.map(|byte| format!("{byte:02x}")).join(":")),
+            mac,
             network: printable(network),
         });
         Ok(())

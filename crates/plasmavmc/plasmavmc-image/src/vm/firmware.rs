@@ -27,6 +27,14 @@ const LARGE: StoreLayout = StoreLayout {
     write_header_offset: 0x4_1000,
     size: 0x8_4000,
 };
+// A store begins with a firmware volume header and a variable store header. Constants that end in `_AT` are
+// the byte offsets of their fields.
+const VOLUME_LENGTH_AT: usize = 0x20;
+const VOLUME_SIGNATURE_AT: usize = 0x28;
+const VOLUME_CHECKSUM_AT: usize = 0x32;
+const VOLUME_BLOCK_COUNT_AT: usize = 0x38;
+const VARIABLE_AREA_SIZE_AT: usize = 0x58;
+const VOLUME_BLOCK_BYTES: usize = 4 << 10;
 const VOLUME_HEADER_BYTES: usize = 0x48;
 const FIRST_VARIABLE_OFFSET: usize = 0x64;
 const VARIABLE_HEADER_BYTES: usize = 60;
@@ -39,14 +47,7 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     if is_zero(bytes) {
         return Ok(Vec::new());
     }
-    // The firmware volume header has the volume's length at 0x20 and its signature at 0x28.
-    let store = match le64(bytes, 0x20) {
-        Some(size) if has_magic(bytes, 0x28, b"_FVH") => {
-            usize::try_from(size).ok().and_then(|size| bytes.get(..size))
-        }
-        _ => None,
-    };
-    match store {
+    match firmware_volume(bytes) {
         Some(store) if store.len() == LARGE.size => Ok(store.to_vec()),
         Some(store) if store.len() == SMALL.size => Ok(convert_to_large_layout(store)),
         _ => Err(ImportError::unusable(
@@ -54,6 +55,15 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
             "copy them again, or import without them: --skip-disk efivars",
         )),
     }
+}
+
+/// Returns the firmware volume at the start of `bytes`, or `None` if it is missing or truncated.
+fn firmware_volume(bytes: &[u8]) -> Option<&[u8]> {
+    if !has_magic(bytes, VOLUME_SIGNATURE_AT, b"_FVH") {
+        return None;
+    }
+    let length = usize::try_from(le64(bytes, VOLUME_LENGTH_AT)?).ok()?;
+    bytes.get(..length)
 }
 
 /// Converts a store from the 2 MB layout to the 4 MB layout.
@@ -64,33 +74,36 @@ fn convert_to_large_layout(small: &[u8]) -> Vec<u8> {
     large[..SMALL.variables_end].copy_from_slice(&small[..SMALL.variables_end]);
     let write_header = &small[SMALL.write_header_offset..][..WRITE_HEADER_BYTES];
     large[LARGE.write_header_offset..][..WRITE_HEADER_BYTES].copy_from_slice(write_header);
-    // Update the volume's length, its number of 4 KiB blocks, and the size of the variable area.
+
+    // Update the fields that depend on the layout's size.
     for (offset, value) in [
-        (0x20, LARGE.size),
-        (0x38, LARGE.size >> 12),
-        (0x58, LARGE.variables_end - VOLUME_HEADER_BYTES),
+        (VOLUME_LENGTH_AT, LARGE.size),
+        (VOLUME_BLOCK_COUNT_AT, LARGE.size / VOLUME_BLOCK_BYTES),
+        (VARIABLE_AREA_SIZE_AT, LARGE.variables_end - VOLUME_HEADER_BYTES),
     ] {
         large[offset..offset + 4].copy_from_slice(&(value as u32).to_le_bytes());
     }
+
     // Recompute the checksum, so that the 16-bit words of the volume header sum to zero.
-    large[0x32..0x34].fill(0);
-    let words = large[..VOLUME_HEADER_BYTES]
-        .as_chunks()
-        .0
-        .iter()
-        .map(|word| u16::from_le_bytes(*word));
-    let checksum = words.fold(0, u16::wrapping_sub);
-    large[0x32..0x34].copy_from_slice(&checksum.to_le_bytes());
+    large[VOLUME_CHECKSUM_AT..][..2].fill(0);
+    let (words, _) = large[..VOLUME_HEADER_BYTES].as_chunks::<2>();
+    let mut checksum = 0_u16;
+    for word in words {
+        checksum = checksum.wrapping_sub(u16::from_le_bytes(*word));
+    }
+    large[VOLUME_CHECKSUM_AT..][..2].copy_from_slice(&checksum.to_le_bytes());
     large
 }
 
 /// Returns whether Secure Boot is active: a platform key is enrolled, and enforcement is not disabled.
 pub(super) fn has_secure_boot(store: &[u8]) -> bool {
-    find_variable(store, "PK").is_some() && find_variable(store, "SecureBootEnable") != Some(&[0])
+    let has_platform_key = find_variable(store, "PK").is_some();
+    has_platform_key && find_variable(store, "SecureBootEnable") != Some(&[0])
 }
 
 /// Returns the data of the valid variable called `name`.
 fn find_variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    // Names are stored in UTF-16, with a terminating NUL.
     let encoded_name: Vec<u8> = name
         .encode_utf16()
         .chain([0])
@@ -118,6 +131,7 @@ fn find_variable<'a>(store: &'a [u8], name: &str) -> Option<&'a [u8]> {
 /// `bytes` is either that file or, from Proxmox, swtpm's linear format (`swtpm_nvstore_linear.h`) with the
 /// file as its first entry.
 pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
+    // The linear format has the offset and the length of its first entry at bytes 12 and 16.
     let first_entry = || {
         let offset = le32(bytes, 12)? as usize;
         let length = le32(bytes, 16)? as usize;
@@ -132,7 +146,7 @@ pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
     };
     match state {
         Some(state) if is_zero(state) => Ok(Vec::new()),
-        // The header of the state ends with the total length, which reveals a truncated copy.
+        // The state has its own total length at byte 6, which reveals a truncated copy.
         Some(state) if crate::bytes::be32(state, 6) == Some(state.len() as u64) => Ok(state.to_vec()),
         _ => Err(ImportError::unusable(
             "the TPM state is truncated, or not that of swtpm",

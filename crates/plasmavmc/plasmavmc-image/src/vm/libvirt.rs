@@ -1,4 +1,7 @@
 //! Reads a libvirt domain, as `virsh dumpxml` prints it.
+//!
+//! Of the XML helpers, `child` and `child_attribute` look at direct children, while `elements` and `field`
+//! (an element's text) search all descendants.
 
 use roxmltree::Node;
 
@@ -26,40 +29,42 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
 
     let child_text = |name| child(domain, name).and_then(|node| node.text()).map(str::trim);
     definition.vm.name = child_text("name").unwrap_or_default().to_owned();
-    let uuid = child_text("uuid").map(text::normalize_uuid).transpose()?;
+    let domain_uuid = child_text("uuid").map(text::normalize_uuid).transpose()?;
+    let hardware_uuid = child_text("hwuuid").map(text::normalize_uuid).transpose()?;
     // The guest sees `hwuuid` if there is one. `uuid` still names the directory of the TPM's state.
-    definition.vm.uuid = child_text("hwuuid")
-        .map(text::normalize_uuid)
-        .transpose()?
-        .or(uuid.clone());
-    definition.vm.vcpus = Some(text::parse_count(
-        child_attribute(domain, "vcpu", "current")
-            .or(child_text("vcpu"))
-            .unwrap_or("1"),
-        "a number of CPUs",
-    )?);
-    definition.vm.memory_bytes = child(domain, "memory")
-        .or(child(domain, "currentMemory"))
-        .map(parse_memory_bytes)
-        .transpose()?;
-    // Windows is recognised by its Hyper-V enlightenments, or by libosinfo's metadata.
-    definition.vm.windows = elements(domain, "hyperv").next().is_some()
-        || elements(domain, "os")
-            .any(|os| attribute(os, "id").is_some_and(|id| id.contains("microsoft.com/win")));
+    definition.vm.uuid = hardware_uuid.or(domain_uuid.clone());
+
+    // The text of `<vcpu>` is the maximum. The attribute `current` says how many of those are in use.
+    let current_vcpus = child_attribute(domain, "vcpu", "current");
+    let vcpus = current_vcpus.or(child_text("vcpu")).unwrap_or("1");
+    definition.vm.vcpus = Some(text::parse_count(vcpus, "a number of CPUs")?);
+    let memory = child(domain, "memory").or(child(domain, "currentMemory"));
+    definition.vm.memory_bytes = memory.map(parse_memory_bytes).transpose()?;
+    definition.vm.windows = is_windows(domain);
+
     // An inactive domain has no id, or the id -1.
     let was_running = attribute(domain, "id").is_some_and(|id| id != "-1");
     if was_running {
         definition.warn("the domain was running when it was dumped; if it still is, the copy of its disks is inconsistent");
     }
 
-    parse_firmware(&mut definition, child(domain, "os").ok_or("it has no <os>")?)?;
-    add_devices(&mut definition, domain, uuid.as_deref())?;
+    let os = child(domain, "os").ok_or("it has no <os>")?;
+    parse_firmware(&mut definition, os)?;
+    add_devices(&mut definition, domain, domain_uuid.as_deref())?;
     Ok(definition)
+}
+
+/// Recognises Windows by its Hyper-V enlightenments, or by the `<libosinfo:os>` element in the metadata.
+fn is_windows(domain: Node<'_, '_>) -> bool {
+    let has_enlightenments = elements(domain, "hyperv").next().is_some();
+    let mut os_ids = elements(domain, "os").filter_map(|os| attribute(os, "id"));
+    has_enlightenments || os_ids.any(|id| id.contains("microsoft.com/win"))
 }
 
 /// Adds the supported devices, and warns about other devices and settings.
 fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&str>) -> Result<(), String> {
     let devices = child(domain, "devices").ok_or("it has no <devices>")?;
+    // The domain's own children are its settings. They are examined together with the devices.
     let nodes: Vec<_> = domain
         .children()
         .chain(devices.children())
@@ -72,23 +77,17 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
     let mut disks = Vec::new();
     for node in nodes {
         match node.tag_name().name() {
-            "disk" => disks.push((
-                child_attribute(node, "target", "dev").ok_or("a <disk> has no <target dev>")?,
-                node,
-            )),
+            // Disks are added last, because they must be sorted first.
+            "disk" => {
+                let target = child_attribute(node, "target", "dev").ok_or("a <disk> has no <target dev>")?;
+                disks.push((target, node));
+            }
             "interface" if attribute(node, "type") != Some("hostdev") => add_nic(definition, node)?,
             "tpm" if is_emulated_tpm2(node) => add_tpm(definition, node, uuid),
-            // The empty arms match what a Hearth VM has by default, so they need no warning.
-            "cpu" if attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")) => {}
-            "clock"
-                if !definition.vm.windows
-                    && attribute(node, "offset").is_some_and(|offset| offset != "utc") =>
-            {
-                definition.warn_dropped("the clock's offset from UTC")
+            "clock" if !definition.vm.windows && has_offset_from_utc(node) => {
+                definition.warn_dropped("the clock's offset from UTC");
             }
-            "serial" if attribute(node, "type") == Some("pty") => {}
-            "channel" if child_attribute(node, "target", "name") == Some("org.qemu.guest_agent.0") => {}
-            name if IGNORED_ELEMENTS.split(' ').any(|ignored| ignored == name) => {}
+            _ if needs_no_warning(node) => {}
             name => match attribute(node, "type") {
                 Some(kind) => definition.warn_dropped(format!("<{name} type='{kind}'>")),
                 None => definition.warn_dropped(format!("<{name}>")),
@@ -96,6 +95,20 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
         }
     }
     add_drives(definition, devices, disks)
+}
+
+fn has_offset_from_utc(clock: Node<'_, '_>) -> bool {
+    attribute(clock, "offset").is_some_and(|offset| offset != "utc")
+}
+
+/// Whether an element asks only for what a Hearth VM has by default, or is one of [`IGNORED_ELEMENTS`].
+fn needs_no_warning(node: Node<'_, '_>) -> bool {
+    match node.tag_name().name() {
+        "cpu" => attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")),
+        "serial" => attribute(node, "type") == Some("pty"),
+        "channel" => child_attribute(node, "target", "name") == Some("org.qemu.guest_agent.0"),
+        name => IGNORED_ELEMENTS.split(' ').any(|ignored| ignored == name),
+    }
 }
 
 /// Gives the VM a TPM. Its state is imported only if it is not encrypted and the domain's `uuid` locates it.
@@ -122,7 +135,8 @@ fn add_drives(
     devices: Node<'_, '_>,
     mut disks: Vec<(&str, Node<'_, '_>)>,
 ) -> Result<(), String> {
-    // libvirt sorts the disks of a bus by their targets, and keeps the order of the buses.
+    // Sort the disks as libvirt does: the buses in the order of their first appearance, and the disks of a
+    // bus by their target names.
     let buses: Vec<_> = disks
         .iter()
         .map(|(_, disk)| child_attribute(*disk, "target", "bus"))
@@ -186,15 +200,17 @@ fn parse_firmware(definition: &mut Definition, os: Node<'_, '_>) -> Result<(), S
         || child_attribute(os, "loader", "type") == Some("pflash")
         || field(os, "loader").is_some_and(|path| path.contains("OVMF"));
     // Debian's templates with enrolled keys have `.ms.` in their name, and Fedora's have `.secboot.`.
-    definition.vm.secure_boot = child_attribute(os, "nvram", "template")
-        .is_some_and(|path| path.contains(".ms.") || path.contains(".secboot."))
-        || elements(os, "feature").any(|node| {
-            attribute(node, "name") == Some("enrolled-keys") && attribute(node, "enabled") == Some("yes")
-        });
+    let template_has_keys = child_attribute(os, "nvram", "template")
+        .is_some_and(|path| path.contains(".ms.") || path.contains(".secboot."));
+    let requests_enrolled_keys = elements(os, "feature").any(|node| {
+        attribute(node, "name") == Some("enrolled-keys") && attribute(node, "enabled") == Some("yes")
+    });
+    definition.vm.secure_boot = template_has_keys || requests_enrolled_keys;
+
+    // The file with the UEFI variables is named in a `<source>` child of `<nvram>`, or in its text.
     if let Some(nvram) = child(os, "nvram")
-        && let Some(path) = source_location(nvram)
-            .or(field(os, "nvram"))
-            .filter(|path| !path.is_empty())
+        && let Some(path) = source_location(nvram).or(field(os, "nvram"))
+        && !path.is_empty()
     {
         definition.add_file(
             UEFI_VARIABLES,
@@ -226,13 +242,14 @@ fn add_disk(
         }
     };
     definition.add_file(name, source_location(disk).unwrap_or(name), format);
-    for option in ["readonly", "shareable", "iotune", "wwn", "blockio"]
-        .into_iter()
-        .filter(|option| child(disk, option).is_some())
-    {
-        definition.warn_dropped(format!("<{option}> of {name}"));
-    }
+    warn_dropped_options(
+        definition,
+        disk,
+        name,
+        &["readonly", "shareable", "iotune", "wwn", "blockio"],
+    );
 
+    // Without an explicit bus, the prefix of the target name decides.
     let mut controller = match child_attribute(disk, "target", "bus") {
         Some(bus) => bus,
         None if name.starts_with("vd") => "virtio",
@@ -244,14 +261,7 @@ fn add_disk(
         let address = ["controller", "bus", "target", "unit"]
             .map(|part| child_attribute(disk, "address", part).unwrap_or("0"));
         let [controller_index, ..] = address;
-        let is_disk_controller = |node: &Node<'_, '_>| {
-            attribute(*node, "type") == Some("scsi")
-                && attribute(*node, "index").unwrap_or("0") == controller_index
-        };
-        controller = elements(devices, "controller")
-            .find(is_disk_controller)
-            .and_then(|node| attribute(node, "model"))
-            .unwrap_or("lsilogic");
+        controller = scsi_controller_model(devices, controller_index);
         // A disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive
         // name. Using that name as the serial number preserves the path.
         if serial.is_none() && child(disk, "address").is_some() {
@@ -260,6 +270,25 @@ fn add_disk(
     }
     let bus = definition.map_bus(name, controller, Bus::Scsi);
     definition.add_disk(name, bus, serial.as_deref(), UNKNOWN_SIZE)
+}
+
+/// Returns the model of the SCSI controller with this index.
+fn scsi_controller_model<'a>(devices: Node<'a, '_>, index: &str) -> &'a str {
+    let controller = elements(devices, "controller").find(|node| {
+        attribute(*node, "type") == Some("scsi") && attribute(*node, "index").unwrap_or("0") == index
+    });
+    controller
+        .and_then(|node| attribute(node, "model"))
+        .unwrap_or("lsilogic")
+}
+
+/// Warns about each of `options` that the device called `name` has as a child element.
+fn warn_dropped_options(definition: &mut Definition, device: Node<'_, '_>, name: &str, options: &[&str]) {
+    for option in options {
+        if child(device, option).is_some() {
+            definition.warn_dropped(format!("<{option}> of {name}"));
+        }
+    }
 }
 
 /// Returns the format that a disk declares, if any. The error names what makes the disk unreadable.
@@ -284,19 +313,17 @@ fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String>
     let source = ["network", "bridge", "dev"]
         .into_iter()
         .find_map(|kind| child_attribute(nic, "source", kind));
-    // The network is named after its source and its VLAN tags, such as `br0.10`.
-    let tags = elements(nic, "tag").filter_map(|tag| attribute(tag, "id"));
-    let network = Vec::from_iter(source.or(attribute(nic, "type")).into_iter().chain(tags)).join(".");
-    for option in ["bandwidth", "filterref", "mtu", "link"]
-        .into_iter()
-        .filter(|option| child(nic, option).is_some())
-    {
-        definition.warn_dropped(format!("<{option}> of {name}"));
+    // The network is named after its source and its VLAN tags, such as `br0.10`. A NIC without a source is
+    // named after its type instead.
+    let mut network_parts = Vec::new();
+    if let Some(base) = source.or(attribute(nic, "type")) {
+        network_parts.push(base);
     }
-    definition.add_nic(
-        &name,
-        child_attribute(nic, "model", "type").unwrap_or("rtl8139"),
-        child_attribute(nic, "mac", "address"),
-        &network,
-    )
+    network_parts.extend(elements(nic, "tag").filter_map(|tag| attribute(tag, "id")));
+    let network = network_parts.join(".");
+
+    warn_dropped_options(definition, nic, &name, &["bandwidth", "filterref", "mtu", "link"]);
+    let model = child_attribute(nic, "model", "type").unwrap_or("rtl8139");
+    let mac = child_attribute(nic, "mac", "address");
+    definition.add_nic(&name, model, mac, &network)
 }

@@ -24,21 +24,22 @@ pub struct Lookup {
 }
 
 impl Lookup {
-    /// Returns the search directories, followed by the directory of the configuration file `source`.
-    pub(super) fn roots(&self, source: &Path) -> Vec<PathBuf> {
+    /// Returns the search directories, followed by the directory of the configuration file `config_file`.
+    pub(super) fn roots(&self, config_file: &Path) -> Vec<PathBuf> {
         self.directories
             .iter()
             .cloned()
-            .chain(source.parent().map(Path::to_owned))
+            .chain(config_file.parent().map(Path::to_owned))
             .collect()
     }
 
     /// Finds the file for `location`, which is a Unix or Windows path, or a Proxmox volume id
     /// (`STORAGE:NAME`).
     ///
-    /// The search order is: the search directories, Proxmox's storage (if `source` is in `/etc/pve`), the
-    /// directory of `source`, and `location` itself if it is absolute.
-    pub(super) fn find(&self, source: &Path, location: &str) -> Option<PathBuf> {
+    /// The search order is: the search directories, Proxmox's storage (if `config_file` is in `/etc/pve`),
+    /// the directory of `config_file`, and `location` itself if it is absolute.
+    pub(super) fn find(&self, config_file: &Path, location: &str) -> Option<PathBuf> {
+        // Drop a Proxmox storage name or a Windows drive letter.
         let relative = location
             .split_once(':')
             .map_or(location, |(_, name)| name)
@@ -60,19 +61,17 @@ impl Lookup {
                 .find(is_disk)
         };
 
-        if let Some(path) = self
-            .directories
-            .iter()
-            .find_map(|directory| find_under(directory))
-        {
-            return Some(path);
+        for directory in &self.directories {
+            if let Some(path) = find_under(directory) {
+                return Some(path);
+            }
         }
-        if source.starts_with("/etc/pve")
+        if config_file.starts_with("/etc/pve")
             && let Some(path) = proxmox_path(location)
         {
             return Some(path);
         }
-        if let Some(path) = source.parent().and_then(find_under) {
+        if let Some(path) = config_file.parent().and_then(find_under) {
             return Some(path);
         }
         let path = PathBuf::from(location);
@@ -116,28 +115,37 @@ impl Lookup {
     pub(super) fn package_members(&self, descriptor: &Path, text: &str) -> Result<Vec<Member>, ImportError> {
         let references = ovf::references(text);
         let roots = self.roots(descriptor);
-        let mut members = BTreeMap::new();
-        let mut paths: Vec<_> = references
+
+        // Gather candidates: the referenced files, and everything in the directories. The latter is needed
+        // because the descriptor lists neither itself, nor the manifest, nor the chunks of a split file.
+        let mut candidates: Vec<_> = references
             .iter()
             .filter_map(|(href, _)| self.find(descriptor, href))
             .collect();
-        // The descriptor lists neither itself, nor the manifest, nor the chunks of a split file.
         for root in &roots {
             if let Ok(entries) = root.read_dir() {
-                paths.extend(entries.flatten().map(|entry| entry.path()));
+                candidates.extend(entries.flatten().map(|entry| entry.path()));
             }
         }
-        for path in paths {
+
+        // Keep those that belong to the package. Of several files with one name, the first wins.
+        let mut members = BTreeMap::new();
+        for path in candidates {
             let name = path
                 .file_name()
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            let file = manifest::parse_chunk_name(&name).map_or(name.as_str(), |(file, _)| file);
-            if path == descriptor
-                || path == descriptor.with_extension("mf")
-                || references.iter().any(|(href, _)| matches_reference(file, href))
-            {
+            // A chunk is referenced by the name of the whole file.
+            let whole_file_name = match manifest::parse_chunk_name(&name) {
+                Some((file_name, _)) => file_name,
+                None => name.as_str(),
+            };
+            let is_referenced = references
+                .iter()
+                .any(|(href, _)| matches_reference(whole_file_name, href));
+            let is_manifest = path == descriptor.with_extension("mf");
+            if path == descriptor || is_manifest || is_referenced {
                 // This fails if the file, perhaps through a link, is outside the search directories.
                 local::open_file(&path, Some(&roots))?;
                 members.entry(name).or_insert(path);

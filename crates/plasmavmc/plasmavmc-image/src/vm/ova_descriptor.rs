@@ -11,6 +11,7 @@ const CIM_SCHEMA_PREFIX: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema
 const VMDK_FORMAT_URI: &str = "http://www.vmware.com/interfaces/specifications/vmdk.html#streamOptimized";
 /// The SCSI id of the controller itself, which no disk may use.
 const SCSI_INITIATOR: usize = 7;
+const NO_ATTRIBUTES: &str = "";
 
 /// Returns the name of the OVA member at `index`. The disks come first, then the UEFI variables.
 pub(super) fn file_name(vm: &Description, index: usize) -> String {
@@ -40,25 +41,34 @@ fn join_elements(elements: impl IntoIterator<Item = String>) -> String {
 
 /// Returns the descriptor's XML. `sizes` holds the size of each member file, in the order of [`file_name`].
 pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
-    let file_element = |(index, size)| {
-        format!(
-            r#"<File ovf:id="file{index}" ovf:href="{}" ovf:size="{size}"/>"#,
-            escape(&file_name(vm, index))
-        )
-    };
-    let disks = vm.disks.iter().enumerate().map(|(index, disk)| {
-        format!(r#"<Disk ovf:diskId="disk{index}" ovf:fileRef="file{index}" ovf:capacity="{}" ovf:format="{VMDK_FORMAT_URI}"/>"#, disk.size_bytes)
-    });
-    let networks = BTreeSet::from_iter(
-        vm.nics
-            .iter()
-            .map(|nic| format!(r#"<Network ovf:name="{}"/>"#, escape(&nic.network))),
-    );
-    let files = join_elements(sizes.iter().enumerate().map(file_element));
+    let mut files = Vec::new();
+    for (index, size) in sizes.iter().enumerate() {
+        let href = escape(&file_name(vm, index));
+        files.push(format!(
+            r#"<File ovf:id="file{index}" ovf:href="{href}" ovf:size="{size}"/>"#
+        ));
+    }
+    let mut disks = Vec::new();
+    for (index, disk) in vm.disks.iter().enumerate() {
+        let capacity = disk.size_bytes;
+        disks.push(format!(
+    r#"<Disk ovf:diskId="disk{index}" ovf:fileRef="file{index}" ovf:capacity="{capacity}" ovf:format="{VMDK_FORMAT_URI}"/>"#
+));
+    }
+    // Several NICs may share a network, which is listed only once.
+    let mut networks = BTreeSet::new();
+    for nic in &vm.nics {
+        networks.insert(format!(r#"<Network ovf:name="{}"/>"#, escape(&nic.network)));
+    }
+    let files = join_elements(files);
     let disks = join_elements(disks);
     let networks = join_elements(networks);
 
-    let variables_file = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
+    let variables_file = if vm.uefi_variables_bytes > 0 {
+        Some(file_name(vm, vm.disks.len()))
+    } else {
+        None
+    };
     let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref())
         + &hearth_attribute("uefiVariables", variables_file.as_deref());
     // The ID is CIM's (1 is "Other", 101 is "Linux 64-Bit"), and the name is VMware's.
@@ -68,7 +78,7 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
         (101, "otherLinux64Guest")
     };
     let name = escape(&vm.name);
-    let items = hardware_items(vm).0.concat();
+    let items = hardware_items(vm).elements.concat();
     let secure_boot = vm.secure_boot;
     let firmware = if vm.uefi { "efi" } else { "bios" };
     format!(
@@ -111,52 +121,51 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
 }
 
 /// The `<Item>` elements of the virtual hardware section.
-struct HardwareItems(Vec<String>);
+struct HardwareItems {
+    elements: Vec<String>,
+}
 
 impl HardwareItems {
-    /// Appends an item and returns its instance id. The fields are sorted because the schema requires
-    /// alphabetical order.
+    /// Appends an item and returns its instance id. `attributes` are XML attributes of the `<Item>`, each
+    /// with a leading space. `fields` become its child elements.
     fn add(&mut self, name: &str, resource_type: &str, attributes: &str, fields: &[(&str, &str)]) -> String {
-        let id = (self.0.len() + 1).to_string();
-        let mut all_fields = [
-            fields,
-            &[
-                ("ElementName", name),
-                ("InstanceID", &id),
-                ("ResourceType", resource_type),
-            ],
-        ]
-        .concat();
+        let id = (self.elements.len() + 1).to_string();
+        let mut all_fields = vec![
+            ("ElementName", name),
+            ("InstanceID", id.as_str()),
+            ("ResourceType", resource_type),
+        ];
+        all_fields.extend_from_slice(fields);
+        // The schema requires alphabetical order.
         all_fields.sort_unstable();
-        let lines = all_fields
+        let lines: String = all_fields
             .iter()
-            .map(|(field, value)| format!("        <rasd:{field}>{}</rasd:{field}>\n", escape(value)));
-        self.0.push(format!(
-            "      <Item{attributes}>\n{}      </Item>\n",
-            String::from_iter(lines)
-        ));
+            .map(|(field, value)| format!("        <rasd:{field}>{}</rasd:{field}>\n", escape(value)))
+            .collect();
+        self.elements
+            .push(format!("      <Item{attributes}>\n{lines}      </Item>\n"));
         id
     }
 }
 
 fn hardware_items(vm: &Description) -> HardwareItems {
-    let mut items = HardwareItems(Vec::new());
+    let mut items = HardwareItems { elements: Vec::new() };
     items.add(
         "CPUs",
         resource_type::PROCESSOR,
-        "",
+        NO_ATTRIBUTES,
         &[("VirtualQuantity", &vm.vcpus.unwrap_or(1).to_string())],
     );
     let mib = (vm.memory_bytes.unwrap_or(0) >> 20).to_string();
     items.add(
         "Memory",
         resource_type::MEMORY,
-        "",
+        NO_ATTRIBUTES,
         &[("AllocationUnits", "byte * 2^20"), ("VirtualQuantity", &mib)],
     );
 
-    // All disks share one controller, which preserves their order. Windows gets SATA because it has no driver
-    // for the LSI Logic controller.
+    // All disks share one controller, which preserves their order. It is chosen for the boot disk's bus.
+    // Windows gets SATA in place of the LSI Logic controller, for which it has no driver.
     let (kind, subtype) = match vm.disks.first().map(|disk| disk.bus) {
         Some(Bus::Pvscsi) => (resource_type::SCSI_CONTROLLER, "VirtualSCSI"),
         Some(Bus::Virtio | Bus::Scsi) if !vm.windows => (resource_type::SCSI_CONTROLLER, "lsilogic"),
@@ -165,7 +174,7 @@ fn hardware_items(vm: &Description) -> HardwareItems {
     let controller = items.add(
         "Disk controller",
         kind,
-        "",
+        NO_ATTRIBUTES,
         &[("Address", "0"), ("ResourceSubType", subtype)],
     );
     for (index, disk) in vm.disks.iter().enumerate() {
@@ -199,12 +208,14 @@ fn hardware_items(vm: &Description) -> HardwareItems {
         if let Some(mac) = &nic.mac {
             fields.push(("Address", mac));
         }
-        items.add(
-            &nic.name,
-            resource_type::ETHERNET,
-            &hearth_attribute("model", (nic.model == Model::Virtio).then_some("virtio")),
-            &fields,
-        );
+        // A virtio NIC is listed as an E1000, so an attribute records its real model.
+        let real_model = if nic.model == Model::Virtio {
+            Some("virtio")
+        } else {
+            None
+        };
+        let attributes = hearth_attribute("model", real_model);
+        items.add(&nic.name, resource_type::ETHERNET, &attributes, &fields);
     }
     if vm.tpm {
         items.add(

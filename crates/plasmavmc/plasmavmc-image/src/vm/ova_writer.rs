@@ -1,6 +1,8 @@
-//! Writes a VM stream as an OVA: the descriptor, the disks, the UEFI variables and the manifest (DSP0243, section 5.3).
+//! Writes a VM stream as an OVA: the descriptor, the disks, the UEFI variables and the manifest (DSP0243,
+//! section 5.3).
 //!
-//! The stream is one address space in which each disk and firmware file is a *part*; see `stream.rs`.
+//! The stream is one address space that consists of *parts*: each disk, then the UEFI variables, then the TPM
+//! state. An OVA is a tar archive, whose files are its *members*.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -29,7 +31,8 @@ pub struct OvaWriter {
     descriptor_bytes: usize,
 }
 
-/// A tar writer that writes each member's header after its data, once the size is known.
+/// A tar writer that writes each member's header after its data, once the size is known. A header takes one
+/// [`SECTOR`].
 #[derive(Debug)]
 struct TarWriter {
     file: File,
@@ -37,7 +40,9 @@ struct TarWriter {
     member_offset: u64,
     /// Bytes written to the current member so far.
     member_bytes: u64,
+    /// The digest of the current member.
     hash: Sha256,
+    /// One line with a digest for each finished member.
     manifest: String,
 }
 
@@ -78,11 +83,13 @@ impl OvaWriter {
     #[must_use]
     pub fn new(file: File, vm: Description) -> Self {
         let parts = vm.parts();
-        let descriptor_bytes = descriptor(&vm, &vec![u64::MAX; vm.disks.len() + 1]).len();
-        let start = SECTOR + (descriptor_bytes as u64).next_multiple_of(SECTOR);
+        // There is at most one member for each disk, and one for the UEFI variables.
+        let largest_sizes = vec![u64::MAX; vm.disks.len() + 1];
+        let descriptor_bytes = descriptor(&vm, &largest_sizes).len();
+        let after_descriptor = SECTOR + (descriptor_bytes as u64).next_multiple_of(SECTOR);
         let tar = TarWriter {
             file,
-            member_offset: start,
+            member_offset: after_descriptor,
             member_bytes: 0,
             hash: Sha256::new(),
             manifest: String::new(),
@@ -112,25 +119,31 @@ impl OvaWriter {
         let contains_chunk =
             |part: &Part| part.start <= offset && offset + data.len() as u64 <= part.start + part.size_bytes;
         // A finished disk takes no more data, and an OVA has no member for the last part, the TPM state.
-        let writable_parts = self.member_sizes.len()..=self.vm.disks.len();
-        let index = self
-            .parts
-            .iter()
-            .position(contains_chunk)
-            .filter(|index| writable_parts.contains(index));
-        let index =
-            index.ok_or_else(|| io::Error::other(format!("the data at byte {offset} belongs to no disk")))?;
+        let finished_disks = self.member_sizes.len();
+        let uefi_variables_index = self.vm.disks.len();
+        let writable_parts = finished_disks..=uefi_variables_index;
+        let index = match self.parts.iter().position(contains_chunk) {
+            Some(index) if writable_parts.contains(&index) => index,
+            _ => {
+                return Err(io::Error::other(format!(
+                    "the data at byte {offset} belongs to no disk"
+                )));
+            }
+        };
         self.finish_disks_before(index)?;
+
         let part = self.parts[index];
-        // The part after the last disk holds the UEFI variables, which are buffered until `finish`.
-        if index == self.vm.disks.len() {
-            self.uefi_variables.resize((offset - part.start) as usize, 0);
+        let offset_in_part = offset - part.start;
+        // The UEFI variables are buffered until `finish`. Ranges that the stream skips are zeros.
+        if index == uefi_variables_index {
+            self.uefi_variables.resize(offset_in_part as usize, 0);
             return self.uefi_variables.write_all(data);
         }
         let disk = self
             .current_disk
             .get_or_insert_with(|| VmdkWriter::new(part.size_bytes));
-        self.tar.append(&disk.write(offset - part.start, data)?)
+        let vmdk_bytes = disk.write(offset_in_part, data)?;
+        self.tar.append(&vmdk_bytes)
     }
 
     /// Completes the members of the first `count` disks. A disk that received no data is written as an empty
@@ -141,10 +154,9 @@ impl OvaWriter {
                 .current_disk
                 .take()
                 .unwrap_or_else(|| VmdkWriter::new(self.parts[index].size_bytes));
-            self.member_sizes.push(
-                self.tar
-                    .finish_member(&file_name(&self.vm, index), &disk.finish()?)?,
-            );
+            let last_bytes = disk.finish()?;
+            let size = self.tar.finish_member(&file_name(&self.vm, index), &last_bytes)?;
+            self.member_sizes.push(size);
         }
         Ok(())
     }
@@ -158,16 +170,18 @@ impl OvaWriter {
         let Self {
             mut tar,
             vm,
-            member_sizes: mut sizes,
-            uefi_variables: mut variables,
+            mut member_sizes,
+            mut uefi_variables,
             ..
         } = self;
         if vm.uefi_variables_bytes > 0 {
-            variables.resize(vm.uefi_variables_bytes as usize, 0);
-            sizes.push(tar.finish_member(&file_name(&vm, sizes.len()), &variables)?);
+            uefi_variables.resize(vm.uefi_variables_bytes as usize, 0);
+            let name = file_name(&vm, member_sizes.len());
+            member_sizes.push(tar.finish_member(&name, &uefi_variables)?);
         }
+
         // Write the descriptor into the space reserved at offset 0, then return to the end for the manifest.
-        let mut text = descriptor(&vm, &sizes).into_bytes();
+        let mut text = descriptor(&vm, &member_sizes).into_bytes();
         text.resize(self.descriptor_bytes, b' ');
         let end = tar.member_offset;
         tar.member_offset = 0;
