@@ -1,14 +1,18 @@
 //! Bugs that can be injected to show that the simulation's checks detect them. Each changes the inputs of a
 //! state machine or the handling of its output, never the state machine itself.
+//!
+//! The *guard* is a node's fencing agent. It renews a lease in Chainfire, the cluster's store, whose servers
+//! are the *members*. Without renewals it counts down, and pauses and then kills the *movable* guests, those
+//! on shared disks. Moving a VM to another node raises its *epoch*.
 
 /// A bug to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// The guard measures its deadlines from the response to a renewal instead of from the request.
     CountsFromAnswer,
-    /// A single leaderless member counts as a majority.
+    /// The guard takes one member without a leader as proof that the whole cluster has lost its quorum.
     OneMemberIsEnough,
-    /// A member that has just lost its leader counts as having had none for a long time.
+    /// A member that has only just lost its leader counts as having been leaderless for a long time.
     AnyAbsenceIsEnough,
     /// A member that does not respond counts as refusing connections.
     SilenceIsRefusal,
@@ -24,7 +28,7 @@ pub enum Bug {
     ForgetsAtRestart,
     /// Guests on local disks are killed too.
     KillsLocal,
-    /// The control plane waits only for the margin, not for Chainfire to be stable.
+    /// The control plane fences a node without first having observed Chainfire for a while without a gap.
     Unsteady,
     /// Guests on local disks are moved.
     MovesLocal,

@@ -1,5 +1,8 @@
 //! A simulated control plane. It campaigns for leadership, observes the guards' leases, fences nodes and
 //! moves their VMs.
+//!
+//! A *guard* is a node's fencing agent, which holds a lease in Chainfire, the cluster's store. The control
+//! plane sends each request to a random Chainfire server, or *member*.
 
 use plasmavmc_core::Desired;
 use plasmavmc_core::fence::{
@@ -18,9 +21,12 @@ const CAMPAIGN_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Debug)]
 pub(crate) struct Control {
+    /// False from a kill until `restart_at`.
     pub(crate) up: bool,
     pub(crate) restart_at: u64,
+    /// The process is suspended until this time.
     pub(crate) stopped_until: u64,
+    /// Whether this control plane can reach each member.
     pub(crate) links: [bool; MEMBERS],
     /// Incremented when the process is killed, so that responses to the old process are ignored.
     incarnation: u64,
@@ -30,7 +36,7 @@ pub(crate) struct Control {
     trackers: Vec<FencingTracker>,
     next_observation: u64,
     next_campaign: u64,
-    /// The clock runs at `(950 + drift) / 1000` of true time.
+    /// A number from 0 to 100. The clock runs at `(950 + drift) / 1000` of true time.
     drift: u64,
 }
 
@@ -69,13 +75,13 @@ impl Control {
 }
 
 fn fence_timings(world: &World) -> FenceTimings {
-    let mut times = DEFAULT_TIMINGS;
+    let mut timings = DEFAULT_TIMINGS;
     if world.has_bug(Bug::Unsteady) {
         // The injected bug: fence without first having observed Chainfire for a while without a gap.
-        times.steady_ms = 0;
-        times.gap_ms = 10_000;
+        timings.steady_ms = 0;
+        timings.gap_ms = 10_000;
     }
-    times
+    timings
 }
 
 /// Runs one simulation step of a control plane.
@@ -104,10 +110,10 @@ pub(crate) fn step(world: &mut World, index: usize) {
     if should_campaign {
         control.next_campaign = now + CAMPAIGN_INTERVAL_MS;
     }
-
     if should_observe {
         control.next_observation = now + OBSERVE_INTERVAL_MS;
     }
+
     if should_campaign {
         world.send(requester, member, clock, MessageBody::Campaign);
     }
@@ -116,7 +122,7 @@ pub(crate) fn step(world: &mut World, index: usize) {
     }
 }
 
-/// Handles a response from Chainfire.
+/// Handles a response from Chainfire. `incarnation` and `sent_ms` are those of the request.
 pub(crate) fn handle_response(
     world: &mut World,
     index: usize,
@@ -149,22 +155,19 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
         control: index,
         incarnation: control.incarnation,
     };
-    let states: Vec<FencingState> = control
-        .trackers
-        .iter_mut()
-        .enumerate()
-        .map(|(node, tracker)| {
-            tracker.observe(&LeaseObservation {
-                sent_at_ms,
-                received_at_ms: now_ms,
-                lease_exists: snapshot.leases[node],
-                record: snapshot.records[node].map(|record| ObservedGuardRecord {
-                    revision: record.revision,
-                    fenced: record.fenced,
-                }),
-            })
-        })
-        .collect();
+    let mut states: Vec<FencingState> = Vec::new();
+    for (node, tracker) in control.trackers.iter_mut().enumerate() {
+        let record = snapshot.records[node].map(|record| ObservedGuardRecord {
+            revision: record.revision,
+            fenced: record.fenced,
+        });
+        states.push(tracker.observe(&LeaseObservation {
+            sent_at_ms,
+            received_at_ms: now_ms,
+            lease_exists: snapshot.leases[node],
+            record,
+        }));
+    }
 
     // Fence the nodes whose trackers allow it.
     for (node, state) in states.iter().enumerate() {
@@ -186,16 +189,16 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
         let targets: Vec<usize> = (0..NODES)
             .filter(|node| *node != record.node && snapshot.leases[*node])
             .collect();
-        let to = world.rng.pick(&targets).copied();
-        if let Ok(fence) = may_restart_elsewhere(&candidate, states[record.node])
-            && let Some(to) = to
+        let target = world.rng.pick(&targets).copied();
+        if let Ok(fence_revision) = may_restart_elsewhere(&candidate, states[record.node])
+            && let Some(to) = target
         {
             let member = world.random_member();
             let body = MessageBody::Move {
                 vm,
                 to,
                 revision: record.revision,
-                fence: Some(fence),
+                fence: Some(fence_revision),
                 token,
             };
             world.send(requester, member, now_ms, body);
@@ -222,21 +225,22 @@ pub(crate) fn apply_move(
     world: &mut World,
     vm: usize,
     to: usize,
-    revision: i64,
-    fence: Option<i64>,
+    vm_revision: i64,
+    fence_revision: Option<i64>,
     token: i64,
 ) -> Result<(), String> {
     let record = &world.store.vms[vm];
     let from = record.node;
-    let fence_is_current = world
+    let has_same_fence = world
         .store
         .record(from)
-        .is_some_and(|guard| guard.fenced && Some(guard.revision) == fence)
-        && !world.store.has_lease(from);
-    if record.revision != revision || !fence_is_current || !world.store.is_elected(token) {
+        .is_some_and(|guard| guard.fenced && Some(guard.revision) == fence_revision);
+    let fence_is_current = has_same_fence && !world.store.has_lease(from);
+    if record.revision != vm_revision || !fence_is_current || !world.store.is_elected(token) {
         world.record_event("MoveRefused");
         return Ok(());
     }
+
     let epoch_increment = if world.has_bug(Bug::SameEpoch) { 0 } else { 1 };
     world.store.revision += 1;
     let new_revision = world.store.revision;

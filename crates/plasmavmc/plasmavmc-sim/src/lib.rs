@@ -1,9 +1,9 @@
 //! Deterministic simulation of fencing. It is a development tool, and no shipped binary links it.
 //!
-//! The state machines of `plasmavmc_core::fence` run on simulated nodes, each with a guard, an agent, guests
-//! and a drifting clock. Two control planes and three Chainfire members complete the cluster. The simulation
-//! breaks links, delays messages, stops and kills processes, freezes and reboots nodes, and takes away
-//! Chainfire's quorum.
+//! The state machines of `plasmavmc_core::fence` run on simulated nodes. Each node has a guard (its fencing
+//! agent), an agent that starts guests, and a drifting clock. Two control planes and three members of
+//! Chainfire, the cluster's store, complete the cluster. The simulation breaks links, delays messages, stops
+//! and kills processes, freezes and reboots nodes, and takes away Chainfire's quorum.
 //!
 //! # What it does not model
 //! It does not run Raft; `chainfire-sim` simulates real members. Chainfire is modelled as a client sees it: a
@@ -109,9 +109,9 @@ pub fn run_many(
     jobs: usize,
     progress: impl Fn(&Report) + Sync,
 ) -> Result<Summary, String> {
-    let run = |seed| Ok(run(seed, None));
-    let repeat = |seed| format!("cargo xtask sim fence --seed {seed}");
-    sim::run_many(first, seeds, jobs, &run, &repeat, progress)
+    let run_seed = |seed| Ok(run(seed, None));
+    let repro_command = |seed| format!("cargo xtask sim fence --seed {seed}");
+    sim::run_many(first, seeds, jobs, &run_seed, &repro_command, progress)
 }
 
 /// Injects `bug`, and returns the first of at most `seeds` runs that detects it.

@@ -1,7 +1,11 @@
 //! Fault injection: chooses which faults occur and when, and heals them again.
 //!
-//! A *member* is a server of Chainfire, the cluster's store. A *guard* is a node's fencing agent, and a guest is
-//! *movable* if its disk is shared. The argument of `chance` is in parts per thousand.
+//! A *member* is a server of Chainfire, the cluster's store. A *control* is a control plane. On each node,
+//! the *guard* fences guests and the *agent* starts them. A guest is *movable* if its disk is shared.
+//!
+//! To *stop* a process is to suspend it for a while. A *killed* process restarts without its memory.
+//!
+//! The argument of `chance` is in parts per thousand.
 
 use testkit::sim::SimRng;
 
@@ -16,6 +20,8 @@ const RECOVERY_PHASE_MS: u64 = 80_000;
 const PARTITION_START_MS: u64 = 30_000;
 const PARTITION_DURATION_MS: u64 = 70_000;
 const FIRST_QUORUM_LOSS_MS: u64 = 20_000;
+/// In [`ScenarioKind::QuorumLoss`], the time from the end of one loss of quorum to the next.
+const BETWEEN_QUORUM_LOSSES_MS: u64 = 25_000;
 /// Time before the first fault, in which all guests start.
 const WARM_UP_MS: u64 = 8_000;
 
@@ -50,7 +56,7 @@ pub(crate) struct Scenario {
 /// A repair that ends a fault, by restoring links or restarting a member.
 #[derive(Clone, Copy, Debug)]
 enum Repair {
-    /// Reconnects this node to the members.
+    /// Reconnects this node to the members, and schedules [`Repair::NodeControls`].
     Links(usize),
     /// Reconnects this node to the control planes.
     NodeControls(usize),
@@ -62,8 +68,8 @@ enum Repair {
     ControlLinks(usize),
 }
 
-/// A fault in which the members repeatedly lose contact with each other, and one node can reach them only
-/// while they cannot serve requests.
+/// A fault in which the members repeatedly lose contact with each other. One node can reach them only while
+/// they cannot serve requests, so its guard sees every loss of quorum but can never renew its lease.
 #[derive(Clone, Copy, Debug)]
 struct Flap {
     node: usize,
@@ -142,7 +148,7 @@ pub(crate) fn step(world: &mut World) {
         }
         ScenarioKind::QuorumLoss => {
             let duration_ms = world.rng.between(15_000, 60_000);
-            world.scenario.next_fault_ms = now + duration_ms + 25_000;
+            world.scenario.next_fault_ms = now + duration_ms + BETWEEN_QUORUM_LOSSES_MS;
             lose_quorum(world, duration_ms);
         }
         ScenarioKind::Chaos | ScenarioKind::NoLocks => {
@@ -152,6 +158,7 @@ pub(crate) fn step(world: &mut World) {
     }
 }
 
+/// Cuts all links of a node for `duration_ms`.
 fn isolate(world: &mut World, node: usize, duration_ms: u64) {
     world.record_event("NodeIsolated");
     world.nodes[node].links = [false; MEMBERS];
@@ -163,25 +170,22 @@ fn isolate(world: &mut World, node: usize, duration_ms: u64) {
 fn lose_quorum(world: &mut World, duration_ms: u64) {
     world.record_event("QuorumLost");
     let until = world.now + duration_ms;
-    match world.rng.below(3) {
+    let is_partition = world.rng.below(3) == 0;
+    if is_partition {
         // Cut all links between the members.
-        0 => {
-            world.store.links = [[false; MEMBERS]; MEMBERS];
-            world.scenario.repairs.push((until, Repair::MemberLinks));
-        }
+        world.store.links = [[false; MEMBERS]; MEMBERS];
+        world.scenario.repairs.push((until, Repair::MemberLinks));
+    } else {
         // Kill all members but one.
-        _ => {
-            let survivor = random_index(&mut world.rng, MEMBERS);
-            for member in (0..MEMBERS).filter(|member| *member != survivor) {
-                world.store.kill(member);
-                let restart_at = until + world.rng.below(3_000);
-                world.scenario.repairs.push((restart_at, Repair::Member(member)));
-            }
+        let survivor = random_index(&mut world.rng, MEMBERS);
+        for member in (0..MEMBERS).filter(|member| *member != survivor) {
+            world.store.kill(member);
+            let restart_at = until + world.rng.below(3_000);
+            world.scenario.repairs.push((restart_at, Repair::Member(member)));
         }
     }
 }
 
-/// To *stop* a process is to suspend it for a while. A killed process restarts without its memory.
 enum Fault {
     IsolateNode,
     CutSomeNodeLinks,
@@ -204,7 +208,8 @@ enum Fault {
 }
 
 impl Fault {
-    /// Each number is equally likely. Renumbering the faults would change the run of every seed.
+    /// A fault with two numbers is twice as likely. Renumbering the faults would change the run of every
+    /// seed.
     fn random(rng: &mut SimRng) -> Self {
         match rng.below(20) {
             0 | 1 => Self::IsolateNode,
@@ -231,11 +236,12 @@ impl Fault {
 
 fn inject_random_fault(world: &mut World) {
     let now = world.now;
+    // Draw every possible target first. Each fault uses only those that it needs.
     let node = random_index(&mut world.rng, NODES);
     let member = random_index(&mut world.rng, MEMBERS);
     let control = random_index(&mut world.rng, CONTROLS);
     let duration_ms = world.rng.between(1_000, 45_000);
-    let can_stop_processes = may_be_stopped(world.scenario.kind);
+    let may_disturb_guards_and_agents = world.scenario.kind == ScenarioKind::Chaos;
     match Fault::random(&mut world.rng) {
         Fault::IsolateNode => isolate(world, node, duration_ms),
         Fault::CutSomeNodeLinks => {
@@ -256,6 +262,7 @@ fn inject_random_fault(world: &mut World) {
         }
         Fault::StopMember => {
             world.record_event("MemberStopped");
+            // Half of the time, stop the leader.
             let member = if world.rng.chance(500) {
                 world.store.leader().unwrap_or(member)
             } else {
@@ -297,12 +304,12 @@ fn inject_random_fault(world: &mut World) {
             let guest = random_index(&mut world.rng, world.guests.len());
             world.guests[guest].dies_at = Some(now);
         }
-        Fault::KillGuard if can_stop_processes => {
+        Fault::KillGuard if may_disturb_guards_and_agents => {
             world.record_event("GuardKilled");
             let restart_at = now + world.rng.between(300, 20_000);
             world.nodes[node].kill_guard(restart_at);
         }
-        Fault::StopGuardOrAgent if can_stop_processes => {
+        Fault::StopGuardOrAgent if may_disturb_guards_and_agents => {
             if world.rng.chance(500) {
                 world.record_event("GuardStopped");
                 world.nodes[node].stop_guard(now + duration_ms);
@@ -314,8 +321,10 @@ fn inject_random_fault(world: &mut World) {
                 isolate(world, node, duration_ms);
             }
         }
-        Fault::StopAgentDuringStart if can_stop_processes => schedule_stop_during_start(world, node),
-        Fault::FreezeNode if can_stop_processes => {
+        Fault::StopAgentDuringStart if may_disturb_guards_and_agents => {
+            schedule_stop_during_start(world, node);
+        }
+        Fault::FreezeNode if may_disturb_guards_and_agents => {
             world.record_event("NodeFrozen");
             world.nodes[node].frozen_until = now + duration_ms + 15_000;
         }
@@ -365,6 +374,7 @@ pub(crate) fn stop_agent_during_start(world: &mut World, node: usize) {
     isolate(world, node, isolation_ms);
 }
 
+/// Begins a [`Flap`], unless one is in progress.
 fn begin_flap(world: &mut World, node: usize, duration_ms: u64) {
     let partition_range_ms = if world.rng.chance(500) {
         SHORT_FLAP_MS
@@ -383,6 +393,7 @@ fn begin_flap(world: &mut World, node: usize, duration_ms: u64) {
     }
 }
 
+/// Ends the current [`Flap`], or toggles the links between the members if that is due.
 fn advance_flap(world: &mut World) {
     let now = world.now;
     let Some(mut flap) = world.scenario.flap else {
@@ -397,16 +408,19 @@ fn advance_flap(world: &mut World) {
     }
     if now >= flap.next_toggle_ms {
         flap.is_partitioned = !flap.is_partitioned;
-        let (from, to) = if flap.is_partitioned {
+        let (min_ms, max_ms) = if flap.is_partitioned {
             flap.partition_range_ms
         } else {
             BETWEEN_FLAPS_MS
         };
-        flap.next_toggle_ms = now + world.rng.between(from, to);
+        flap.next_toggle_ms = now + world.rng.between(min_ms, max_ms);
         world.store.links = [[!flap.is_partitioned; MEMBERS]; MEMBERS];
         world.scenario.flap = Some(flap);
     }
-    world.nodes[flap.node].links = [!world.store.can_commit(); MEMBERS];
+
+    // The node reaches the members only while they cannot commit.
+    let reaches_members = !world.store.can_commit();
+    world.nodes[flap.node].links = [reaches_members; MEMBERS];
     world.nodes[flap.node].drops_lease_requests = true;
 }
 
@@ -440,6 +454,7 @@ fn apply_due_repairs(world: &mut World) {
     }
 }
 
+/// Ends all faults at once, at the start of the recovery phase.
 fn heal(world: &mut World) {
     let now = world.now;
     world.scenario.flap = None;
@@ -464,9 +479,4 @@ fn heal(world: &mut World) {
         node.control_links = [true; CONTROLS];
         node.heal(now);
     }
-}
-
-/// Returns whether the scenario may stop a guard or an agent.
-fn may_be_stopped(kind: ScenarioKind) -> bool {
-    kind == ScenarioKind::Chaos
 }

@@ -1,13 +1,17 @@
 //! A simulated node with its clock, guard and agent.
 //!
-//! The *guard* is the fencing agent. It pauses and then kills the *movable* guests, those on shared disks,
-//! unless it has a recent *proof*: a lease renewal, or a poll which shows that Chainfire has no quorum. The
-//! *agent* starts the guests that are assigned to the node.
+//! The *guard* is the fencing agent. It holds a lease in Chainfire, the cluster's store, whose servers are
+//! the *members*. It pauses and then kills the *movable* guests, those on shared disks, unless it has a
+//! recent *proof* that they cannot have been moved. A proof is a lease renewal, or a *round* of polls which
+//! shows that Chainfire has no quorum. The *agent* starts the guests that are assigned to the node.
+//!
+//! `now` is true time, and `clock` is the time on the node's drifting clock. `index` is the node's number. A
+//! *stopped* process is suspended, whereas a *killed* one restarts without its memory.
 
 use std::collections::BTreeMap;
 
 use plasmavmc_core::fence::{
-    DEFAULT_TIMINGS, FenceTimings, Guard, GuardInput, Level, MemberResponse, Owner, may_open,
+    DEFAULT_TIMINGS, FenceTimings, Guard, GuardInput, Level, MemberResponse, OpenRefused, Owner, may_open,
 };
 use testkit::sim::SimRng;
 
@@ -22,22 +26,29 @@ const REQUEST_TIMEOUT_MS: u64 = 2_000;
 const POLL_AFTER_MS: u64 = 2_500;
 const ROUND_TIMEOUT_MS: u64 = 500;
 const RETRY_INTERVAL_MS: u64 = 300;
+/// How often the agent fetches its assignments.
 const SYNC_INTERVAL_MS: u64 = 1_000;
 /// Maximum time from the beginning of a start until the disk is opened.
 const MAX_START_MS: u64 = 2_500;
+/// Maximum time from killing a guest until its process exits.
 const MAX_KILL_MS: u64 = 900;
+/// Minimum time between two attempts to start the same VM.
 const RESTART_DELAY_MS: u64 = 1_500;
 
 /// One round of polling all members for their leaders.
 #[derive(Debug)]
 struct Round {
+    /// When the round began, on the guard's clock.
     began_ms: u64,
+    /// When the poll reaches each member, in true time.
     arrives_at: [u64; MEMBERS],
     responses: [MemberResponse; MEMBERS],
+    /// When the round times out, in true time.
     ends_at: u64,
 }
 
-/// The guard's state file. It survives a restart of the guard, but not a reboot of the node.
+/// The guard's state file, which the agent reads too. It survives a restart of the guard, but not a reboot of
+/// the node. Its times are on the guard's clock.
 #[derive(Debug, Default)]
 struct GuardStateFile {
     last_proof: Option<u64>,
@@ -51,16 +62,20 @@ struct GuardStateFile {
 pub(crate) struct Node {
     /// The time from which the node is up. It is in the future during a reboot.
     pub(crate) up_at: Option<u64>,
+    /// All processes of the node are suspended until this time.
     pub(crate) frozen_until: u64,
     /// The guard's lease requests are lost, but its leader polls still arrive.
     pub(crate) drops_lease_requests: bool,
     /// Whether the node can reach each Chainfire member.
     pub(crate) links: [bool; MEMBERS],
+    /// Whether the node can reach each control plane.
     pub(crate) control_links: [bool; CONTROLS],
-    /// The clock runs at `(950 + drift) / 1000` of true time.
+    /// A number from 0 to 100. The clock runs at `(950 + drift) / 1000` of true time.
     drift: u64,
     booted_at: u64,
+
     state_file: GuardStateFile,
+    /// The guard's state machine, or `None` while the guard's process is dead.
     guard: Option<Guard>,
     pub(crate) timings: FenceTimings,
     guard_restart_at: u64,
@@ -71,27 +86,29 @@ pub(crate) struct Node {
     clock_lag_ms: u64,
     /// Incremented when the guard is killed, so that responses to the old process are ignored.
     incarnation: u64,
+    /// The revision of the node's fencing record, as the guard last saw it.
     record_revision: Option<i64>,
     has_lease: bool,
     /// When the request for the current lease was sent.
-    lease_sent: u64,
+    lease_requested_at: u64,
     /// Whether the guard has learned that a control plane has fenced the node.
     fence_seen: bool,
     /// When the outstanding lease request was sent.
     request_sent_at: Option<u64>,
-    next_request: u64,
+    next_lease_request_at: u64,
     round: Option<Round>,
     /// Whether the guard is polling the members. Once begun, polling continues until a renewal succeeds.
     is_polling: bool,
+
     pub(crate) agent_up: bool,
     pub(crate) agent_restart_at: u64,
     pub(crate) agent_stopped_until: u64,
-    /// The nemesis will stop the agent during its next start of a movable guest.
+    /// If set, fault injection stops the agent during its next start of a movable guest.
     pub(crate) stop_during_start: bool,
     next_sync: u64,
     /// The VMs assigned to this node, each with its epoch. This is on disk and survives a reboot.
     assigned_epochs: BTreeMap<usize, u64>,
-    /// When a control plane last assigned each VM.
+    /// When a control plane last confirmed each VM's assignment, on the node's clock.
     assigned_at: BTreeMap<usize, u64>,
     starting: BTreeMap<usize, PendingStart>,
     /// When the agent last tried to start each VM.
@@ -102,6 +119,7 @@ pub(crate) struct Node {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingStart {
     pub(crate) epoch: u64,
+    /// When the start finishes by opening the disk.
     pub(crate) opens_at: u64,
     /// The agent was stopped during the start, so any amount of time may have passed since its lease check.
     pub(crate) interrupted: bool,
@@ -127,10 +145,10 @@ impl Node {
             incarnation: 0,
             record_revision: None,
             has_lease: false,
-            lease_sent: 0,
+            lease_requested_at: 0,
             fence_seen: false,
             request_sent_at: None,
-            next_request: 0,
+            next_lease_request_at: 0,
             round: None,
             is_polling: false,
             agent_up: true,
@@ -167,6 +185,7 @@ impl Node {
         self.agent_up && self.is_unfrozen(now) && now >= self.agent_stopped_until
     }
 
+    /// Returns until when the guard is suspended, either alone or with the whole node.
     pub(crate) fn guard_stopped_until(&self) -> u64 {
         self.guard_stopped_until.max(self.frozen_until)
     }
@@ -223,6 +242,7 @@ impl Node {
         }
     }
 
+    /// Returns whether the guard wants the movable guests to run, be paused or be killed.
     fn level(&self, clock: u64) -> Level {
         self.guard
             .as_ref()
@@ -238,21 +258,22 @@ pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
     start_guard_if_due(world, index);
 
     let node = &mut world.nodes[index];
-
     let guard_is_running = node.is_guard_running(now);
-    if !guard_is_running {
+    if guard_is_running {
+        node.guard_running_since.get_or_insert(now);
+    } else {
         node.guard_running_since = None;
         if has_clock_bug && node.guard.is_some() {
             node.clock_lag_ms += STEP_MS;
         }
-    } else {
-        node.guard_running_since.get_or_insert(now);
     }
 
     if guard_is_running {
         enforce(world, index)?;
         poll_members(world, index);
         send_lease_request(world, index);
+
+        // The guard writes its state file.
         let node = &mut world.nodes[index];
         node.state_file.last_proof = node.guard.as_ref().and_then(Guard::last_proof_ms);
         node.state_file.start_until = node.guard.as_ref().and_then(Guard::may_start_until_ms);
@@ -278,10 +299,11 @@ fn start_guard_if_due(world: &mut World, index: usize) {
                 .unwrap_or(DEFAULT_TIMINGS);
         }
         node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
-        node.next_request = 0;
+        node.next_lease_request_at = 0;
     }
 }
 
+/// Returns the guard's time, which differs from the node's clock only under [`Bug::ClockStands`].
 fn guard_clock(world: &World, index: usize) -> u64 {
     let node = &world.nodes[index];
     node.clock(world.now).saturating_sub(node.clock_lag_ms)
@@ -331,26 +353,23 @@ fn poll_members(world: &mut World, index: usize) {
     let clock = guard_clock(world, index);
     if world.has_bug(Bug::StopsCounting) && !world.store.can_commit() {
         // Simulate the bug with a renewal far in the future.
-        deliver_to_guard(
-            world,
-            index,
-            GuardInput::Held {
-                sent_ms: clock + 600_000,
-            },
-        );
+        let sent_ms = clock + 600_000;
+        deliver_to_guard(world, index, GuardInput::Held { sent_ms });
     }
     let Some(mut round) = world.nodes[index].round.take() else {
-        begin_round(world, index);
+        begin_round_if_due(world, index);
         return;
     };
     for member in 0..MEMBERS {
-        // The request arrives in this step, and the response returns immediately.
-        let due = round.arrives_at[member] <= now && round.arrives_at[member] + STEP_MS > now;
-        if due && world.nodes[index].links[member] {
+        // A member responds immediately, in the step in which the poll arrives.
+        let arrives_at = round.arrives_at[member];
+        let arrives_in_this_step = arrives_at <= now && arrives_at + STEP_MS > now;
+        if arrives_in_this_step && world.nodes[index].links[member] {
             round.responses[member] = member_response(world, member);
         }
     }
-    if now < round.ends_at && round.responses.contains(&MemberResponse::Nothing) {
+    let awaits_responses = round.responses.contains(&MemberResponse::Nothing);
+    if now < round.ends_at && awaits_responses {
         world.nodes[index].round = Some(round);
         return;
     }
@@ -372,37 +391,41 @@ fn finish_round(world: &mut World, index: usize, mut round: Round) {
     if round.responses.contains(&MemberResponse::Refused) {
         world.record_event("RoundWithRefusal");
     }
+
+    let long_without_leader = MemberResponse::NoLeader { for_ms: 60_000 };
     for response in &mut round.responses {
-        *response = match *response {
-            _ if world.has_bug(Bug::OneMemberIsEnough) && leaderless_count > 0 => {
-                MemberResponse::NoLeader { for_ms: 60_000 }
-            }
-            MemberResponse::NoLeader { .. } if world.has_bug(Bug::AnyAbsenceIsEnough) => {
-                MemberResponse::NoLeader { for_ms: 60_000 }
-            }
-            MemberResponse::Nothing if world.has_bug(Bug::SilenceIsRefusal) => MemberResponse::Refused,
-            response => response,
-        };
+        let is_leaderless = matches!(response, MemberResponse::NoLeader { .. });
+        let copies_another_member = world.has_bug(Bug::OneMemberIsEnough) && leaderless_count > 0;
+        let exaggerates_duration = world.has_bug(Bug::AnyAbsenceIsEnough) && is_leaderless;
+        if copies_another_member || exaggerates_duration {
+            *response = long_without_leader;
+        } else if world.has_bug(Bug::SilenceIsRefusal) && *response == MemberResponse::Nothing {
+            *response = MemberResponse::Refused;
+        }
     }
     if let Some(guard) = &mut world.nodes[index].guard {
         guard.record_round(round.began_ms, clock, &round.responses);
     }
 }
 
-fn begin_round(world: &mut World, index: usize) {
+/// Begins a round of leader polls if the guard has been without a renewal for too long.
+fn begin_round_if_due(world: &mut World, index: usize) {
     let now = world.now;
     let clock = guard_clock(world, index);
     let guard = world.nodes[index].guard.as_ref();
     let without_proof_ms = guard.and_then(|guard| guard.without_proof_ms(clock));
-    // Keep polling after a proof from a round, because refused connections only count over several rounds.
-    let should_poll = without_proof_ms.is_some_and(|ms| ms > POLL_AFTER_MS) || world.nodes[index].is_polling;
-    let renewed = guard
+    let is_proof_overdue = without_proof_ms.is_some_and(|ms| ms > POLL_AFTER_MS);
+    let has_renewed_recently = guard
         .and_then(Guard::renewed_ms)
-        .is_some_and(|renewed| clock < renewed + POLL_AFTER_MS);
-    world.nodes[index].is_polling = should_poll && !renewed;
+        .is_some_and(|renewed_ms| clock < renewed_ms + POLL_AFTER_MS);
+    // Only a renewal ends the polling. A proof from a round does not, because refused connections only count
+    // over several rounds.
+    let was_polling = world.nodes[index].is_polling;
+    world.nodes[index].is_polling = (is_proof_overdue || was_polling) && !has_renewed_recently;
     if !world.nodes[index].is_polling || world.has_bug(Bug::QuorumLossIsPartition) {
         return;
     }
+
     let mut arrives_at = [0; MEMBERS];
     for arrival in &mut arrives_at {
         *arrival = now + world.random_delay();
@@ -445,23 +468,23 @@ fn deliver_to_guard(world: &mut World, index: usize, input: GuardInput) {
 /// Sends a request to renew the lease or to acquire a new one, if one is due.
 fn send_lease_request(world: &mut World, index: usize) {
     let clock = guard_clock(world, index);
-    let alive = count_live_movable_guests(world, index);
+    let live_movable_guests = count_live_movable_guests(world, index);
     let node = &mut world.nodes[index];
-    if node
+    let request_has_timed_out = node
         .request_sent_at
-        .is_some_and(|sent| clock >= sent + REQUEST_TIMEOUT_MS)
-    {
+        .is_some_and(|sent_at| clock >= sent_at + REQUEST_TIMEOUT_MS);
+    if request_has_timed_out {
         node.request_sent_at = None;
-        node.next_request = clock;
+        node.next_lease_request_at = clock;
     }
-    if node.request_sent_at.is_some() || clock < node.next_request {
+    if node.request_sent_at.is_some() || clock < node.next_lease_request_at {
         return;
     }
 
     let may_acquire_lease = node
         .guard
         .as_ref()
-        .is_some_and(|guard| guard.may_acquire(node.fence_seen, alive));
+        .is_some_and(|guard| guard.may_acquire(node.fence_seen, live_movable_guests));
     let body = if node.has_lease {
         MessageBody::Renew
     } else if may_acquire_lease {
@@ -475,11 +498,12 @@ fn send_lease_request(world: &mut World, index: usize) {
             lease_ms: timings.lease_ms,
         }
     } else {
+        // A fenced guard must wait until its movable guests have died.
         return;
     };
 
     node.request_sent_at = Some(clock);
-    node.next_request = clock + DEFAULT_TIMINGS.renew_ms;
+    node.next_lease_request_at = clock + DEFAULT_TIMINGS.renew_ms;
     let requester = Requester::Guard {
         node: index,
         incarnation: node.incarnation,
@@ -495,25 +519,27 @@ fn count_live_movable_guests(world: &World, index: usize) -> usize {
         .count()
 }
 
-/// Handles a response from Chainfire to the guard.
+/// Handles a response from Chainfire to the guard. `incarnation` and `sent_at` are those of the request.
 pub(crate) fn handle_response(
     world: &mut World,
     index: usize,
     incarnation: u64,
-    sent: u64,
+    sent_at: u64,
     body: &MessageBody,
 ) {
     let clock = guard_clock(world, index);
+    // The guard must count its deadlines from the request, because the lease may have been renewed that
+    // early.
     let counted_from = if world.has_bug(Bug::CountsFromAnswer) {
         clock
     } else {
-        sent
+        sent_at
     };
     let node = &mut world.nodes[index];
     if node.incarnation != incarnation || node.guard.is_none() {
         return;
     }
-    if node.request_sent_at == Some(sent) {
+    if node.request_sent_at == Some(sent_at) {
         node.request_sent_at = None;
     }
     let input = match body {
@@ -522,25 +548,26 @@ pub(crate) fn handle_response(
         }),
         // `false` means that Chainfire has no such lease. Ignore a late response about a lease that has since
         // been lost or replaced.
-        MessageBody::Renewed(false) if !node.has_lease || sent <= node.lease_sent => None,
+        MessageBody::Renewed(false) if !node.has_lease || sent_at <= node.lease_requested_at => None,
         MessageBody::Renewed(false) => {
             node.has_lease = false;
-            node.next_request = clock;
+            node.next_lease_request_at = clock;
             Some(GuardInput::Gone)
         }
         MessageBody::Acquired(Ok(revision)) => {
             node.record_revision = Some(*revision);
             node.has_lease = true;
-            node.lease_sent = sent;
+            node.lease_requested_at = sent_at;
             node.fence_seen = false;
             Some(GuardInput::Held {
                 sent_ms: counted_from,
             })
         }
+        // The fencing record had changed. Retry soon with its current revision.
         MessageBody::Acquired(Err(record)) if !node.has_lease => {
             node.record_revision = record.map(|record| record.revision);
             node.fence_seen = record.is_some_and(|record| record.fenced);
-            node.next_request = clock + RETRY_INTERVAL_MS;
+            node.next_lease_request_at = clock + RETRY_INTERVAL_MS;
             node.fence_seen.then_some(GuardInput::Fenced)
         }
         _ => None,
@@ -550,6 +577,8 @@ pub(crate) fn handle_response(
     }
 }
 
+/// Runs one simulation step of the agent: fetches assignments, begins starts, and finishes those that are
+/// due.
 fn step_agent(world: &mut World, index: usize) -> Result<(), String> {
     let now = world.now;
     let node = &mut world.nodes[index];
@@ -557,9 +586,9 @@ fn step_agent(world: &mut World, index: usize) -> Result<(), String> {
         node.agent_up = true;
     }
     if !node.is_agent_running(now) {
-        node.starting
-            .values_mut()
-            .for_each(|start| start.interrupted = true);
+        for start in node.starting.values_mut() {
+            start.interrupted = true;
+        }
         return Ok(());
     }
     if now >= node.next_sync {
@@ -568,7 +597,7 @@ fn step_agent(world: &mut World, index: usize) -> Result<(), String> {
     }
     begin_starts(world, index);
     let starting = std::mem::take(&mut world.nodes[index].starting);
-    let (due, later): (BTreeMap<_, _>, _) =
+    let (due, later): (BTreeMap<_, _>, BTreeMap<_, _>) =
         starting.into_iter().partition(|(_, start)| start.opens_at <= now);
     world.nodes[index].starting = later;
     for (vm, start) in due {
@@ -582,10 +611,10 @@ fn sync_assignments(world: &mut World, index: usize) {
     let now = world.now;
     let is_reachable = (0..CONTROLS).any(|control| {
         let control_plane = &world.controls[control];
-        let reaches_store = (0..MEMBERS).any(|m| {
-            control_plane.links[m]
-                && world.store.members[m].is_running(now)
-                && world.store.can_serve_through(m, now)
+        let reaches_store = (0..MEMBERS).any(|member| {
+            control_plane.links[member]
+                && world.store.members[member].is_running(now)
+                && world.store.can_serve_through(member, now)
         });
         world.nodes[index].control_links[control] && control_plane.is_running(now) && reaches_store
     });
@@ -614,12 +643,13 @@ fn sync_assignments(world: &mut World, index: usize) {
     }
 }
 
+/// Begins to start each assigned VM that has no guest on this node.
 fn begin_starts(world: &mut World, index: usize) {
     let now = world.now;
     let assignments: Vec<(usize, u64)> = world.nodes[index]
         .assigned_epochs
         .iter()
-        .map(|(vm, e)| (*vm, *e))
+        .map(|(vm, epoch)| (*vm, *epoch))
         .collect();
     for (vm, epoch) in assignments {
         let has_guest = world
@@ -657,13 +687,16 @@ fn may_start(world: &World, index: usize, vm: usize) -> bool {
     let node = &world.nodes[index];
     let clock = node.clock(world.now);
     let lease_is_fresh = node.state_file.start_until.is_some_and(|until| clock < until);
-    let assignment_times = node.assigned_at.get(&vm).copied().zip(node.state_file.held_since);
-    let assignment_is_current = assignment_times.is_some_and(|(assigned, since)| assigned >= since);
+    let assignment_is_current = match (node.assigned_at.get(&vm), node.state_file.held_since) {
+        (Some(&assigned_at), Some(lease_held_since)) => assigned_at >= lease_held_since,
+        _ => false,
+    };
     (lease_is_fresh || world.has_bug(Bug::StartsWithoutLease))
         && (assignment_is_current || world.has_bug(Bug::StartsUntold))
 }
 
-/// Finishes a start: checks the disk's lock and owner record, and then starts the guest.
+/// Finishes a start. A shared disk opens only if its lock is free and its owner record, which names the last
+/// node and epoch that opened it, allows that.
 fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart) -> Result<(), String> {
     let shared = world.store.vms[vm].shared;
     if shared {
@@ -674,15 +707,15 @@ fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart)
         // On storage without locks, taking the lock always appears to succeed.
         let has_lock = !world.is_disk_open(vm) || !world.has_locks();
         let last_owner = world.disk_owners[vm].clone();
-        let last = last_owner.as_ref();
-        if let Err(error) = may_open(last, &opener, has_lock) {
-            use plasmavmc_core::fence::OpenRefused::{Locked, LockedByUnknown};
-            let by_lock = matches!(error, Locked(_) | LockedByUnknown);
-            world.record_event(if by_lock {
+        if let Err(refusal) = may_open(last_owner.as_ref(), &opener, has_lock) {
+            let is_locked = matches!(refusal, OpenRefused::Locked(_) | OpenRefused::LockedByUnknown);
+            // "Note" stands for the owner record.
+            let event = if is_locked {
                 "OpenRefusedByLock"
             } else {
                 "OpenRefusedByNote"
-            });
+            };
+            world.record_event(event);
             return Ok(());
         }
         world.disk_owners[vm] = Some(opener);

@@ -1,4 +1,8 @@
-//! A model of Chainfire as its clients see it: leader election, loss of quorum, leases and compare-and-swap
+//! A model of Chainfire, the cluster's store, as its clients see it: leader election, loss of quorum, leases
+//! and compare-and-swap transactions.
+//!
+//! There are two separate elections. The *members*, which are Chainfire's servers, elect a Raft leader. The
+//! control planes campaign for an election key in the store, whose holder gets a *token* for its
 //! transactions.
 
 use testkit::sim::{Faults, SimRng};
@@ -102,6 +106,7 @@ impl Store {
                 node: vm % NODES,
                 epoch: 1,
                 revision: 1,
+                // Each node starts with one VM on shared storage and one on a local disk.
                 shared: vm < NODES,
             })
             .collect();
@@ -122,6 +127,7 @@ impl Store {
             vms,
             election_holder: None,
             resets_leases_on_election: rng.chance(300),
+            // From 5 % slow to 5 % fast.
             drift_permille: i64::try_from(rng.below(101)).unwrap_or(0) - 50,
             renewed_ms: [0; NODES],
             expired_ms: [None; NODES],
@@ -129,13 +135,7 @@ impl Store {
     }
 
     fn linked(&self, a: usize, b: usize) -> bool {
-        a == b
-            || self
-                .links
-                .get(a)
-                .and_then(|row| row.get(b))
-                .copied()
-                .unwrap_or(false)
+        a == b || self.links[a][b]
     }
 
     /// Whether a leader can commit now.
@@ -148,14 +148,11 @@ impl Store {
         let Some(state) = self.members.get(member) else {
             return false;
         };
-        let is_leader = self
-            .leadership
-            .is_some_and(|leadership| leadership.member == member)
-            && state.is_running(now);
-        is_leader
-            || state
-                .last_heartbeat_ms
-                .is_some_and(|heartbeat_ms| now.saturating_sub(heartbeat_ms) < ELECTION_TIMEOUT_MS)
+        let is_leader = self.leader() == Some(member) && state.is_running(now);
+        let has_recent_heartbeat = state
+            .last_heartbeat_ms
+            .is_some_and(|heartbeat_ms| now.saturating_sub(heartbeat_ms) < ELECTION_TIMEOUT_MS);
+        is_leader || has_recent_heartbeat
     }
 
     /// Whether a request to `member` can be served now.
@@ -168,7 +165,10 @@ impl Store {
     /// Returns how long `member` has been without a leader, or `None` if it has one.
     pub(crate) fn leaderless_ms(&self, member: usize, now: u64) -> Option<u64> {
         let since = self.members.get(member)?.leaderless_since_ms;
-        (!self.has_leader(member, now)).then(|| now.saturating_sub(since))
+        if self.has_leader(member, now) {
+            return None;
+        }
+        Some(now.saturating_sub(since))
     }
 
     pub(crate) fn start(&mut self, member: usize, now: u64) {
@@ -183,10 +183,7 @@ impl Store {
             state.up = false;
             state.last_heartbeat_ms = None;
         }
-        if self
-            .leadership
-            .is_some_and(|leadership| leadership.member == member)
-        {
+        if self.leader() == Some(member) {
             self.leadership = None;
         }
     }
@@ -195,6 +192,8 @@ impl Store {
         self.leadership.map(|leadership| leadership.member)
     }
 
+    /// Advances the model by `elapsed` milliseconds, to `now`. Leases age only while a leader can commit.
+    /// `faults` counts the events of the run.
     pub(crate) fn tick(&mut self, now: u64, elapsed: u64, rng: &mut SimRng, faults: &mut Faults) {
         self.send_heartbeats(now);
         self.elect(now, rng, faults);
@@ -214,10 +213,7 @@ impl Store {
         let Some(mut leadership) = self.leadership else {
             return;
         };
-        let leader_is_running = self
-            .members
-            .get(leadership.member)
-            .is_some_and(|m| m.is_running(now));
+        let leader_is_running = self.members[leadership.member].is_running(now);
         let mut followers = 0;
         for member in 0..MEMBERS {
             let is_reachable = member != leadership.member && self.linked(member, leadership.member);
@@ -245,23 +241,23 @@ impl Store {
             return;
         }
         // A candidate is a running, leaderless member that can reach a majority of such members.
-        let can_vote = |member: usize| {
-            self.members.get(member).is_some_and(|m| m.is_running(now)) && !self.has_leader(member, now)
+        let can_vote = |member: usize| self.members[member].is_running(now) && !self.has_leader(member, now);
+        let can_win = |member: usize| {
+            let voters = (0..MEMBERS).filter(|other| can_vote(*other) && self.linked(member, *other));
+            can_vote(member) && voters.count() * 2 > MEMBERS
         };
-        let candidate = (0..MEMBERS).find(|member_index| {
-            let voters = (0..MEMBERS).filter(|other| can_vote(*other) && self.linked(*member_index, *other));
-            can_vote(*member_index) && voters.count() * 2 > MEMBERS
-        });
+        let candidate = (0..MEMBERS).find(|member| can_win(*member));
         let Some(candidate) = candidate else {
             self.election_at = None;
             return;
         };
-        let at = *self
-            .election_at
-            .get_or_insert(now + rng.below(ELECTION_TIMEOUT_MS));
-        if now < at {
+        let random_completion = now + rng.below(ELECTION_TIMEOUT_MS);
+        let completes_at = *self.election_at.get_or_insert(random_completion);
+        if now < completes_at {
             return;
         }
+
+        // The candidate wins. Its first heartbeats establish its quorum.
         self.election_at = None;
         self.term += 1;
         self.revision += 1;
@@ -296,9 +292,7 @@ impl Store {
                 *lease = None;
                 self.revision += 1;
                 faults.add_service_event("LeaseExpired", 1);
-                if let Some(at) = self.expired_ms.get_mut(node) {
-                    *at = Some(now);
-                }
+                self.expired_ms[node] = Some(now);
             }
         }
         if let Some(holder) = &mut self.election_holder {
@@ -320,20 +314,18 @@ impl Store {
 
     /// Renews a node's lease. Returns false if the node has none.
     pub(crate) fn renew(&mut self, node: usize, now: u64) -> bool {
-        match self.lease_ages_ms.get_mut(node) {
-            Some(Some(age_ms)) => {
-                *age_ms = 0;
-                if let Some(at) = self.renewed_ms.get_mut(node) {
-                    *at = now;
-                }
-                true
-            }
-            _ => false,
-        }
+        let Some(Some(age_ms)) = self.lease_ages_ms.get_mut(node) else {
+            return false;
+        };
+        *age_ms = 0;
+        self.renewed_ms[node] = now;
+        true
     }
 
     /// The guard's transaction: grants a new lease and writes an unfenced record, if the record's revision is
-    /// still `expected_revision`. Returns the new revision, or the current record if the comparison fails.
+    /// still `expected_revision`. `None` expects that there is no record.
+    ///
+    /// Returns the new revision, or the current record if the comparison fails.
     pub(crate) fn acquire(
         &mut self,
         node: usize,
@@ -342,18 +334,16 @@ impl Store {
         now: u64,
     ) -> Result<i64, Option<FencingRecord>> {
         let record = self.record(node);
-        if record.map(|r| r.revision) != expected_revision {
+        if record.map(|record| record.revision) != expected_revision {
             return Err(record);
         }
         self.revision += 1;
         self.lease_ttls_ms[node] = lease_ms;
         let revision = self.revision;
-        if let Some(slot) = self.records.get_mut(node) {
-            *slot = Some(FencingRecord {
-                revision,
-                fenced: false,
-            });
-        }
+        self.records[node] = Some(FencingRecord {
+            revision,
+            fenced: false,
+        });
         self.lease_ages_ms[node] = Some(0);
         self.renewed_ms[node] = now;
         Ok(revision)
@@ -397,12 +387,10 @@ impl Store {
             return false;
         }
         self.revision += 1;
-        if let Some(slot) = self.records.get_mut(node) {
-            *slot = Some(FencingRecord {
-                revision: self.revision,
-                fenced: true,
-            });
-        }
+        self.records[node] = Some(FencingRecord {
+            revision: self.revision,
+            fenced: true,
+        });
         true
     }
 }

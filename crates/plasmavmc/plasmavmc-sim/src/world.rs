@@ -2,7 +2,7 @@
 //! steps.
 //!
 //! A *member* is a server of Chainfire, the cluster's store. Its clients are the *guards* (the nodes' fencing
-//! agents) and the control planes.
+//! agents) and the control planes. A check that fails returns its violation as an error, which ends the run.
 
 use plasmavmc_core::fence::Owner;
 use testkit::sim::{Faults, SimRng};
@@ -27,6 +27,9 @@ const MAX_DELAY_MS: u64 = 40;
 const MAX_SLOW_DELAY_MS: u64 = 9_000;
 /// Maximum number of messages in flight. Only a sender in an endless loop would reach it.
 const MAX_MESSAGES: usize = 10_000;
+/// Parameters of the FNV-1a hash, on which the run's checksum is modelled.
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x100_0000_01b3;
 
 /// A running VM process, which has the VM's disk open.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,12 +57,16 @@ pub(crate) enum Requester {
 /// A request to Chainfire (`Renew` to `Move`) or a response from it (`Renewed` to `Attempted`).
 #[derive(Clone, Debug)]
 pub(crate) enum MessageBody {
+    /// A guard renews its lease.
     Renew,
+    /// A guard requests a new lease, which also clears its node's fence.
     Acquire {
         lease_ms: u64,
         expected_revision: Option<i64>,
     },
+    /// A control plane reads all leases and records.
     Observe,
+    /// A control plane takes or renews the leadership, whose token its `Fence` and `Move` requests carry.
     Campaign,
     Fence {
         node: usize,
@@ -69,6 +76,7 @@ pub(crate) enum MessageBody {
     Move {
         vm: usize,
         to: usize,
+        /// The revision at which the VM's record was observed.
         revision: i64,
         /// The revision at which the VM's old node was fenced.
         fence: Option<i64>,
@@ -107,7 +115,9 @@ pub(crate) struct Message {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
+    /// Number of requests sent.
     pub(crate) operations: u64,
+    /// Number of messages that were lost on a broken link or sent to a dead member.
     pub(crate) unanswered: u64,
 }
 
@@ -126,6 +136,7 @@ pub(crate) struct World {
     /// Messages may be delayed by up to `MAX_SLOW_DELAY_MS` until this time.
     pub(crate) slow_until: u64,
     pub(crate) checker: CheckerState,
+    /// Counts of the run's events, by kind.
     pub(crate) faults: Faults,
     pub(crate) counts: Counts,
     /// Checksum of the run's events, used to check that a seed is deterministic.
@@ -154,7 +165,7 @@ impl World {
             checker: CheckerState::default(),
             faults: Faults::default(),
             counts: Counts::default(),
-            trace: 0xcbf2_9ce4_8422_2325, // FNV's offset basis
+            trace: FNV_OFFSET_BASIS,
             messages: Vec::new(),
         }
     }
@@ -165,16 +176,16 @@ impl World {
 
     /// Mixes an event into the run's checksum.
     pub(crate) fn mix_into_trace(&mut self, event: u64) {
-        self.trace = (self.trace ^ event ^ self.now).wrapping_mul(0x100_0000_01b3);
+        self.trace = (self.trace ^ event ^ self.now).wrapping_mul(FNV_PRIME);
     }
 
     /// Counts an event and mixes it into the run's checksum.
     pub(crate) fn record_event(&mut self, kind: &'static str) {
         self.faults.add_service_event(kind, 1);
-        let sum = kind.bytes().fold(0_u64, |sum, byte| {
+        let kind_hash = kind.bytes().fold(0_u64, |sum, byte| {
             sum.wrapping_mul(31).wrapping_add(u64::from(byte))
         });
-        self.mix_into_trace(sum);
+        self.mix_into_trace(kind_hash);
     }
 
     /// Runs to the end of the scenario.
@@ -221,6 +232,7 @@ impl World {
         }
     }
 
+    /// Draws a message delay. While the network is slow, 30 % of the messages may take much longer.
     pub(crate) fn random_delay(&mut self) -> u64 {
         if self.now < self.slow_until && self.rng.chance(300) {
             self.rng.between(1, MAX_SLOW_DELAY_MS)
@@ -246,9 +258,9 @@ impl World {
         let now = self.now;
         let (mut due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.messages)
             .into_iter()
-            .partition(|m| m.deliver_at <= now);
+            .partition(|message| message.deliver_at <= now);
         self.messages = later;
-        due.sort_by_key(|m| m.deliver_at);
+        due.sort_by_key(|message| message.deliver_at);
         for message in due {
             if !self.linked(message.requester, message.member) || self.drops_requests_of(message.requester) {
                 self.counts.unanswered += 1;
@@ -323,13 +335,14 @@ impl World {
     /// Executes a request at the leader and returns the response.
     fn execute(&mut self, requester: Requester, body: MessageBody) -> Result<MessageBody, String> {
         let now = self.now;
-        let index = match requester {
+        // Only guards send `Renew` and `Acquire`, and only control planes send `Campaign`.
+        let sender_index = match requester {
             Requester::Guard { node, .. } => node,
             Requester::Control { control, .. } => control,
         };
         Ok(match body {
             MessageBody::Renew => {
-                let renewed = self.store.renew(index, now);
+                let renewed = self.store.renew(sender_index, now);
                 if renewed {
                     self.faults.add_service_event("LeaseRenewed", 1);
                 }
@@ -339,15 +352,18 @@ impl World {
                 expected_revision,
                 lease_ms,
             } => {
-                let before = self.store.record(index);
-                let outcome = self.store.acquire(index, expected_revision, lease_ms, now);
-                self.record_event(match (&outcome, before) {
-                    (Ok(_), Some(record)) if record.fenced => "FenceTakenAway",
-                    (Ok(_), _) => "LeaseAcquired",
-                    (Err(_), _) => "AcquireRefused",
-                });
-                if outcome.is_ok() && before.is_some_and(|record| record.fenced) {
-                    check::check_fence_cleared(self, index)?;
+                let was_fenced = self
+                    .store
+                    .record(sender_index)
+                    .is_some_and(|record| record.fenced);
+                let outcome = self.store.acquire(sender_index, expected_revision, lease_ms, now);
+                if outcome.is_err() {
+                    self.record_event("AcquireRefused");
+                } else if was_fenced {
+                    self.record_event("FenceTakenAway");
+                    check::check_fence_cleared(self, sender_index)?;
+                } else {
+                    self.record_event("LeaseAcquired");
                 }
                 MessageBody::Acquired(outcome)
             }
@@ -356,7 +372,7 @@ impl World {
                 records: self.store.records,
                 vms: self.store.vms.clone(),
             })),
-            MessageBody::Campaign => MessageBody::Elected(self.store.campaign(index)),
+            MessageBody::Campaign => MessageBody::Elected(self.store.campaign(sender_index)),
             MessageBody::Fence {
                 node,
                 expected_revision,
@@ -389,8 +405,7 @@ impl World {
         self.guests.iter().any(|guest| guest.vm == vm)
     }
 
-    /// Whether the storage supports disk locks. `ScenarioKind::NoLocks` scenarios have none, so safety there depends on
-    /// the guards alone.
+    /// Whether disk locks protect the shared disks. Without them, safety depends on the guards alone.
     pub(crate) fn has_locks(&self) -> bool {
         self.scenario.kind != ScenarioKind::NoLocks && !self.has_bug(Bug::OpensWithoutLock)
     }

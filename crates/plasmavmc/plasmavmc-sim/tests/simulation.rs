@@ -6,8 +6,12 @@ use plasmavmc_sim::{Bug, find_bug, run_many};
 
 #[test]
 fn no_disk_is_opened_twice_and_no_guest_is_stopped_needlessly() {
-    let summary = run_many(0, 60, 2, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(summary.seeds, 60);
+    let first_seed = 0;
+    let seeds = 60;
+    let jobs = 2;
+    let summary = run_many(first_seed, seeds, jobs, |_| {}).unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(summary.seeds, seeds);
+    // One of the seeds is run twice, to check that it is deterministic.
     assert_eq!(summary.repeated, 1);
 }
 

@@ -1,4 +1,7 @@
 //! Records of backup targets, schedules and jobs. The backups themselves are only in their repositories.
+//!
+//! A *target* is a registered repository. A *namespace* is a part of a repository whose garbage is collected
+//! separately.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -30,6 +33,7 @@ pub fn target_key(target: &Name) -> String {
     format!("{TARGETS}{target}")
 }
 
+/// Returns the key of a target's [`CollectionRecord`].
 pub fn collection_key(target: &Name) -> String {
     format!("{BACKUPS_PREFIX}collections/{target}")
 }
@@ -101,8 +105,8 @@ pub struct ScheduleRecord {
     pub created_at_ms: i64,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub excluded_volumes: BTreeSet<Name>,
-    /// The cluster's `restored_at_ms` when the retention was last set. While the two differ, backups from
-    /// before the restore are not pruned.
+    /// The time of the cluster's last restore, as it was known when the retention was last set. If the
+    /// cluster has been restored since, backups from before that restore are not pruned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_restore_ms: Option<i64>,
 }
@@ -190,6 +194,7 @@ impl Store {
         Ok(schedules)
     }
 
+    /// Looks a schedule up under both schedule prefixes.
     pub async fn backup_schedule(
         &self,
         project: ProjectId,

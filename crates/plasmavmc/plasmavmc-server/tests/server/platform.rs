@@ -1,4 +1,6 @@
 //! Tests that CPU models, machine types and QEMU versions restrict where a VM may run.
+//!
+//! The cluster has two simulated nodes. `old` has an older QEMU and CPU than `new`.
 
 use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
@@ -65,22 +67,26 @@ pub(crate) fn host_info(features: &[String]) -> Option<HostInfo> {
     })
 }
 
-/// Returns the platform that a running guest with `spec` reports on that host.
+/// Returns the platform that a running guest with `spec` reports on the host that `features` selects.
 pub(crate) fn running_platform(features: &[String], spec: &VmSpec) -> Option<RunningPlatform> {
     let mut host = host_info(features)?;
     let settings = spec.settings().unwrap();
-    let machine_type = settings.machine_type.or_else(|| spec.pinned_machine_type.clone());
+    let settings_or_pinned_type = settings.machine_type.or_else(|| spec.pinned_machine_type.clone());
+    // Without either, the guest gets the host's newest machine type, which is the last in the list.
+    let machine_type = settings_or_pinned_type.or_else(|| host.machine_types.pop())?;
     Some(RunningPlatform {
         cpu_model: settings.cpu_model.unwrap_or_else(|| "host".to_owned()),
-        machine_type: machine_type.or_else(|| host.machine_types.pop())?,
+        machine_type,
         qemu_version: host.qemu_version,
         confined: true,
         cpu_vendor: Some(host.cpu_vendor),
+        // This is one bit more than the old host has.
         address_bits: Some(40),
         hyper_v: false,
     })
 }
 
+/// Returns the configuration of a VM that is pinned to `node`. A simulated node's `rack` label is its name.
 fn vm_config(vm: &str, node: &str, settings: Value) -> VmConfig {
     let body =
         json!({ "name": vm, "image": "tiny", "node_selector": { "rack": node }, "settings": settings });
@@ -92,6 +98,8 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
+
+    // Start `web` while only the old node exists, and then add the new node.
     let _old = SimAgent::start(&cluster, "old", hub.clone(), OLD_HOST).await;
     wait_for_nodes(&client, 1).await;
     client
@@ -102,6 +110,7 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     let new_agent = SimAgent::start(&cluster, "new", hub, NEW_HOST).await;
     wait_for_nodes(&client, 2).await;
 
+    // The API shows the new node's host, and the best CPU model that both nodes support.
     let host = client.get_node_host(&name("new")).await.unwrap();
     assert_eq!(host.qemu_version, "10.0.0");
     assert_eq!(host.cluster_cpu_baseline, "x86-64-v2");
@@ -142,10 +151,9 @@ async fn check_migration_back_is_refused(
         .await
         .unwrap_err()
         .to_string();
-    let blocked_reason = client.node_vms(&name("new")).await.unwrap().items[0]
-        .stays
-        .clone()
-        .unwrap();
+    // The node's VM list gives the same explanation, in the field `stays`.
+    let vms_on_new_node = client.node_vms(&name("new")).await.unwrap().items;
+    let blocked_reason = vms_on_new_node[0].stays.clone().unwrap();
     for message in [error, blocked_reason] {
         assert!(
             message.contains("its QEMU 7.2.0 is older than the guest's QEMU 10.0.0"),
@@ -175,7 +183,7 @@ async fn create_db_with_baseline_settings(client: &PlasmaClient, project: &Name)
     assert_eq!(settings.machine_type.as_deref(), Some("pc-q35-7.2"));
 }
 
-/// Settings that the node cannot run are refused.
+/// Settings that the node `old` cannot run are refused, both for its existing VM `db` and for a new VM.
 async fn check_unsupported_settings(client: &PlasmaClient, project: &Name) {
     let change = serde_json::from_value(json!({ "settings": { "cpu_model": "x86-64-v3" } })).unwrap();
     let error = client

@@ -1,4 +1,7 @@
 //! Tests of pause, resume and reset, of unsupported agent releases, and of access to VM tokens.
+//!
+//! The hub is the server's endpoint for node agents. A VM's generation counts the changes to its desired
+//! state.
 
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Vm, VmCreate, VmState, VmStop};
@@ -8,6 +11,7 @@ use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
+/// Creates the VM `web` and waits until it runs. The request is retried until a node has registered.
 async fn create_running_vm(client: &PlasmaClient, project: &Name) -> Vm {
     let request = VmCreate::new("web", "tiny");
     wait_until("the VM is placed", async || {
@@ -32,7 +36,7 @@ async fn a_guest_is_paused_resumed_and_reset() {
     let web = name("web");
     create_running_vm(&client, &project).await;
 
-    // A repeated pause does not create a new generation.
+    // The VM was created in generation 1. The first pause adds a generation, and a repeated pause adds none.
     let paused_generation = 2;
     for _ in 0..2 {
         let accepted = client.pause_vm(&project, &web).await.unwrap();
@@ -43,10 +47,13 @@ async fn a_guest_is_paused_resumed_and_reset() {
         assert!(paused.paused);
     }
     assert!(agent.guests()[0].paused);
+
+    // A reset reaches the guest and leaves it paused.
     client.reset_vm(&project, &web).await.unwrap();
     let reset = wait_until_settled(&client, &project, "web").await;
     assert!(reset.paused);
     assert_eq!(agent.guests()[0].resets, 1);
+
     client.resume_vm(&project, &web).await.unwrap();
     let resumed = wait_until_settled(&client, &project, "web").await;
     assert!(!resumed.paused);
@@ -60,6 +67,8 @@ async fn a_guest_is_paused_resumed_and_reset() {
     assert!(!agent.guests()[0].paused);
 
     check_start_and_stop_while_paused(&client, &project, &web).await;
+
+    // In the whole test, the guest was reset once and booted once.
     assert_eq!(agent.guests()[0].resets, 1);
     assert_eq!(agent.guests()[0].starts, 1);
 }
@@ -100,6 +109,8 @@ async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let mut info: serde_json::Value = serde_json::from_slice(&stored.value).unwrap();
     info["features"] = serde_json::json!(["pause", "resets"]);
     cluster.store.put(key, info.to_string()).await.unwrap();
+
+    // The hub refuses the old agent's session. The node's VM cannot be paused, and no new VM is placed there.
     let unsupported = NodeProfile {
         is_supported: false,
         ..SMALL
@@ -119,10 +130,11 @@ async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let error = client.create_vm(&project, &db, None).await.unwrap_err();
     assert!(error.to_string().contains("no node can take the VM"), "{error}");
 
-    // A change is accepted while the node is down, because the unsupported agent cannot apply it incorrectly.
+    // Once the node is down, a change is accepted, because no unsupported agent can apply it incorrectly.
     old_agent.kill().await;
     client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
 
+    // After an upgrade of the agent, the node works again.
     let _upgraded = SimAgent::start(&cluster, "node01", hub, SMALL).await;
     wait_until("the node accepts VMs again", async || {
         client.create_vm(&project, &db, None).await.ok()
@@ -142,7 +154,8 @@ async fn a_node_can_request_tokens_only_for_its_own_guests() {
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let vm = create_running_vm(&client, &project).await;
 
-    // The VM's own node passes the check and gets `Unavailable`, because this test runs no Aegis server.
+    // Aegis, the identity service, issues the tokens. This test runs no Aegis server, so the VM's own node
+    // passes the check and then gets `Unavailable`.
     for (caller, code) in [
         ("node/node02", Code::NotFound),
         ("service/flashdns", Code::PermissionDenied),
@@ -159,14 +172,7 @@ async fn a_node_can_request_tokens_only_for_its_own_guests() {
             project: project.to_string(),
             audience: String::new(),
         };
-        assert_eq!(
-            AgentHubClient::new(hub)
-                .vm_token(request)
-                .await
-                .unwrap_err()
-                .code(),
-            code,
-            "{caller}"
-        );
+        let status = AgentHubClient::new(hub).vm_token(request).await.unwrap_err();
+        assert_eq!(status.code(), code, "{caller}");
     }
 }

@@ -10,6 +10,8 @@ use crate::rest::RestFixture;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
     let rest = RestFixture::start().await;
+    // `data` is a protected volume. `db` is a VM whose boot volume, also named `db`, gets protection after a
+    // snapshot.
     rest.run(
         r#"202 POST volumes {"name": "data", "size_bytes": 1048576, "deletion_protection": true}
         202 POST vms {"name": "db", "image": "tiny", "volume_class": "shared"}
@@ -17,6 +19,8 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
         200 PATCH volumes/db {"deletion_protection": true}"#,
     )
     .await;
+
+    // Each of these requests would overwrite or delete one of the two volumes.
     let requests = [
         "POST vms/db/snapshots/before/rollback",
         "DELETE volumes/data?purge=true",
@@ -26,6 +30,8 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
         let refusal = rest.run(&format!("412 {request}")).await.to_string();
         assert!(refusal.contains("has deletion protection"), "{refusal}");
     }
+
+    // Without the protection, the same requests are accepted.
     rest.run(
         r#"200 PATCH volumes/db {"deletion_protection": false}
         200 PATCH volumes/data {"deletion_protection": false}"#,
@@ -39,8 +45,9 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deferred_deletion_waits_for_the_last_user() {
     let rest = RestFixture::start().await;
-    // Mark three groups and the image for deletion while VM `a` needs them. Creating `kept` again cancels
-    // its deletion, and a new VM cannot use the marked image.
+    // VM `a` uses the image `tiny` and the groups `web` and `kept`. A rule of `web` refers to the group
+    // `peer`. A plain deletion is refused while they are in use, but `when_unused` marks them for a later
+    // deletion. Creating `kept` again cancels its deletion. A new VM cannot use the marked image.
     let vm = rest.run(
         r#"200 POST security-groups {"name": "peer"}
         200 POST security-groups {"name": "web", "rules": [{"direction": "ingress", "traffic": "any", "peer": "peer"}]}
@@ -57,12 +64,16 @@ async fn a_deferred_deletion_waits_for_the_last_user() {
         400 POST vms {"name": "b", "image": "tiny"}
         200 GET vms/a"#,
     ).await;
+
+    // The VM is unchanged, and its image is still listed.
     assert_eq!(vm["security_groups"], json!(["kept", "web"]));
     assert_eq!(vm["description"], json!("Notes"));
     assert_eq!(
         rest.run("200 GET /v1/images").await["items"][0]["id"],
         vm["image_id"]
     );
+
+    // Deleting the VM completes the deletion of everything that is still marked.
     let deleted = rest.run("202 DELETE vms/a?purge=true").await;
     assert_eq!(
         rest.run("200 GET operations?newest_first=true&limit=1").await["items"][0]["id"],

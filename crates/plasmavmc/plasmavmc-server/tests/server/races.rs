@@ -12,6 +12,8 @@ use crate::harness::{Cluster, Server, name, wait_until};
 use crate::migration::wait_for_nodes;
 
 pub(crate) const SERVERS: usize = 3;
+/// The memory of a VM whose request does not specify any.
+const DEFAULT_VM_MEMORY_MIB: u64 = 256;
 
 /// Three servers of one cluster, each with a client that is signed in as `root`.
 pub(crate) struct ServerGroup {
@@ -62,9 +64,11 @@ async fn three_servers_fill_the_nodes_exactly() {
     const REQUESTS: usize = 60;
     let cluster = Cluster::start().await;
     let ServerGroup { servers, clients } = start_three_servers(&cluster).await;
+
+    // Memory is the limiting resource of each node.
     let profile = NodeProfile {
         vcpus: 64,
-        memory_mib: 256 * VMS_PER_NODE as u64,
+        memory_mib: DEFAULT_VM_MEMORY_MIB * VMS_PER_NODE as u64,
         network_mode: "routed",
         ..SMALL
     };
@@ -79,6 +83,7 @@ async fn three_servers_fill_the_nodes_exactly() {
     })
     .await;
 
+    // Request more VMs than fit. Exactly the capacity is placed, and each VM gets its own address.
     let names: Vec<_> = (0..REQUESTS).map(|number| format!("vm-{number}")).collect();
     let (placed, errors) = create_all(&clients, &names).await;
     assert_eq!(placed.len(), NODES * VMS_PER_NODE);
@@ -89,10 +94,11 @@ async fn three_servers_fill_the_nodes_exactly() {
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
     assert_eq!(addresses.len(), placed.len(), "an address was assigned twice");
 
+    // Each node's claimed memory equals both its capacity and the memory of the VMs that were placed on it.
     let nodes = clients[1].list_nodes().await.unwrap().items;
-    let mut by_node: BTreeMap<String, u64> = BTreeMap::new();
+    let mut memory_by_node: BTreeMap<String, u64> = BTreeMap::new();
     for vm in &placed {
-        *by_node.entry(vm.node.clone().unwrap()).or_default() += vm.memory_bytes;
+        *memory_by_node.entry(vm.node.clone().unwrap()).or_default() += vm.memory_bytes;
     }
     for node in &nodes {
         assert_eq!(
@@ -100,7 +106,7 @@ async fn three_servers_fill_the_nodes_exactly() {
             "{} is not filled exactly",
             node.name
         );
-        assert_eq!(by_node.get(&node.name), Some(&node.memory_bytes_claimed));
+        assert_eq!(memory_by_node.get(&node.name), Some(&node.memory_bytes_claimed));
     }
     wait_until("all guests run", async || {
         let guests: usize = agents.iter().map(|agent| agent.guests().len()).sum();
@@ -108,6 +114,7 @@ async fn three_servers_fill_the_nodes_exactly() {
     })
     .await;
 
+    // Deleting the VMs leaves no keys and no guests.
     let project = name("default");
     for (index, vm) in placed.iter().enumerate() {
         clients[index % SERVERS]
@@ -188,11 +195,14 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
     let created = futures::future::try_join_all(requests).await.unwrap();
     assert!(created.chunks(2).all(|pair| pair[0].id == pair[1].id));
 
-    let names = cluster.store.list("/plasmavmc/v1/vmnames/").await.unwrap().kvs;
-    let transactions: BTreeSet<i64> = names.iter().map(|name| name.create_revision).collect();
-    assert_eq!(names.len(), VMS);
+    // Keys that were created at the same revision were written by the same transaction.
+    let name_keys = cluster.store.list("/plasmavmc/v1/vmnames/").await.unwrap().kvs;
+    let transactions: BTreeSet<i64> = name_keys.iter().map(|name| name.create_revision).collect();
+    assert_eq!(name_keys.len(), VMS);
     assert!(transactions.len() < VMS, "some VMs should share a transaction");
     assert_eq!(client.get_quota(&project).await.unwrap().vms_used as usize, VMS);
+
+    // Batching does not pile the VMs onto one node.
     wait_until("every guest runs", async || {
         (agents.iter().map(|agent| agent.guests().len()).sum::<usize>() == VMS).then_some(())
     })

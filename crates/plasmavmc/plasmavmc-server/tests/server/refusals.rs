@@ -77,6 +77,7 @@ async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
 async fn each_hub_rpc_admits_only_nodes_or_servers() {
     let cluster = Cluster::start().await;
     let server = cluster.start_server("vmc-1").await;
+    // A certificate's name is `KIND/NAME`. A node or operator that is named `plasmavmc` is not a server.
     let node_calls = "session console token image trash shutdown dns holdings reply attach";
     for (caller, expected) in [
         ("node/node01", node_calls),
@@ -108,6 +109,7 @@ async fn each_hub_rpc_admits_only_nodes_or_servers() {
         .unwrap();
 }
 
+/// Returns a valid first message of a session. The incarnation identifies one run of the agent.
 fn registration(node: &str) -> Hello {
     Hello {
         node: node.to_owned(),
@@ -182,6 +184,8 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
         reports.push(agent_message::Kind::Observed(report));
         expected.insert(vm.to_string(), case.is_deleted);
     }
+
+    // Send the reports. `pending` keeps the stream, and thus the session, open.
     let messages: Vec<AgentMessage> = reports
         .into_iter()
         .map(|kind| AgentMessage { kind: Some(kind) })
@@ -189,15 +193,18 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
     let messages = stream::iter(messages).chain(stream::pending());
     let mut agents = AgentHubClient::new(hub);
     let mut responses = agents.session(messages).await.unwrap().into_inner();
-    let mut delete_flags = BTreeMap::new();
-    while delete_flags.len() < expected.len() {
+
+    // The hub responds for each VM either with an assignment that orders its deletion, or by only removing
+    // the VM from the node's assignments, which leaves its data alone.
+    let mut deletion_ordered_by_vm = BTreeMap::new();
+    while deletion_ordered_by_vm.len() < expected.len() {
         let response = responses.message().await.unwrap().unwrap();
         if let Some(hub_message::Kind::Delta(delta)) = response.kind {
-            delete_flags.extend(delta.upserts.into_iter().map(|vm| (vm.vm_id, vm.delete)));
-            delete_flags.extend(delta.removed_vm_ids.into_iter().map(|vm| (vm, false)));
+            deletion_ordered_by_vm.extend(delta.upserts.into_iter().map(|vm| (vm.vm_id, vm.delete)));
+            deletion_ordered_by_vm.extend(delta.removed_vm_ids.into_iter().map(|vm| (vm, false)));
         }
     }
-    assert_eq!(delete_flags, expected);
+    assert_eq!(deletion_ordered_by_vm, expected);
 }
 
 /// Checks that an image file is deleted only if no image record refers to it. The store must contain an
@@ -208,7 +215,8 @@ async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
         .await
         .unwrap();
     let recorded_sha256 = store.images().await.unwrap().remove(0).value.sha256;
-    for (sha256, is_kept) in [(recorded_sha256, true), ("0".repeat(64), false)] {
+    let unknown_sha256 = "0".repeat(64);
+    for (sha256, is_kept) in [(recorded_sha256, true), (unknown_sha256, false)] {
         std::fs::write(files.path(&sha256), "bytes").unwrap();
         delete_unreferenced_image_file(&files, store, &sha256)
             .await
@@ -220,6 +228,7 @@ async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
 /// Opens sessions as `node01`, and checks that the hub accepts only the one with a valid registration.
 async fn check_registrations(hub: Channel) {
     type Change = fn(&mut Hello);
+    // Each change to the valid registration, with a part of the expected response. The hub speaks protocol 1.
     let changes: [(Change, &str); 6] = [
         (|hello| hello.incarnation.clear(), "has no incarnation"),
         (|hello| hello.protocol_min = 2, "speaks protocol"),
@@ -229,6 +238,7 @@ async fn check_registrations(hub: Channel) {
             |hello| hello.status.as_mut().unwrap().network_mode = "routed".to_owned(),
             "overlay is encrypted",
         ),
+        // The unchanged registration is accepted.
         (|_| (), "Welcome"),
     ];
     for (change, expected) in changes {
@@ -260,6 +270,7 @@ async fn only_an_operator_certificate_can_read_the_restore_status_without_a_perm
         let url = format!("https://{}/v1/cluster/restore", server.address);
         let response = http.get(url).send().await.unwrap();
         let text = response.text().await.unwrap();
+        // An admitted caller learns that this cluster "was not restored" from a backup.
         assert_eq!(text.contains("was not restored"), is_admitted, "{caller}: {text}");
     }
 }
@@ -279,13 +290,15 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
     let vm = wait_until_settled(&client, &project, "web").await.id;
     server.stop().await;
 
+    // With the server stopped, the test calls the store directly, as the hub would.
     let store = Store::new(
         cluster.store.clone(),
         FailPoints::in_process(),
         cluster.tasks.clone(),
     );
     check_image_bytes_are_kept(&cluster, &store).await;
-    let key = keys::vm(cluster.iam.authorizer().project(&project).unwrap().id, vm);
+    let project_id = cluster.iam.authorizer().project(&project).unwrap().id;
+    let key = keys::vm(project_id, vm);
     let read_record = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
     let owner = name("node01");
     let target = name("node02");
@@ -331,35 +344,36 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         .await
         .unwrap();
 
+    // Only a report from the owner, in the VM's current epoch, ends the rollback.
+    let now_ms = 0;
     for (node, epoch, is_accepted) in [
         (&target, epoch, false),
         (&owner, epoch + 1, false),
         (&owner, epoch, true),
     ] {
         store
-            .apply_snapshot_report(node, vm, epoch, &rollback_report, 0)
+            .apply_snapshot_report(node, vm, epoch, &rollback_report, now_ms)
             .await
             .unwrap();
         let has_ended = read_record().await.snapshots.rollback.is_none();
         assert_eq!(has_ended, is_accepted, "{node} in epoch {epoch}");
     }
+
+    // Only a report from the owner marks the replication as failed.
     for (node, is_accepted) in [(&target, false), (&owner, true)] {
         store.apply_storage_report(node, &failure_report).await.unwrap();
-        let has_failed = read_record()
-            .await
-            .disks
-            .replication
-            .as_ref()
-            .unwrap()
-            .error
-            .is_some();
+        let record = read_record().await;
+        let has_failed = record.disks.replication.as_ref().unwrap().error.is_some();
         assert_eq!(has_failed, is_accepted, "{node}");
     }
 
     check_token_requests(&cluster, vm).await;
 }
 
-/// An authorized token request fails with `Unavailable`, because Aegis's port is closed.
+/// Checks that only the VM's own node, `node01`, may request its token, and only in the VM's project.
+/// `node02` must have an assignment for the VM too.
+///
+/// An authorized request fails with `Unavailable`, because the port of Aegis, which issues tokens, is closed.
 async fn check_token_requests(cluster: &Cluster, vm: VmId) {
     cluster.iam.project("other").unwrap();
     let mut config = Cluster::default_config();
@@ -398,6 +412,8 @@ async fn a_project_cannot_forward_more_node_ports_after_losing_access_to_the_poo
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
+
+    // The pool `host` grants the project ports 80 and 81 on the node's own address.
     let host = name("host");
     let pool = json!({"name": host, "ranges": ["192.0.2.1"], "projects": [project], "node": "node01", "ports": ["80-81"]});
     client.create_ip_pool(&body(pool)).await.unwrap();
@@ -411,6 +427,7 @@ async fn a_project_cannot_forward_more_node_ports_after_losing_access_to_the_poo
     };
     forward(80).await.unwrap();
 
+    // Once the pool is granted only to another project, the remaining port is refused.
     client
         .update_ip_pool(&host, &body(json!({"projects": ["other"]})))
         .await

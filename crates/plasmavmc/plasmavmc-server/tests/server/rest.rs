@@ -16,7 +16,8 @@ pub(crate) struct RestFixture {
     url: String,
 }
 
-/// Parses a request line into its expected status and the request, in the JSON format of a dry run.
+/// Parses a request line. Returns the expected status, and the request as a JSON object with the fields
+/// `method`, `path` and `body`.
 pub(crate) fn parse_request_line(line: &str) -> (u16, Value) {
     let words: Vec<_> = line.trim().splitn(4, ' ').collect();
     let status = words[0].parse().unwrap();
@@ -62,6 +63,7 @@ impl RestFixture {
         rest
     }
 
+    /// Starts a simulated agent and waits until the API lists its node.
     pub(crate) async fn add_node(&mut self, profile: NodeProfile) {
         let index = self.nodes.len();
         self.nodes.push(
@@ -74,7 +76,9 @@ impl RestFixture {
             .await,
         );
         wait_until("the node is listed", async || {
-            self.run("200 GET /v1/nodes").await["items"].get(index).map(drop)
+            let nodes = self.run("200 GET /v1/nodes").await;
+            let is_listed = nodes["items"].get(index).is_some();
+            is_listed.then_some(())
         })
         .await;
     }
@@ -82,18 +86,17 @@ impl RestFixture {
     /// Sends one request line and returns the response body. If the status is not the expected one, returns
     /// the actual status and the body as the error.
     pub(crate) async fn send(&self, line: &str) -> Result<Value, Value> {
-        let (status, request) = parse_request_line(line);
+        let (expected_status, request) = parse_request_line(line);
         let url = format!("{}{}", self.url, request["path"].as_str().unwrap());
-        let mut builder = self
-            .http
-            .request(request["method"].as_str().unwrap().parse().unwrap(), url);
+        let method = request["method"].as_str().unwrap().parse().unwrap();
+        let mut builder = self.http.request(method, url);
         if !request["body"].is_null() {
             builder = builder.json(&request["body"]);
         }
         let response = builder.bearer_auth(&self.token).send().await.unwrap();
         let actual_status = response.status().as_u16();
         let body = response.json().await.unwrap_or_default();
-        if actual_status == status {
+        if actual_status == expected_status {
             Ok(body)
         } else {
             Err(json!([actual_status, body]))
@@ -107,12 +110,10 @@ impl RestFixture {
         for line in lines.lines() {
             body = self.send(line).await.expect(line);
             if let Some(id) = body["operation"].as_str() {
-                let operation = format!("200 GET operations/{id}");
+                let operation_request = format!("200 GET operations/{id}");
                 wait_until(line, async || {
-                    self.send(&operation)
-                        .await
-                        .ok()
-                        .filter(|response| response["state"] == "done")
+                    let operation = self.send(&operation_request).await.ok()?;
+                    (operation["state"] == "done").then_some(())
                 })
                 .await;
             }

@@ -59,6 +59,7 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
     })
     .await;
 
+    // Start a creation every 60 ms. Meanwhile, kill and replace a server every 300 ms.
     let load = async {
         let creations = (0..VMS).map(|number| {
             let clients = &clients;
@@ -82,6 +83,8 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
         }
     };
     let (created, ()) = tokio::join!(load, kill_servers);
+
+    // Each request created one VM, whose guest was started once.
     let mut ids: Vec<_> = created.iter().map(|vm| vm.id).collect();
     ids.sort();
     ids.dedup();
@@ -96,6 +99,7 @@ async fn servers_are_killed_under_load_and_every_vm_exists_once() {
         "a guest was started twice"
     );
 
+    // The deletions complete although another server is killed.
     for vm in &created {
         clients[0].delete_vm(&project, &vm.name).await.unwrap();
     }
@@ -130,6 +134,8 @@ async fn the_reconciler_repairs_inconsistent_records() {
         (client.list_nodes().await.unwrap().items[0].vms == 1).then_some(())
     })
     .await;
+
+    // The repaired VM can still be stopped and started.
     client
         .stop_vm(
             &project,
@@ -148,19 +154,23 @@ async fn the_reconciler_repairs_inconsistent_records() {
     assert_eq!(agent.guests().len(), 1);
 }
 
+/// Writes one stale record of each kind for a VM that no longer exists, and deletes the key that assigns the
+/// live VM `vm` to its node.
 async fn make_records_inconsistent(cluster: &Cluster, vm: &Vm) {
-    // Write one stale record of each kind for a VM that no longer exists, and delete the live VM's
-    // assignment.
     let dead_vm_id = "0190d0c0-0000-7000-8000-000000000001";
+    // A claim reserves a name, an address or an idempotency key for a VM.
     let claim = serde_json::json!({"version": 1, "project_id": vm.project_id, "vm": dead_vm_id}).to_string();
     let assign = serde_json::json!({"version": 1, "project_id": vm.project_id, "epoch": 1, "generation": 1});
     let dns_record = serde_json::json!({"project": "default", "name": "old", "vm": dead_vm_id,
         "addresses": ["10.77.0.9"], "ttl_s": 30});
+
+    // The node's allocation record lists the resources of each VM. Give the dead VM as much as the live one.
     let alloc_key = "/plasmavmc/v1/nodes/node01/alloc";
-    let alloc = cluster.store.get(alloc_key).await.unwrap().unwrap();
-    let mut claims: serde_json::Value = serde_json::from_slice(&alloc.value).unwrap();
-    let amount = claims["alloc"]["claims"][vm.id.to_string()].clone();
-    claims["alloc"]["claims"][dead_vm_id] = amount;
+    let stored_alloc = cluster.store.get(alloc_key).await.unwrap().unwrap();
+    let mut alloc: serde_json::Value = serde_json::from_slice(&stored_alloc.value).unwrap();
+    let resources = alloc["alloc"]["claims"][vm.id.to_string()].clone();
+    alloc["alloc"]["claims"][dead_vm_id] = resources;
+
     let leftovers = [
         (
             format!("/plasmavmc/v1/vmnames/{}/old", vm.project_id),
@@ -176,7 +186,7 @@ async fn make_records_inconsistent(cluster: &Cluster, vm: &Vm) {
             "/plasmavmc/v1/names/default/old".to_owned(),
             dns_record.to_string(),
         ),
-        (alloc_key.to_owned(), claims.to_string()),
+        (alloc_key.to_owned(), alloc.to_string()),
     ];
     for (key, value) in &leftovers {
         cluster.store.put(key, value).await.unwrap();

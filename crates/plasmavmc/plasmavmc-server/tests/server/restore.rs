@@ -1,7 +1,12 @@
 //! Tests of restoring the store from a backup while the nodes keep their newer VMs and volumes.
 //!
-//! An orphan is a VM or volume that a node has but the restored store lacks. An epoch increases whenever a VM
-//! or volume gets a new owner. An eviction record tells a node to give up its outdated copy of a VM.
+//! After a restore, each node reports its *holdings*, the VMs and volumes that it has, to the hub, which is
+//! the server's endpoint for agents. The server then reconciles its records with these reports:
+//!
+//! - An *orphan* is a VM or volume that a node has but the restored store lacks.
+//! - An *epoch* increases whenever a VM or volume gets a new owner. A VM's *generation* counts its changes.
+//! - An *eviction record* tells a node to give up its outdated copy of a VM.
+//! - A *claim* reserves an address or a part of a node's capacity.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +43,8 @@ const NODE_PROFILE: NodeProfile = NodeProfile {
 };
 const CLUSTER_KEY: &str = "/plasmavmc/v1/cluster/info";
 
-/// Makes the records look as if they had been written by another Chainfire cluster, which is how the server
-/// detects a restore.
+/// Makes the records look as if they had been written by another cluster of Chainfire, the key-value store.
+/// The server detects a restore by such a change of the cluster id.
 pub(crate) async fn mark_as_restored(cluster: &Cluster) {
     let cluster_info = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
     cluster.store.put(CLUSTER_KEY, cluster_info).await.unwrap();
@@ -61,6 +66,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Starts a cluster with one server and the node `n1`, whose agent is returned too.
     async fn start() -> (Fixture, SimAgent) {
         let cluster = Cluster::start().await;
         let (server, client, project) = cluster.start_default_server().await;
@@ -110,6 +116,7 @@ impl Fixture {
         for kv in cluster.store.list("/plasmavmc/").await.unwrap().kvs {
             cluster.store.delete(&kv.key).await.unwrap();
         }
+        // Keeping the cluster record would hide the restore, because the test reuses the same store.
         for kv in backup.iter().filter(|kv| kv.key != CLUSTER_KEY.as_bytes()) {
             cluster.store.put(&kv.key, kv.value.clone()).await.unwrap();
         }
@@ -140,12 +147,8 @@ impl Fixture {
             confirmed: Vec::new(),
         };
         // The server records an orphan only after the node has confirmed it in a second report.
-        holdings.confirmed = hub
-            .report(holdings.clone())
-            .await
-            .unwrap()
-            .into_inner()
-            .unconfirmed;
+        let first_reply = hub.report(holdings.clone()).await.unwrap().into_inner();
+        holdings.confirmed = first_reply.unconfirmed;
         let reply = hub.report(holdings).await.unwrap().into_inner();
         assert_eq!(reply.unconfirmed, Vec::<String>::new());
         reply.stop
@@ -177,6 +180,7 @@ impl Fixture {
         orders.unwrap().into_inner().purges
     }
 
+    /// Returns the eviction record for the copy of `vm` on `node`, if there is one.
     async fn eviction(&self, node: &str, vm: &Vm) -> Option<serde_json::Value> {
         let key = format!("/plasmavmc/v1/evicted/{node}/{}", vm.id);
         let record = self.cluster.store.get(key).await.unwrap()?;
@@ -195,11 +199,9 @@ impl Fixture {
 
     async fn wait_for_operation(&self, id: Option<String>) -> Operation {
         wait_until("the operation ends", async || {
-            let operation = self
-                .client
-                .get_operation(&self.project, id.as_ref().unwrap())
-                .await;
-            Some(operation.unwrap()).filter(|operation| operation.ended_at.is_some())
+            let id = id.as_ref().unwrap();
+            let operation = self.client.get_operation(&self.project, id).await.unwrap();
+            operation.ended_at.is_some().then_some(operation)
         })
         .await
     }
@@ -237,8 +239,8 @@ impl Fixture {
         }
     }
 
-    /// Waits until the reconciler has swept the current claims, by twice planting a stale claim and waiting
-    /// for its removal.
+    /// Waits until the reconciler has made a whole pass over the current claims. It plants a stale claim and
+    /// waits for its removal twice, because the first pass may have begun before this call.
     async fn wait_for_sweep(&self) {
         const STALE_CLAIM_KEY: &str = "/plasmavmc/v1/addresses/192.0.2.1";
         let nil = uuid::Uuid::nil();
@@ -246,13 +248,8 @@ impl Fixture {
             let claim = format!(r#"{{"version": 1, "project_id": "{nil}", "vm": "{nil}"}}"#);
             self.cluster.store.put(STALE_CLAIM_KEY, claim).await.unwrap();
             let claim_is_removed = async || {
-                self.cluster
-                    .store
-                    .get(STALE_CLAIM_KEY)
-                    .await
-                    .unwrap()
-                    .is_none()
-                    .then_some(())
+                let claim = self.cluster.store.get(STALE_CLAIM_KEY).await.unwrap();
+                claim.is_none().then_some(())
             };
             wait_until("the sweep removes the stale claim", claim_is_removed).await;
         }
@@ -308,10 +305,8 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     // After the restore they are orphans: they have no project, but keep their capacity and addresses.
     let fixture = fixture.restore(&backup, BackupFormat::Legacy).await;
     let client = &fixture.client;
-    assert_eq!(
-        fixture.report_holdings("n1", &node_vms, &volumes).await,
-        Vec::<String>::new()
-    );
+    let vms_to_stop = fixture.report_holdings("n1", &node_vms, &volumes).await;
+    assert_eq!(vms_to_stop, Vec::<String>::new());
     let agent = fixture.start_agent("n1").await;
     fixture.wait_for_sweep().await;
     let listed = client.list_orphans().await.unwrap();
@@ -327,6 +322,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     let claim = format!("/plasmavmc/v1/addresses/{}", vm_to_adopt.address.unwrap());
     assert!(fixture.cluster.store.get(&claim).await.unwrap().is_some());
     assert_eq!(client.all_vms(&project, 10).await.unwrap(), []);
+
     check_tenant_cannot_list_orphans(&fixture, &project).await;
     let [attached, loose, junk] = &volumes;
     check_invalid_adoptions(&fixture, &vm_to_adopt, attached, loose).await;
@@ -346,6 +342,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     );
     client.delete_orphan(&vm_to_delete.id.to_string()).await.unwrap();
     client.delete_orphan(&junk.volume_id).await.unwrap();
+    // The node keeps the new `web` and the adopted `old-web`, and has one volume of 8 MiB less than before.
     wait_until("the node has removed both", async || {
         let node = client.get_node(&name("n1")).await.unwrap();
         (node.vms == 2 && node.disk_bytes_claimed == node_before.disk_bytes_claimed - (8 << 20)).then_some(())
@@ -397,7 +394,8 @@ async fn check_invalid_adoptions(
     }
 }
 
-/// The adopted VM keeps its id and address.
+/// Adopts the orphaned VM `web` as `old-web`, and checks that it keeps its id and address. `node_vms` are the
+/// node's assignments from before the restore.
 async fn check_vm_adoption(
     client: &PlasmaClient,
     project: &Name,
@@ -419,6 +417,8 @@ async fn check_vm_adoption(
     let adopted = wait_until_settled(client, project, "old-web").await;
     assert_eq!(adopted.id, vm_to_adopt.id);
     assert_eq!(adopted.address, vm_to_adopt.address);
+
+    // Undo the rename and the generation that it added. The assignment must then equal the original.
     let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
     let assignments: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
     let original = find(node_vms);
@@ -433,6 +433,7 @@ async fn check_vm_adoption(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_address_or_network_number_is_allocated_until_every_node_has_reported() {
     for format in [BackupFormat::Legacy, BackupFormat::Current] {
+        // A private network and its VM are created after the backup, so the VM becomes an orphan.
         let (fixture, agent) = Fixture::start().await;
         let backup = fixture.backup().await;
         let blue = fixture.project.clone();
@@ -440,6 +441,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         let orphan = fixture.create_vm(&blue, "db", Some("back")).await;
         let node_vms = power_off(agent).await;
 
+        // Until `n1` has reported, no new VM is created.
         let fixture = fixture.restore(&backup, format).await;
         let client = &fixture.client;
         assert_eq!(client.list_orphans().await.unwrap().awaited_nodes, [name("n1")]);
@@ -457,6 +459,8 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         fixture.cluster.iam.project("red").unwrap();
         fixture.create_network(&name("red"), "back").await;
         fixture.create_vm(&name("red"), "spy", Some("back")).await;
+
+        // The adoption creates the lost network again, and names it after its number.
         let adopted = client
             .adopt_orphan(&orphan.id.to_string(), &adopt_unchanged())
             .await
@@ -485,6 +489,8 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     let orphan_id = fixture.create_vm(&project, "late", None).await.id.to_string();
     let mut node_vms = power_off(agent).await;
 
+    // Cordoning `n1` stops the wait for its report, so a new VM can get an address on `n2`. Then make that
+    // address the orphan's too.
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     let cordon = NodeUpdate {
         schedulable: Some(false),
@@ -496,15 +502,17 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     let spec = node_vms[0].spec.as_mut().unwrap();
     spec.nic.as_mut().unwrap().address = address.to_string();
 
-    // The orphan's project is also newer than the backup. The restored `default` has the same name but a
-    // different id.
+    // Make the orphan's project unknown too. The server takes the project's id from the VM's security group
+    // ids, which have the form `PROJECT_ID/NAME`.
     spec.security_groups = vec![format!("{}/web", uuid::Uuid::now_v7())];
-    assert_eq!(
-        fixture.report_holdings("n1", &node_vms, &[]).await,
-        std::slice::from_ref(&orphan_id)
-    );
+
+    // The late report reveals the conflict, and the node is told to stop the orphan.
+    let vms_to_stop = fixture.report_holdings("n1", &node_vms, &[]).await;
+    assert_eq!(vms_to_stop, std::slice::from_ref(&orphan_id));
     let listed = fixture.client.list_orphans().await.unwrap().items;
     assert!(listed[0].conflict && !listed[0].project_exists, "{listed:?}");
+
+    // The orphan can be adopted only into an existing project, where it gets a new address.
     let error = fixture
         .client
         .adopt_orphan(&orphan_id, &adopt_unchanged())
@@ -548,6 +556,9 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     let previous_owner = fixture.start_agent("n1").await;
     let new_owner = fixture.start_agent("n2").await;
     wait_until_settled(&fixture.client, &project, "moved").await;
+
+    // `n2` keeps the VM with its reported counters. Catching up is itself a change, so it adds one
+    // generation. `n1` may only be told to delete its copy.
     let assignment = &new_owner.guests()[0].assignment;
     assert_eq!(assignment.epoch, 4);
     assert_eq!(assignment.generation, 10);
@@ -578,7 +589,7 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
         .filter_map(|guest| guest.assignment.spec);
     let attached: Vec<_> = specs
         .flat_map(|spec| spec.volumes)
-        .map(|v| (v.epoch, v.size_bytes))
+        .map(|volume| (volume.epoch, volume.size_bytes))
         .collect();
     assert_eq!(attached, [(volume.epoch + 1, volume.size_bytes)]);
 }
@@ -589,12 +600,14 @@ async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
     let vm = fixture.create_vm(&fixture.project, "web", None).await;
     let backup = fixture.backup().await;
     let mut node_vms = power_off(agent).await;
+    // The reported copies are in epoch 2, whereas the backup has the VM on n1 in epoch 1.
     node_vms[0].epoch += 1;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
 
-    // The record moves to n3 in this epoch, as in a failover, before the other nodes report their copies. By
-    // then n1 has already been evicted, in the epoch of the backup.
+    // The first report moves the record to n3, as a failover would, and evicts n1 in epoch 1. Then n2 and n1
+    // report copies in the same epoch 2. Both copies are superseded, and must go to the trash.
+    // The repeated report of n3 must not evict the VM's current node.
     for node in ["n3", "n2", "n1", "n3"] {
         fixture.report_holdings(node, &node_vms, &[]).await;
     }
@@ -628,13 +641,17 @@ async fn a_late_copy_is_not_added_to_a_purged_trash_item_or_to_another_nodes_ite
     new_node_vms[0].epoch += 1;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
+
+    // The VM moves to n3. The outdated copy on n2 becomes a trash item, which the user then purges.
     fixture.report_holdings("n3", &new_node_vms, &[]).await;
     fixture.report_holdings("n2", &old_node_vms, &[]).await;
-    let purged = fixture.superseded_entry("n2", &vm).await;
-    fixture.sync_trash("n2", &[&purged]).await;
+    let purged_entry = fixture.superseded_entry("n2", &vm).await;
+    fixture.sync_trash("n2", &[&purged_entry]).await;
     let item = client.list_trash(&project).await.unwrap().remove(0);
     client.purge_trash_item(&project, &item.id).await.unwrap();
 
+    // n2 and n4 now report newer copies. Each must get a trash item of its own, which the purge does not
+    // affect.
     for node in ["n2", "n4"] {
         fixture.report_holdings(node, &new_node_vms, &[]).await;
         let entry = fixture.superseded_entry(node, &vm).await;
@@ -662,15 +679,13 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
         fixture.create_volume("restored").await,
         fixture.create_volume("deleted").await,
     ];
+
+    // Start to delete all four. The agent defers the volume tasks and is then powered off, so the deletions
+    // are still pending in the backup.
     agent.state.lock().unwrap().defers_volume_tasks = true;
     for volume in ["restored", "deleted"] {
-        deletions.push(
-            client
-                .delete_volume(&project, &name(volume))
-                .await
-                .unwrap()
-                .operation,
-        );
+        let deleting = client.delete_volume(&project, &name(volume)).await.unwrap();
+        deletions.push(deleting.operation);
     }
     let mut node_vms = power_off(agent).await;
     for vm in ["restored", "deleted"] {
@@ -678,7 +693,8 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     }
     let backup = fixture.backup().await;
 
-    // After the backup, the first VM and the first volume were deleted and restored from the trash.
+    // After the backup, the VM and the volume named `restored` were deleted and then restored from the trash.
+    // The node therefore reports higher counters for them than the backup has.
     node_vms[0].generation += 3;
     node_vms[0].epoch += 1;
     volumes[0].epoch += 3;
@@ -704,15 +720,17 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
     let (fixture, agent) = Fixture::start().await;
     let client = fixture.client.clone();
     let project = fixture.project.clone();
+
+    // The backup has `web`, with its snapshot, in the trash. The node will report the VM as running, as if it
+    // had been restored from the trash after the backup.
     let web = fixture.create_vm(&project, "web", None).await.name;
     let snapshot = client
         .create_vm_snapshot(&project, &web, &VmSnapshotCreate::new("s"))
         .await;
     fixture.wait_for_operation(snapshot.unwrap().operation).await;
-    let restored = agent.guests().remove(0).assignment;
-    fixture
-        .wait_for_operation(client.delete_vm(&project, &web).await.unwrap().operation)
-        .await;
+    let restored_assignment = agent.guests().remove(0).assignment;
+    let deleting = client.delete_vm(&project, &web).await.unwrap();
+    fixture.wait_for_operation(deleting.operation).await;
     let item = client.list_trash(&project).await.unwrap().remove(0);
     let backup = fixture.backup().await;
     power_off(agent).await;
@@ -722,7 +740,7 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
     // The purge waits for the node's report, and then spares the orphan's snapshot.
     client.purge_trash_item(&project, &item.id).await.unwrap();
     assert_eq!(fixture.purge_orders().await, []);
-    fixture.report_holdings("n1", &[restored], &[]).await;
+    fixture.report_holdings("n1", &[restored_assignment], &[]).await;
     let _agent = fixture.start_agent("n1").await;
     assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 0);
     let records = fixture.cluster.store.list("/plasmavmc/v1/snapshots/").await;
@@ -730,8 +748,10 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
 
     // The snapshot is purged only once the adopted VM is gone too.
     fixture.cluster.iam.project("other").unwrap();
-    let adoption: OrphanAdopt = serde_json::from_str(r#"{"project": "other"}"#).unwrap();
-    client.adopt_orphan(&item.resource_id, &adoption).await.unwrap();
+    client
+        .adopt_orphan(&item.resource_id, &adopt_into("other"))
+        .await
+        .unwrap();
     assert_eq!(fixture.purge_orders().await[0].snapshot_ids.len(), 0);
     client.purge_vm(&name("other"), &web).await.unwrap();
     wait_until_deleted(&client, &name("other"), "web").await;

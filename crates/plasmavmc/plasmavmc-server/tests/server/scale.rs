@@ -18,11 +18,16 @@ const CONCURRENT_CREATES: usize = 100;
 /// Number of projects over which the VMs are spread.
 const PROJECTS: usize = 40;
 const CONCURRENT_AGENT_STARTS: usize = 32;
+/// The memory of a VM whose request does not specify any.
+const DEFAULT_VM_MEMORY_MIB: u64 = 256;
+/// Each node has room for this many VMs beyond its even share.
+const SPARE_VMS_PER_NODE: usize = 5;
 
 struct Scale {
     agents: usize,
     vms: usize,
     kill_interval: Duration,
+    /// Interval of the servers' periodic reconciliation, in seconds.
     sweep_s: u64,
     /// Time limit for all nodes to register and all VMs to run.
     timeout: Duration,
@@ -76,7 +81,7 @@ async fn many_agents_converge_while_servers_are_killed() {
     let hubs: Vec<_> = servers.iter().map(Server::endpoint).collect();
     let profile = NodeProfile {
         vcpus: 64,
-        memory_mib: 256 * (scale.vms / scale.agents + 5) as u64,
+        memory_mib: DEFAULT_VM_MEMORY_MIB * (scale.vms / scale.agents + SPARE_VMS_PER_NODE) as u64,
         ..SMALL
     };
 
@@ -142,14 +147,15 @@ async fn many_agents_converge_while_servers_are_killed() {
         );
     };
     let mut kills = 0;
+    // Dropping the sender tells `kill_servers` that the load has ended.
     let (done_tx, mut done_rx) = tokio::sync::oneshot::channel::<()>();
     let load = async move {
         create_vms.await;
         drop(done_tx);
     };
 
-    // The loop ends only between kills, so every killed server is replaced. Its clients keep sending requests
-    // to that address.
+    // Kill a server whenever `kill_interval` passes before the load ends. The loop ends only between kills,
+    // so every killed server gets a replacement at its address, to which the clients keep sending requests.
     let kill_servers = async {
         while tokio::time::timeout(scale.kill_interval, &mut done_rx)
             .await
@@ -163,13 +169,14 @@ async fn many_agents_converge_while_servers_are_killed() {
     };
     tokio::join!(load, kill_servers);
 
-    // Kill one more server, so that agents resend the reports that the previous ones missed.
+    // Kill one more server. Its agents reconnect and resend the reports that the killed servers missed.
     let last = servers.remove(0);
     servers.push(cluster.replace_server(last, "vmc-last", config.clone()).await);
     let last_kill_at = Instant::now();
     wait::until_async("all VMs are known to run", remaining(), async || {
         let mut running = 0;
         for project in &projects {
+            // A failed request counts as no VMs, so the wait continues.
             let vms = clients[1].all_vms(project, usize::MAX).await.unwrap_or_default();
             running += vms.iter().filter(|vm| vm.state == VmState::Running).count();
         }

@@ -32,34 +32,40 @@ fn group(name: &str, rules: &[&str]) -> SecurityGroupCreate {
     }
 }
 
-/// Formats the security groups that a node has received, one on each line, with their ingress rules and
-/// those of `vms` that are members.
+/// Returns the name in a security group's id, which has the form `PROJECT_ID/NAME`.
+fn name_in_group_id(id: &str) -> Option<&str> {
+    id.split_once('/').map(|(_project_id, name)| name)
+}
+
+/// Formats the security groups that a node has received, one on each line, as
+/// `GROUP admits TRAFFIC from PEER, ...; members: VM ...`. Only members that are among `vms` are listed.
 fn format_firewall(agent: &SimAgent, vms: &[&Vm]) -> String {
     let agent_state = agent.state.lock().unwrap();
     let mut text = String::new();
     for group in agent_state.firewall.values() {
-        let name = group.id.split_once('/').unwrap().1;
-        let ingress = group.ingress.iter().map(|rule| {
-            let peer = rule
-                .group
-                .split_once('/')
-                .map_or(rule.network.as_str(), |(_, name)| name);
-            let outside = if rule.outside { "not " } else { "" };
+        let name = name_in_group_id(&group.id).unwrap();
+        let mut ingress = Vec::new();
+        for rule in &group.ingress {
+            // A rule's peer is a group or a network. A rule with neither matches anyone.
+            let peer = name_in_group_id(&rule.group).unwrap_or(rule.network.as_str());
             let peer = if peer.is_empty() { "anyone" } else { peer };
+            let negation = if rule.outside { "not " } else { "" };
+            // An empty protocol matches all protocols, and port 0 matches all ports.
             let traffic = match (rule.protocol.as_str(), rule.first_port) {
                 ("", 0) => "everything".to_owned(),
                 (protocol, 0) => protocol.to_owned(),
                 (protocol, port) => format!("{protocol}:{port}"),
             };
-            format!("{traffic} from {outside}{peer}")
-        });
-        let members = vms
+            ingress.push(format!("{traffic} from {negation}{peer}"));
+        }
+        let members: Vec<_> = vms
             .iter()
-            .filter(|vm| group.members.contains(&vm.address.unwrap().to_string()));
-        let members: Vec<_> = members.map(|vm| vm.name.to_string()).collect();
+            .filter(|vm| group.members.contains(&vm.address.unwrap().to_string()))
+            .map(|vm| vm.name.to_string())
+            .collect();
         text += &format!(
             "{name} admits {}; members: {}\n",
-            ingress.collect::<Vec<_>>().join(", "),
+            ingress.join(", "),
             members.join(" ")
         );
     }
@@ -67,15 +73,14 @@ fn format_firewall(agent: &SimAgent, vms: &[&Vm]) -> String {
 }
 
 async fn wait_for_firewall(agent: &SimAgent, vms: &[&Vm], expected: &str) {
-    let mut actual = String::new();
     let description = format!("the firewall of {} is\n{expected}", agent.node);
-    let waiting = wait_until(&description, async || {
-        actual = format_firewall(agent, vms);
-        (actual == expected).then_some(())
-    });
-    waiting.await;
+    wait_until(&description, async || {
+        (format_firewall(agent, vms) == expected).then_some(())
+    })
+    .await;
 }
 
+/// Creates a VM that is pinned to `node`. A simulated node's `rack` label is its name.
 async fn create_vm_on(
     client: &PlasmaClient,
     project: &str,
@@ -101,7 +106,8 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
     let agent2 = SimAgent::start(&cluster, "node02", hubs.clone(), WITH_SECURITY_GROUPS).await;
     wait_for_nodes(&client, 2).await;
 
-    // A VM that names no group joins the `default` group of its own project.
+    // A VM that names no group joins the `default` group of its own project. That group admits its members
+    // and everything outside the cluster's VM network, 10.77.0.0/16.
     let ann = create_vm_on(&client, "default", &agent1, "ann", &[]).await;
     let bob = create_vm_on(&client, "default", &agent2, "bob", &[]).await;
     let eve = create_vm_on(&client, "other", &agent2, "eve", &[]).await;
@@ -166,6 +172,8 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
     let agent_state = agent1.state.clone();
     let agent1 = SimAgent::start_with(&cluster, "node01", hubs, WITH_SECURITY_GROUPS, agent_state).await;
     wait_for_firewall(&agent1, &vms, "db admits icmp from 192.0.2.0/24; members: ann\n").await;
+
+    // With its last VM gone, the node needs no groups.
     client.delete_vm(&project, &ann.name).await.unwrap();
     wait_for_firewall(&agent1, &vms, "").await;
 }
@@ -176,6 +184,8 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
     let (server, client, project) = cluster.start_default_server().await;
     let old_agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     wait_for_nodes(&client, 1).await;
+
+    // The error messages are collected in order and compared at the end. First, create invalid groups.
     let mut errors = Vec::new();
     for invalid_group in [
         group("X", &[]),
@@ -193,7 +203,8 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
         errors.push(rejection.to_string());
     }
 
-    // The node's agent predates security groups.
+    // Put a new and an existing VM into an unknown group, an invalid one and `default`. Even `default` is
+    // refused, because the node's agent predates security groups.
     let bob = create_vm_on(&client, "default", &old_agent, "bob", &[]).await;
     let mut request = VmCreate::new("ann", "tiny");
     for group_name in ["ghost", "a b", "default"] {
@@ -206,11 +217,15 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
         let rejection = client.set_vm_security_groups(&project, &bob.name, &groups).await;
         errors.push(rejection.unwrap_err().to_string());
     }
+
+    // Other spellings of traffic are accepted and normalized.
     let web = group("web", &["ingress TCP:80,443 anyone", "ingress 22/tcp anyone"]);
     let web = client.create_security_group(&project, &web).await.unwrap();
     let ingress = web.rules.iter().filter(|rule| rule.direction == "ingress");
     let ingress: Vec<_> = ingress.map(|rule| rule.traffic.as_str()).collect();
     assert_eq!(ingress, ["tcp:22", "tcp:80", "tcp:443"]);
+
+    // Delete the default group, a group that another one refers to, and an unknown group.
     client
         .create_security_group(&project, &group("db", &["ingress any web"]))
         .await
@@ -224,6 +239,7 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
         .delete_security_group(&project, &name("web"))
         .await
         .unwrap();
+
     expect_test::expect![[r#"
         the name `X` has the character `X`; use a-z, 0-9 and -
         `outside` is a reserved word in security group rules; choose another name
@@ -261,6 +277,7 @@ async fn no_vm_is_created_in_a_deleted_group() {
             .unwrap();
         let mut request = VmCreate::new(format!("vm{round}"), "tiny");
         request.security_groups = vec![group_name.clone()];
+        // Each round delays the deletion a little more, so that either request may come first.
         let delete = async {
             tokio::time::sleep(std::time::Duration::from_millis(round * 2)).await;
             client.delete_security_group(&project, &name(&group_name)).await

@@ -24,6 +24,7 @@ const WITH_SNAPSHOTS: NodeProfile = NodeProfile {
 pub(crate) fn snapshot_report(assignment: &Assignment) -> Option<SnapshotReport> {
     let plan = assignment.snapshots.as_ref()?;
     let status_of = |spec: &SnapshotSpec| {
+        // The goal is `Keep` once the server has recorded the snapshot as taken.
         let (status, error) = match (spec.goal(), spec.name.as_str()) {
             (SnapshotGoal::Delete, _) => (SnapshotStatus::Deleted, ""),
             (_, "slow") => (SnapshotStatus::Pending, ""),
@@ -39,6 +40,7 @@ pub(crate) fn snapshot_report(assignment: &Assignment) -> Option<SnapshotReport>
     };
     Some(SnapshotReport {
         snapshots: plan.snapshots.iter().map(status_of).collect(),
+        // A requested rollback succeeds at once. Without a rollback, the id is empty.
         rollback_id: plan.rollback.clone().unwrap_or_default().id,
         rollback_error: String::new(),
         cloned: assignment.spec.as_ref().is_some_and(|spec| spec.name != "slow"),
@@ -123,6 +125,7 @@ impl Fixture {
         .await;
     }
 
+    /// Returns the bytes that count against the project's volume quota, which covers snapshots too.
     async fn storage_used(&self) -> u64 {
         self.client
             .get_quota(&self.project)
@@ -213,6 +216,8 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
     let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SNAPSHOTS).await;
     let fixture = Fixture::new(client, project).await;
+
+    // A failed snapshot leaves neither a record nor a charge.
     assert_eq!(
         fixture.take_snapshot("fails").await.error.as_deref(),
         Some("no space left")
@@ -225,6 +230,7 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
     check_snapshot_limit(&fixture).await;
 }
 
+/// A lost snapshot cannot be rolled back to, but can be deleted.
 async fn check_lost_snapshot(fixture: &Fixture) {
     fixture.take_snapshot("lost").await;
     fixture
@@ -238,6 +244,7 @@ async fn check_lost_snapshot(fixture: &Fixture) {
     fixture.delete_snapshot("lost").await;
 }
 
+/// An unfinished snapshot blocks the next one. Deleting it fails its operation.
 async fn check_unfinished_snapshot(fixture: &Fixture) {
     let slow = fixture.request_snapshot("slow").await.unwrap();
     let result = fixture.request_snapshot("next").await;
@@ -249,6 +256,7 @@ async fn check_unfinished_snapshot(fixture: &Fixture) {
     );
 }
 
+/// A VM can have 32 snapshots. It must have none yet.
 async fn check_snapshot_limit(fixture: &Fixture) {
     for number in 0..32 {
         fixture.take_snapshot(&format!("s{number}")).await;
@@ -266,8 +274,12 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
     let client = &fixture.client;
     let project = &fixture.project;
     let web = &fixture.web;
+
+    // The snapshot `bare` is taken before the VM has a volume.
     fixture.take_snapshot("bare").await;
     fixture.attach_new_volume("data").await;
+
+    // A clone of the VM gets a new id and address, and a copy of the volume.
     let source = client.get_vm(project, web).await.unwrap();
     let copy = client
         .clone_vm(project, web, &VmClone::new("copy"))
@@ -283,17 +295,15 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
     let mut slow = VmClone::new("slow");
     slow.snapshot = Some("bare".to_owned());
     client.clone_vm(project, web, &slow).await.unwrap();
-    assert!(
-        client
-            .get_volume(project, &name("slow-data"))
-            .await
-            .unwrap_err()
-            .is_not_found()
-    );
+    // `bare` has no volume, so its clone gets none.
+    let volume_copy = client.get_volume(project, &name("slow-data")).await;
+    assert!(volume_copy.unwrap_err().is_not_found());
     let result = client.delete_vm(project, web).await;
     assert_refused(result, ErrorKind::FailedPrecondition, "being cloned");
     let deleted = client.delete_vm_snapshot(project, web, &name("bare")).await;
     assert_refused(deleted, ErrorKind::FailedPrecondition, "being cloned");
+
+    // Once the unfinished clone is deleted, its source can be deleted too.
     for vm in ["slow", "web"] {
         client.delete_vm(project, &name(vm)).await.unwrap();
         wait_until_deleted(client, project, vm).await;

@@ -1,5 +1,8 @@
-//! Failover tests. Once a lost node has been fenced, its HA VMs restart on other nodes, and its other VMs are
-//! left untouched.
+//! Failover tests. Once a lost node has been fenced, its highly available (HA) VMs restart on other nodes,
+//! and its other VMs are left untouched.
+//!
+//! Each node's *guard* is its fencing agent, and holds a lease in the store. After the lease has ended, the
+//! leading server marks the node as fenced. A VM's *epoch* counts its placements on a node.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +20,7 @@ use crate::migration::wait_for_nodes;
 /// loaded host.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Writes the record and lease key that the node's guard (its fencing agent) would write. Returns the lease
-/// id.
+/// Writes the record and the lease key that the node's guard would write. Returns the lease id.
 pub(crate) async fn register_guard(cluster: &Cluster, node: &str) -> i64 {
     let record = GuardRecord {
         version: 1,
@@ -55,6 +57,7 @@ async fn create_running_vm(client: &PlasmaClient, request: &VmCreate) -> Vm {
     wait_until_settled(client, &name("default"), &request.name).await
 }
 
+/// Returns a selector that matches only `node`. A simulated node's `rack` label is its name.
 fn rack_selector(node: &str) -> hearth_types::Labels {
     let labels = std::collections::BTreeMap::from([("rack".to_owned(), node.to_owned())]);
     hearth_types::Labels::try_from(labels).unwrap()
@@ -103,6 +106,8 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     for node in ["node01", "node02"] {
         leases.insert(node.to_owned(), register_guard(&cluster, node).await);
     }
+
+    // Put an HA VM and a VM with a local disk on the node that will be lost.
     let web = create_ha_vm(&client, "web").await;
     let lost_node = web.node.clone().unwrap();
     let local_vm = create_pinned_vm(&client, "own", &lost_node).await;
@@ -111,6 +116,7 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
             .await
             .contains("its root disk is local to its node")
     );
+
     // The scheduler may have chosen node03, which has no guard yet.
     if !leases.contains_key(&lost_node) {
         assert!(
@@ -142,11 +148,11 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
 
     // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
     let hubs = vec![server.endpoint()];
-    let upgraded = NodeProfile {
+    let with_trash = NodeProfile {
         features: &["trash"],
         ..SMALL
     };
-    let restarted = SimAgent::start_with(&cluster, &lost_node, hubs, upgraded, agent.state.clone()).await;
+    let restarted = SimAgent::start_with(&cluster, &lost_node, hubs, with_trash, agent.state.clone()).await;
     check_only_the_local_guest_remains(&cluster, &restarted, &local_vm).await;
     let final_vm = client.get_vm(&project, &web.name).await.unwrap();
     assert_eq!(final_vm.node, failed_over.node);
@@ -154,15 +160,12 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     assert_eq!(final_vm.state, VmState::Running);
 }
 
+/// The lost node still accounts for the local VM's vCPU, and the HA VM's vCPU has moved to its new node.
 async fn check_each_node_claims_one_vcpu(client: &PlasmaClient, lost_node: &str, failed_over: &Vm) {
-    let claims = client.list_nodes().await.unwrap();
-    let claimed_vcpus = |node: &str| {
-        claims
-            .items
-            .iter()
-            .find(|n| n.name == node)
-            .unwrap()
-            .vcpus_claimed
+    let nodes = client.list_nodes().await.unwrap().items;
+    let claimed_vcpus = |node_name: &str| {
+        let node = nodes.iter().find(|node| node.name == node_name).unwrap();
+        node.vcpus_claimed
     };
     assert_eq!(claimed_vcpus(lost_node), 1);
     assert_eq!(claimed_vcpus(failed_over.node.as_deref().unwrap()), 1);
@@ -184,14 +187,8 @@ async fn check_only_the_local_guest_remains(cluster: &Cluster, restarted: &SimAg
         "the local guest was never stopped"
     );
     wait_until("the eviction record is deleted", async || {
-        cluster
-            .store
-            .list("/plasmavmc/v1/evicted/")
-            .await
-            .unwrap()
-            .kvs
-            .is_empty()
-            .then_some(())
+        let evictions = cluster.store.list("/plasmavmc/v1/evicted/").await.unwrap();
+        evictions.kvs.is_empty().then_some(())
     })
     .await;
 }
@@ -215,19 +212,20 @@ async fn a_single_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
     })
     .await;
 
+    // In each round the guard returns with a new lease, and the leader must write the VM's assignment again.
     // All rounds share one deadline. Without a wake-up, the leader's periodic fallback would take half a
-    // minute for each round and miss it.
+    // minute for each round and miss that deadline.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     for _ in 0..5 {
         register_guard(&cluster, "node01").await;
-        let record = cluster.store.get(record_key("node01")).await.unwrap().unwrap();
+        let guard_record = cluster.store.get(record_key("node01")).await.unwrap().unwrap();
         wait_until("the VM is assigned again", async || {
             assert!(Instant::now() < deadline, "new leases do not wake the leader");
             let assigned = cluster.store.list("/plasmavmc/v1/assign/").await.unwrap();
             assigned
                 .kvs
                 .into_iter()
-                .find(|kv| kv.mod_revision > record.mod_revision)
+                .find(|kv| kv.mod_revision > guard_record.mod_revision)
         })
         .await;
     }

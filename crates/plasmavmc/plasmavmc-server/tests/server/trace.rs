@@ -1,4 +1,6 @@
 //! API tests of dual-stack networks and packet traces.
+//!
+//! A packet trace evaluates the routes and security groups for one packet, without sending it.
 
 use std::net::IpAddr;
 
@@ -26,7 +28,7 @@ fn dual_stack_network(name: &str, subnet: &str, ipv6: &str) -> NetworkConfig {
     config
 }
 
-/// Creates a VM and waits until it runs.
+/// Creates a VM, waits until a trace shows that it can send packets, and returns its address.
 async fn create_running_vm(
     client: &PlasmaClient,
     project: &Name,
@@ -58,6 +60,7 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     let dual_stack_agent = SimAgent::start(&cluster, "node02", vec![server.endpoint()], DUAL_STACK).await;
     wait_for_nodes(&client, 2).await;
 
+    // Create a network with a generated IPv6 subnet. Repeating the request returns the same network.
     let back = dual_stack_network("back", "10.0.0.0/24", "auto");
     let created = client.create_network_from(&project, &back).await.unwrap();
     assert_eq!(
@@ -66,6 +69,8 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     );
     let subnet: Subnet6 = created.ipv6_subnet.as_deref().unwrap().parse().unwrap();
     check_invalid_ipv6_subnets(&client, &project, &subnet).await;
+
+    // `db` admits only GRE from the group `default`, which `web` joins because it names no group.
     let rule = SecurityRule {
         direction: "ingress".to_owned(),
         traffic: "gre".to_owned(),
@@ -77,38 +82,41 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         closed_egress: false,
     };
     client.create_security_group(&project, &group).await.unwrap();
-    let IpAddr::V4(web) = create_running_vm(&client, &project, "web", Some("back"), &[]).await else {
+    let web_address = create_running_vm(&client, &project, "web", Some("back"), &[]).await;
+    let IpAddr::V4(web_ipv4) = web_address else {
         panic!("a VM's `address` is IPv4");
     };
     create_running_vm(&client, &project, "db", Some("back"), &["db"]).await;
 
     // Both VMs are placed on the node that supports IPv6, which receives the groups' members in both address
     // families.
-    let web6 = subnet.address_for(web).to_string();
+    let web_ipv6 = subnet.address_for(web_ipv4).to_string();
     assert_eq!(ipv4_agent.guests().len(), 0);
     assert_eq!(dual_stack_agent.guests().len(), 2);
     let mut nics = dual_stack_agent
         .guests()
         .into_iter()
         .map(|guest| guest.assignment.spec.unwrap().nic.unwrap());
-    assert!(nics.any(|nic| nic.ipv6_address == web6));
+    assert!(nics.any(|nic| nic.ipv6_address == web_ipv6));
     wait_until("the node receives the IPv6 member", async || {
         let agent_state = dual_stack_agent.state.lock().unwrap();
         agent_state
             .firewall
             .values()
-            .any(|group| group.members.contains(&web6))
+            .any(|group| group.members.contains(&web_ipv6))
             .then_some(())
     })
     .await;
 
+    // GRE from the IPv6 address of `web` is allowed, and the trace names the rule. Other traffic is dropped.
     let gre_protocol_number = "47";
-    let gre_packet = TraceRequest::new(web6.as_str(), "db", gre_protocol_number);
+    let gre_packet = TraceRequest::new(web_ipv6.as_str(), "db", gre_protocol_number);
     let allowed = client.trace_packet(&project, &gre_packet).await.unwrap();
-    let last = allowed.steps.last().unwrap();
+    let last_step = allowed.steps.last().unwrap();
     assert_eq!(allowed.verdict.as_str(), "allowed");
-    assert_eq!(last.security_group.as_deref(), Some("db"));
-    assert_eq!(last.rule.as_ref(), Some(&rule));
+    assert_eq!(last_step.security_group.as_deref(), Some("db"));
+    assert_eq!(last_step.rule.as_ref(), Some(&rule));
+    // `web/0` is the first NIC of `web`.
     let https_packet = TraceRequest::new("web/0", "db", "tcp:443");
     let dropped = client.trace_packet(&project, &https_packet).await.unwrap();
     assert_eq!(dropped.verdict, "dropped");
@@ -143,8 +151,9 @@ async fn check_other_projects_stay_hidden(client: &PlasmaClient, project: &Name)
             .trace_packet(project, &TraceRequest::new(from, to, traffic))
             .await
     };
+    let unused_address = "10.77.255.0";
     let mut results = Vec::new();
-    for address in [foreign_address.as_str(), "10.77.255.0"] {
+    for address in [foreign_address.as_str(), unused_address] {
         let outbound = trace("front", address, "tcp:22").await.unwrap();
         let inbound = trace(address, "front", "tcp:22").await.unwrap();
         assert_eq!(outbound.verdict, "unknown");
@@ -154,6 +163,7 @@ async fn check_other_projects_stay_hidden(client: &PlasmaClient, project: &Name)
     assert_eq!(results[0], results[1]);
 }
 
+/// Expects the VM `secret` in another project, and `db` with a single NIC.
 async fn check_invalid_traces(client: &PlasmaClient, project: &Name) {
     for (to, traffic, expected) in [
         ("secret", "tcp:22", "VM `secret` not found"),

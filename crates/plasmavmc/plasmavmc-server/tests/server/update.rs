@@ -1,4 +1,7 @@
 //! Tests of updating a VM and of migrating a stopped VM.
+//!
+//! A VM's *generation* counts its changes. A change is *pending* until the running guest has it, which may
+//! take a reboot. A new VM has one vCPU and 256 MiB of memory.
 
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
@@ -121,6 +124,7 @@ impl Fixture {
         }
     }
 
+    /// Returns the format version of the first VM record in the store.
     async fn record_version(&self) -> Value {
         let records = self.cluster.store.list("/plasmavmc/v1/vms/").await.unwrap();
         serde_json::from_slice::<Value>(&records.kvs[0].value).unwrap()["version"].take()
@@ -149,6 +153,8 @@ fn pending_changes(vm: &VmDetails) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
     let fixture = Fixture::start(WITH_VM_UPDATE).await;
+
+    // The guest gets more vCPUs and a larger disk while it runs. The memory is pending but already charged.
     let grown = fixture
         .update(
             "web",
@@ -164,9 +170,11 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         }
     );
     assert_eq!(grown.disk_bytes, 64 * MIB);
-    assert_eq!(fixture.record_version().await, 3);
+    let newest_record_version = 3;
+    assert_eq!(fixture.record_version().await, newest_record_version);
 
-    // Memory that was never added to the guest is freed immediately. Its vCPUs stay charged until the reboot.
+    // Memory that was never added to the guest is freed immediately. The guest still has four vCPUs, so they
+    // stay charged.
     let shrunk = fixture
         .update(
             "web",
@@ -184,18 +192,15 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
             memory_mib: 256
         }
     );
+
+    // The reboot applies the pending changes and frees the two vCPUs.
     let accepted = fixture
         .client
         .reboot_vm(&fixture.project, &shrunk.name, &VmReboot::default())
         .await
         .unwrap();
-    assert!(
-        fixture
-            .wait_until_done(&accepted, "reboot")
-            .await
-            .pending
-            .is_empty()
-    );
+    let rebooted = fixture.wait_until_done(&accepted, "reboot").await;
+    assert!(rebooted.pending.is_empty());
     assert_eq!(
         fixture.charged_resources().await,
         Charge {
@@ -232,7 +237,7 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
     );
 }
 
-/// Invalid updates change nothing.
+/// Invalid updates change nothing. `web` must have two vCPUs and a disk of 64 MiB.
 async fn check_invalid_updates(fixture: &Fixture) {
     let limits = QuotaLimits {
         vcpus: Some(3),
@@ -277,6 +282,7 @@ async fn check_invalid_updates(fixture: &Fixture) {
             "cannot be highly available",
         )
         .await;
+    // HA needs a guard, the node's fencing agent, and this node has none.
     fixture
         .assert_update_refused(
             json!({"ha": true}),
@@ -302,6 +308,7 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
         )
         .await;
 
+    // The DNS record moves at once. A repeated request succeeds although `web` no longer exists.
     let idempotent_client = fixture.client.with_idempotency_key("rename");
     let rename = update_request(json!({"name": "www", "user_data": "#cloud-config\n{}"}));
     let accepted = idempotent_client
@@ -316,6 +323,8 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
             .unwrap(),
         accepted
     );
+
+    // The running guest still has its old name and user data, but the old name is free for a new VM.
     let renamed = fixture.wait_until_done(&accepted, "update").await;
     assert_eq!(
         pending_changes(&renamed),
@@ -323,7 +332,7 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
     );
     fixture.create_vm(VmCreate::new("web", "tiny")).await;
 
-    // Growing the root disk grows the boot volume.
+    // Growing the root disk of `db` grows its boot volume. `seen_bytes` is the size that the node reports.
     fixture.update("db", json!({"disk_bytes": 64 * MIB})).await;
     let volume = fixture
         .client
@@ -345,6 +354,8 @@ async fn labels_and_protection_honor_if_match() {
         .get_vm_with_etag(&fixture.project, &name("web"))
         .await
         .unwrap();
+
+    // The first update changes the ETag, so the same request fails when it is repeated.
     let protect =
         update_request(json!({"labels": {"a": "1", "b": "2"}, "settings": {"deletion_protection": true}}));
     fixture
@@ -369,6 +380,7 @@ async fn labels_and_protection_honor_if_match() {
         .unwrap_err();
     assert!(error.to_string().contains("deletion protection"), "{error}");
 
+    // A `null` removes a label or a setting.
     let unprotected = fixture
         .update(
             "web",
@@ -386,17 +398,17 @@ async fn labels_and_protection_honor_if_match() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vm_is_not_restarted_elsewhere_before_its_node_confirms_ha() {
     let fixture = Fixture::start(WITH_VM_UPDATE).await;
+    // HA needs a guard, the node's fencing agent.
     crate::takeover::register_guard(&fixture.cluster, "node1").await;
     let web = name("web");
-    let failover_blocker = async || {
-        fixture
-            .client
-            .explain_vm(&fixture.project, &web)
-            .await
-            .unwrap()
-            .restart_elsewhere
+    // Returns the server's explanation of whether the VM would be restarted elsewhere.
+    let failover_explanation = async || {
+        let explanation = fixture.client.explain_vm(&fixture.project, &web).await.unwrap();
+        explanation.restart_elsewhere
     };
-    let without_ha = failover_blocker().await;
+    let without_ha = failover_explanation().await;
+
+    // While the agent is disconnected, HA stays pending and has no effect.
     fixture.agent.disconnect().await;
     let accepted = fixture
         .client
@@ -404,7 +416,9 @@ async fn a_vm_is_not_restarted_elsewhere_before_its_node_confirms_ha() {
         .await
         .unwrap();
     assert_eq!(pending_changes(&accepted), ["ha false true"]);
-    assert_eq!(failover_blocker().await, without_ha);
+    assert_eq!(failover_explanation().await, without_ha);
+
+    // HA takes effect once the agent has reconnected and confirmed it.
     let hub = vec![fixture.server.endpoint()];
     let _restarted = SimAgent::start_with(
         &fixture.cluster,
@@ -414,14 +428,9 @@ async fn a_vm_is_not_restarted_elsewhere_before_its_node_confirms_ha() {
         fixture.agent.state.clone(),
     )
     .await;
-    assert!(
-        fixture
-            .wait_until_done(&accepted, "update")
-            .await
-            .pending
-            .is_empty()
-    );
-    assert_ne!(failover_blocker().await, without_ha);
+    let confirmed = fixture.wait_until_done(&accepted, "update").await;
+    assert!(confirmed.pending.is_empty());
+    assert_ne!(failover_explanation().await, without_ha);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -430,6 +439,8 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
     let token = fixture
         .cluster
         .user_token("other", iam_client::Role::Admin, iam_client::Node::Root);
+
+    // Halt and kill a server at a fail point, first just before and then just after it commits the update.
     for (vcpus, point) in [(2, "change.decided"), (3, "change.written")] {
         let victim = fixture.cluster.start_server(&format!("vmc-{vcpus}")).await;
         let web = name("web");
@@ -446,6 +457,8 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
         )
         .await;
         victim.kill();
+
+        // Retry the request on the surviving server.
         let idempotent_client = fixture.client.with_idempotency_key(&format!("grow-{vcpus}"));
         let accepted = retry_while_unavailable(point, async || {
             idempotent_client

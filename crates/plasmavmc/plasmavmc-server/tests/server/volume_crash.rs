@@ -13,7 +13,9 @@ use crate::volumes::{volume_request, wait_for_volume_state};
 
 const MIB: u64 = 1 << 20;
 
-/// Each volume action, with the fail points on its path.
+/// Each volume action, with the fail points on its path. A fail point is a place at which a test can halt the
+/// server: before a commit (`decided`), after it (`written`), before it sends work to the node (`telling`),
+/// or after it has received the node's report (`heard`).
 const FAIL_POINTS: [(&str, &[&str]); 5] = [
     (
         "create",
@@ -88,9 +90,11 @@ async fn wait_for_effect(client: &PlasmaClient, action: &str) {
     let project = name("default");
     match action {
         "create" | "detach" => {
-            drop(wait_for_volume_state(client, &project, "data", VolumeState::Available).await)
+            wait_for_volume_state(client, &project, "data", VolumeState::Available).await;
         }
-        "attach" => drop(wait_for_volume_state(client, &project, "data", VolumeState::Attached).await),
+        "attach" => {
+            wait_for_volume_state(client, &project, "data", VolumeState::Attached).await;
+        }
         "resize" => {
             wait_until("the volume has grown", async || {
                 let volume = client.get_volume(&project, &name("data")).await.unwrap();
@@ -98,13 +102,14 @@ async fn wait_for_effect(client: &PlasmaClient, action: &str) {
             })
             .await
         }
-        _ => {
+        "delete" => {
             wait_until("the volume is deleted", async || {
                 let result = client.get_volume(&project, &name("data")).await;
                 result.is_err_and(|error| error.is_not_found()).then_some(())
             })
             .await
         }
+        other => panic!("{other}"),
     }
 }
 
@@ -121,6 +126,8 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
         .iter()
         .flat_map(|(action, points)| points.iter().map(|point| (*action, *point)));
     for (number, (interrupted_action, point)) in points.enumerate() {
+        // Each case gets its own server, node and VM. The agent connects to the server that will be killed,
+        // and falls back to the survivor.
         let victim = cluster.start_server(&format!("vmc-{number}")).await;
         let node = format!("node{number}");
         let vm = format!("vm{number}");
@@ -129,24 +136,24 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
         wait_until(
             "the node registers with the server that will be killed",
             async || {
-                agent
-                    .state
-                    .lock()
-                    .unwrap()
+                // The server sends the node's volume work at the start of every session.
+                let agent_state = agent.state.lock().unwrap();
+                agent_state
                     .received_messages
                     .contains(&"volume work")
                     .then_some(())
             },
         )
         .await;
-        let client = cluster.client(&victim, &token);
-        client
+        let victim_client = cluster.client(&victim, &token);
+        victim_client
             .create_vm(&project, &VmCreate::new(&vm, "tiny"), None)
             .await
             .unwrap();
-        wait_until_settled(&client, &project, &vm).await;
+        wait_until_settled(&victim_client, &project, &vm).await;
 
         // Take a volume through all actions. One of them is interrupted, and retried on the other server.
+        // The `Option` lets the one interrupted action consume the server.
         let mut victim = Some(victim);
         let mut operations = Vec::new();
         for action in ACTION_ORDER {
@@ -155,8 +162,9 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
             if action == interrupted_action {
                 let victim = victim.take().unwrap();
                 let reached = victim.fail_points.arm(point);
-                let victim_client = client.with_idempotency_key(&key);
-                send_until_fail_point(point, reached, send_action(&victim_client, action, &vm)).await;
+                let idempotent_victim_client = victim_client.with_idempotency_key(&key);
+                let request = send_action(&idempotent_victim_client, action, &vm);
+                send_until_fail_point(point, reached, request).await;
                 victim.kill();
             }
             let response = retry_while_unavailable(action, async || {
@@ -164,6 +172,8 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
             })
             .await;
             wait_for_effect(&survivor_client, action).await;
+
+            // Repeating the completed request changes nothing.
             let replayed = send_action(&idempotent_client, action, &vm).await.unwrap();
             assert_eq!(
                 replayed, response,

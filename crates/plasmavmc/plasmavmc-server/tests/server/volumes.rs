@@ -13,6 +13,7 @@ use crate::migration::wait_for_nodes;
 
 const MIB: u64 = 1 << 20;
 
+/// Returns a request for a volume. For a copy, an empty class and a size of 0 stand for those of the source.
 pub(crate) fn volume_request(volume: &str, class: &str, mib: u64) -> VolumeCreate {
     VolumeCreate {
         name: volume.to_owned(),
@@ -52,7 +53,7 @@ async fn wait_until_volume_deleted(client: &PlasmaClient, project: &Name, volume
     .await;
 }
 
-/// Waits until the volume's operation ends, and returns its state and error message.
+/// Waits until the volume's operation ends. Returns its state and its error message, empty on success.
 async fn wait_for_outcome(
     client: &PlasmaClient,
     project: &Name,
@@ -102,6 +103,8 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
         (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
     })
     .await;
+
+    // Create a local volume of 8 MiB.
     let created = client
         .create_volume(&project, &volume_request("data", "local", 8))
         .await
@@ -172,7 +175,7 @@ async fn attach_and_grow_on_two_vms(client: &PlasmaClient, project: &Name, agent
     }
 }
 
-/// Deleting a VM detaches its volumes but keeps them.
+/// Deleting the VM `b` detaches `data` but keeps it. The detached volume can still grow.
 async fn check_volume_outlives_its_vm(client: &PlasmaClient, project: &Name, agent: &SimAgent) {
     delete_vm_and_wait(client, project, "b").await;
     let unattached = wait_for_volume_state(client, project, "data", VolumeState::Available).await;
@@ -182,17 +185,9 @@ async fn check_volume_outlives_its_vm(client: &PlasmaClient, project: &Name, age
         .await
         .unwrap();
     wait_for_success(client, project, &grown).await;
-    assert_eq!(
-        agent
-            .state
-            .lock()
-            .unwrap()
-            .volume_files
-            .values()
-            .copied()
-            .collect::<Vec<_>>(),
-        [12 * MIB]
-    );
+    let agent_state = agent.state.lock().unwrap();
+    let file_sizes: Vec<_> = agent_state.volume_files.values().copied().collect();
+    assert_eq!(file_sizes, [12 * MIB]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,6 +195,8 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
+
+    // Each refusal adds a line to `errors`, which is compared at the end.
     let mut errors = String::new();
     let result = client
         .create_volume(&project, &volume_request("x", "local", 1))
@@ -215,6 +212,8 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         client.create_vm(&project, &vm_on(vm, node), None).await.unwrap();
         wait_until_settled(&client, &project, vm).await;
     }
+
+    // Create two volumes, each named after its storage class.
     let on_node1 = VolumeCreate {
         node: Some("node1".to_owned()),
         ..volume_request("local", "local", 4)
@@ -261,6 +260,7 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     "#]].assert_eq(&errors);
 }
 
+/// Expects the volume `local`, and nodes with 100 GiB of disk space each.
 async fn refused_creations(client: &PlasmaClient, project: &Name) -> String {
     let mib_per_tib = 1 << 20;
     let valid = || volume_request("x", "local", 1);
@@ -298,6 +298,7 @@ async fn refused_creations(client: &PlasmaClient, project: &Name) -> String {
     errors
 }
 
+/// Expects the detached volumes `local` and `shared`, and the VM `old` on the node without volume support.
 /// Leaves the volume `local` attached to the VM `a`.
 async fn refused_changes(client: &PlasmaClient, project: &Name) -> String {
     let mut errors = String::new();
@@ -333,6 +334,7 @@ async fn refused_by_quota(client: &PlasmaClient, project: &Name) -> String {
     errors += &refusal_line("too many", result);
     let result = client.resize_volume(project, &name("local"), 6 * MIB).await;
     errors += &refusal_line("too large", result);
+    // Growing to exactly the quota is allowed.
     client
         .resize_volume(project, &name("local"), 5 * MIB)
         .await
@@ -361,12 +363,16 @@ async fn a_detach_fails_if_the_guest_does_not_release_the_volume() {
     wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
     client.attach_volume(&project, &name("data"), "a").await.unwrap();
     wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
+
+    // The guest keeps the volume, which the simulated agent reports as "it is mounted".
     agent.state.lock().unwrap().refuses_detach = true;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
     let (state, error) = wait_for_outcome(&client, &project, &detached).await;
     assert_eq!(state, OperationState::Failed);
     assert_eq!(error.as_str(), "it is still attached: it is mounted");
     wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
+
+    // A second attempt succeeds once the guest releases the volume.
     agent.state.lock().unwrap().refuses_detach = false;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
     wait_for_success(&client, &project, &detached).await;
@@ -377,6 +383,7 @@ async fn a_detach_fails_if_the_guest_does_not_release_the_volume() {
 async fn concurrent_creates_respect_the_quota_and_only_one_concurrent_attach_wins() {
     const VMS: usize = 4;
     const VOLUMES: usize = 12;
+    const VOLUME_QUOTA: u32 = 7;
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let second_server = cluster.start_server("vmc-2").await;
@@ -393,8 +400,10 @@ async fn concurrent_creates_respect_the_quota_and_only_one_concurrent_attach_win
             .await
             .unwrap();
     }
+
+    // Request more volumes than the quota allows, through both servers at once.
     let limits = QuotaLimits {
-        volumes: Some(7),
+        volumes: Some(VOLUME_QUOTA),
         ..QuotaLimits::default()
     };
     client.set_quota(&project, &limits).await.unwrap();
@@ -408,12 +417,15 @@ async fn concurrent_creates_respect_the_quota_and_only_one_concurrent_attach_win
         }
     });
     let results = futures::future::join_all(creates).await;
-    let created: Vec<&Volume> = results.iter().flatten().collect();
-    assert_eq!(created.len(), 7, "{results:?}");
+    let created: Vec<&Volume> = results.iter().filter_map(|result| result.as_ref().ok()).collect();
+    assert_eq!(created.len(), VOLUME_QUOTA as usize, "{results:?}");
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         assert_eq!(error.kind(), Some(ErrorKind::ResourceExhausted), "{error}");
     }
-    assert_eq!(client.get_quota(&project).await.unwrap().volumes_used, 7);
+    assert_eq!(
+        client.get_quota(&project).await.unwrap().volumes_used,
+        VOLUME_QUOTA
+    );
 
     // All VMs race for one volume.
     let volume = created[0].name.clone();
@@ -441,6 +453,8 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     let agent1 = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
     let agent2 = SimAgent::start(&cluster, "node2", vec![server.endpoint()], WITH_VOLUMES).await;
     wait_for_nodes(&client, 2).await;
+
+    // Attach the shared volume `data` to the VM `a` on node2, which must therefore make any copy of it.
     client
         .create_vm(&project, &vm_on("a", "node2"), None)
         .await
@@ -472,7 +486,8 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     .await;
 }
 
-/// Deleting the VM waits until its node has copied the attached volume.
+/// Takes the snapshot `monday` of `data` and deletes the VM `a`. The deletion waits until the VM's node has
+/// copied the attached volume.
 async fn snapshot_while_deleting_the_vm(
     client: &PlasmaClient,
     project: &Name,
@@ -484,34 +499,26 @@ async fn snapshot_while_deleting_the_vm(
         snapshot: true,
         ..volume_request("monday", "", 0)
     };
+
+    // The node holds back the copy, so the deletion stays queued.
     agent2.state.lock().unwrap().defers_volume_tasks = true;
     client.create_volume(project, &snapshot).await.unwrap();
-    let queued = client
-        .delete_vm(project, &name("a"))
-        .await
-        .unwrap()
-        .operation
-        .unwrap();
-    let detail = client
-        .get_operation(project, &queued)
-        .await
-        .unwrap()
-        .detail
-        .unwrap();
+    let deleting = client.delete_vm(project, &name("a")).await.unwrap();
+    let operation_id = deleting.operation.unwrap();
+    let deletion = client.get_operation(project, &operation_id).await.unwrap();
+    let detail = deletion.detail.unwrap();
     assert!(detail.contains("`monday` is still being copied"), "{detail}");
+
+    // Once the copy is made, the deletion completes.
     agent2.run_deferred_tasks().await;
     wait_until_deleted(client, project, "a").await;
     let monday = wait_for_volume_state(client, project, "monday", VolumeState::Available).await;
     assert!(monday.snapshot);
     assert_eq!(monday.source.as_deref(), Some("data"));
     assert_eq!(monday.size_bytes, 4 * MIB);
+    let copy_sources = agent2.state.lock().unwrap().copy_sources.clone();
     assert_eq!(
-        agent2
-            .state
-            .lock()
-            .unwrap()
-            .copy_sources
-            .get(&monday.id.to_string()),
+        copy_sources.get(&monday.id.to_string()),
         Some(&data.id.to_string())
     );
 }
@@ -532,18 +539,20 @@ async fn check_snapshot_is_read_only(client: &PlasmaClient, project: &Name) {
     }
 }
 
-/// The snapshot outlives its source, and cannot be deleted while a new volume is copied from it.
+/// The snapshot `monday` outlives its source `data`, and cannot be deleted while the new volume `back` is
+/// copied from it. Leaves `back` attached to the VM `b`.
 async fn restore_from_snapshot(client: &PlasmaClient, project: &Name, agent1: &SimAgent, agent2: &SimAgent) {
     client.delete_volume(project, &name("data")).await.unwrap();
     wait_until_volume_deleted(client, project, "data").await;
-    let restored = VolumeCreate {
+    let request = VolumeCreate {
         source: Some("monday".to_owned()),
         ..volume_request("back", "", 6)
     };
+    // Either node may be chosen to copy a detached shared volume, so both hold back their tasks.
     for agent in [agent1, agent2] {
         agent.state.lock().unwrap().defers_volume_tasks = true;
     }
-    client.create_volume(project, &restored).await.unwrap();
+    client.create_volume(project, &request).await.unwrap();
     let rejection = client.delete_volume(project, &name("monday")).await.unwrap_err();
     assert!(
         rejection.to_string().contains("still being copied from it"),

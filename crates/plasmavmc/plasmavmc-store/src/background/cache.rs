@@ -17,9 +17,10 @@ pub trait Cache: Send {
 }
 
 impl BackgroundTask {
+    /// Returns a task that loads `cache` and then applies every change to it.
     pub fn cache(name: &'static str, client: &Client, cache: Box<dyn Cache>) -> Self {
         Self::new(name, (client.clone(), cache), |(client, cache)| {
-            Box::pin(load_and_watch(client, &mut **cache))
+            Box::pin(load_and_watch(client, cache.as_mut()))
         })
     }
 }
@@ -28,16 +29,17 @@ async fn load_and_watch(client: &Client, cache: &mut dyn Cache) -> PassResult {
     let mut watches = Vec::new();
     let mut listings = Vec::new();
     for prefix in cache.prefixes() {
+        // A watch's first update is a snapshot of its prefix.
         let mut watch = client.list_watch(prefix);
-        if let ListWatchUpdate::Snapshot(listing) =
-            watch.next().await.map_err(while_doing("loading a cache"))?
-        {
+        let first_update = watch.next().await.map_err(while_doing("loading a cache"))?;
+        if let ListWatchUpdate::Snapshot(listing) = first_update {
             listings.push(listing);
         }
         watches.push(watch);
     }
     cache.load(&listings)?;
     drop(listings);
+
     loop {
         // `select_all` favours the first future. Rotate so that a busy prefix cannot starve the others.
         watches.rotate_left(1);

@@ -20,6 +20,7 @@ pub struct Term {
     pub guard: Compare,
 }
 
+/// Creates the tasks that the leader runs during one term.
 type LeaderTasks = Box<dyn Fn(&Term) -> Vec<BackgroundTask> + Send + Sync>;
 
 struct Candidate {
@@ -27,7 +28,8 @@ struct Candidate {
     tasks: Tasks,
     address: String,
     leader_tasks: LeaderTasks,
-    /// The lease of the last campaign, which is renewed until it is revoked.
+    /// The id of the last campaign's lease, which is renewed until it is revoked. `None` before the first
+    /// campaign.
     lease: Option<i64>,
 }
 
@@ -47,6 +49,8 @@ impl BackgroundTask {
 }
 
 impl Candidate {
+    /// Waits to be elected, and leads until the lease or the leadership is lost. The next pass campaigns
+    /// again.
     async fn campaign(&mut self) -> PassResult {
         let lease = self
             .replace_lease()
@@ -67,19 +71,20 @@ impl Candidate {
     /// makes this assumption; otherwise two servers on the same wildcard address would depose each other
     /// forever.
     async fn replace_lease(&mut self) -> Result<Lease, Error> {
-        let stale = match self.lease {
+        let stale_lease = match self.lease {
             Some(previous) => Some(previous),
             None => {
-                let holder = self.client.get(KEY).await?;
-                holder
-                    .filter(|holder| holder.value == self.address)
-                    .map(|holder| holder.lease)
+                // This is the first campaign. The election key's value is the leader's address.
+                let leader = self.client.get(KEY).await?;
+                leader
+                    .filter(|leader| leader.value == self.address)
+                    .map(|leader| leader.lease)
             }
         };
-        if let Some(lease) = stale {
+        if let Some(lease) = stale_lease {
             match self.client.lease_revoke(lease).await {
-                Err(Error::LeaseNotFound) => {}
-                revoked => revoked?,
+                Ok(()) | Err(Error::LeaseNotFound) => {}
+                Err(error) => return Err(error),
             }
         }
         let lease = self.client.lease_grant(LEASE_TTL_S).await?;
@@ -87,6 +92,7 @@ impl Candidate {
         Ok(lease)
     }
 
+    /// Waits until this server is elected, and then runs the leader's tasks until it loses the leadership.
     async fn lead(&self, lease: &Lease) -> Result<(), Error> {
         let leadership = self.client.election(KEY).campaign(lease, &self.address).await?;
         tracing::info!(token = leadership.token(), "this server is the leader");

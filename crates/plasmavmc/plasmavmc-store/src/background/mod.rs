@@ -27,7 +27,7 @@ pub use self::election::Term;
 pub const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// The bounds of the wait for [`Next::OnChange`].
+/// The bounds of the wait for [`Next::OnChange`]. After the maximum, the pass runs even without a change.
 const MIN_CHANGE_WAIT: Duration = Duration::from_millis(25);
 const MAX_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
@@ -62,11 +62,14 @@ impl<S: Send> Pass for StatefulPass<S> {
     }
 }
 
+/// A pass together with its triggers. It is configured like a builder, and started with [`Self::spawn`].
 #[must_use]
 pub struct BackgroundTask {
     name: &'static str,
     pass: Box<dyn Pass>,
+    /// The key prefixes whose changes trigger a pass.
     prefixes: Vec<&'static str>,
+    /// Streams whose items each trigger a pass.
     signals: Vec<BoxStream<'static, ()>>,
     period: Option<Duration>,
     min_interval: Option<Duration>,
@@ -92,9 +95,12 @@ impl BackgroundTask {
         self
     }
 
+    /// Triggers when `signal` gets a new value.
     pub fn on_signal<T: Send + Sync + 'static>(mut self, signal: watch::Receiver<T>) -> Self {
         let changes = unfold(signal, |mut signal| async move {
-            signal.changed().await.ok().map(|()| ((), signal))
+            // The stream ends when the sender is dropped.
+            signal.changed().await.ok()?;
+            Some(((), signal))
         });
         self.signals.push(changes.boxed());
         self
@@ -106,6 +112,7 @@ impl BackgroundTask {
         self
     }
 
+    /// Delays the pass that follows a successful one until the wall clock's next multiple of `interval`.
     pub const fn at_most_every(mut self, interval: Duration) -> Self {
         self.min_interval = Some(interval);
         self
@@ -119,11 +126,11 @@ impl BackgroundTask {
     /// Runs the task until the server stops.
     pub fn spawn(self, client: &Client, tasks: &Tasks) {
         let client = client.clone();
-        let server = tasks.clone();
+        let shutdown = tasks.clone();
         tasks.spawn(self.name, Kind::Background, async move {
             tokio::select! {
                 () = self.drive(&client) => {}
-                () = server.stopping() => {}
+                () = shutdown.stopping() => {}
             }
             Ok(())
         });
@@ -138,14 +145,19 @@ impl BackgroundTask {
             watches.push(notify_on_key_changes(client, prefix, &triggered));
         }
         let mut signals = select_all(std::mem::take(&mut self.signals));
-        let signals = async {
+        let notify_on_signals = async {
             while signals.next().await.is_some() {
                 triggered.notify_one();
             }
         };
-        tokio::join!(join_all(watches), signals, self.repeat(client, &triggered));
+        tokio::join!(
+            join_all(watches),
+            notify_on_signals,
+            self.repeat(client, &triggered)
+        );
     }
 
+    /// Runs one pass after another, and waits in between for a trigger or until the next pass is due.
     async fn repeat(&mut self, client: &Client, triggered: &Notify) {
         let mut backoff = Backoff::new(MIN_BACKOFF, self.max_backoff);
         loop {

@@ -9,17 +9,21 @@ use super::error::StoreError;
 
 /// The version of a record whose format has never changed.
 pub const VERSION: u32 = 1;
-/// The version of all other records, and the newest that this build reads.
+/// The version with which records whose format has changed are written. It is the newest that this build
+/// reads.
 pub(crate) const NEWEST_VERSION: u32 = 3;
 
 pub(crate) const FORMAT: Format = Format::new("the PlasmaVMC record", NEWEST_VERSION);
 
+/// Returns [`VERSION`], for serde attributes that need a function.
 pub(crate) const fn base_version() -> u32 {
     VERSION
 }
 
-/// Serializes the field `version` of a record that is always written as [`NEWEST_VERSION`]. Earlier versions
-/// only lack fields, so the field is not read, and is [`VERSION`] in memory.
+/// Serializes the field `version` as [`NEWEST_VERSION`], whatever its value in memory.
+///
+/// Earlier versions of such a record only lack fields, so no code needs the stored version. The field is
+/// therefore not deserialized, and is [`VERSION`] in memory.
 pub(crate) fn newest_version<T, S: serde::Serializer>(_: &T, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u32(NEWEST_VERSION)
 }

@@ -27,7 +27,9 @@ pub struct DeferredDeletion {
 
 impl Record for DeferredDeletion {}
 
-/// Returns the key prefix of a project's markers. `kind` is [`SECURITY_GROUPS`] or [`IMAGES`].
+/// Returns the key prefix of a project's markers, or of those for public images if `project` is `None`.
+///
+/// Here and in the rest of this module, `kind` is [`SECURITY_GROUPS`] or [`IMAGES`].
 pub fn prefix(kind: &str, project: Option<ProjectId>) -> String {
     project.map_or_else(|| format!("{kind}public/"), |project| format!("{kind}{project}/"))
 }
@@ -52,11 +54,11 @@ impl DeferredDeletion {
 }
 
 impl Store {
+    /// Returns whether exactly this marker is stored. A marker for an earlier resource with the same name
+    /// does not count.
     pub async fn is_deferred(&self, kind: &str, marker: &DeferredDeletion) -> Result<bool, StoreError> {
-        Ok(self
-            .get::<DeferredDeletion>(&marker.key(kind))
-            .await?
-            .is_some_and(|stored| stored.value == *marker))
+        let stored = self.get::<DeferredDeletion>(&marker.key(kind)).await?;
+        Ok(stored.is_some_and(|stored| stored.value == *marker))
     }
 
     /// Removes a marker after its resource has been deleted. Does nothing if the marker has been rewritten

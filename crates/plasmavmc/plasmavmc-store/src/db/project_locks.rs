@@ -1,8 +1,8 @@
 //! Per-project locks for placing and freeing VMs.
 //!
-//! Both write the project's quota, so concurrent transactions would conflict. Within one server they take a
-//! fair lock instead. Placing and freeing have separate locks, so that a node's reports do not wait behind
-//! many creations.
+//! Placing and freeing a VM both write the project's quota, so concurrent transactions would conflict. Within
+//! one server they queue for a fair lock instead. The server has one [`ProjectLocks`] for placing and another
+//! for freeing, so that a node's reports of deleted VMs do not wait behind many creations.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -43,9 +43,9 @@ impl ProjectLocks {
     /// Waits for a project's lock. The project's permit is acquired before the global one, so that a caller
     /// waiting for a busy project does not block other projects.
     pub async fn acquire(&self, project: ProjectId) -> Result<ProjectLock, AcquireError> {
-        let project = self.project_semaphore(project).acquire_owned().await?;
+        let project_permit = self.project_semaphore(project).acquire_owned().await?;
         Ok(ProjectLock {
-            _project: project,
+            _project: project_permit,
             _global: Arc::clone(&self.global).acquire_owned().await?,
         })
     }
@@ -64,7 +64,7 @@ impl ProjectLocks {
             return existing;
         }
         if projects.len() >= MAX_CACHED_PROJECTS {
-            projects.retain(|_, project_locks| project_locks.strong_count() > 0);
+            projects.retain(|_, semaphore| semaphore.strong_count() > 0);
         }
         let semaphore = Arc::new(Semaphore::new(1));
         projects.insert(project, Arc::downgrade(&semaphore));
@@ -89,6 +89,8 @@ mod tests {
             acquire_with_timeout(0).await.is_err(),
             "one project was locked twice"
         );
+
+        // Hold as many locks as the global limit allows.
         let mut others = Vec::new();
         for n in 1..MAX_CONCURRENT_LOCKS as u128 {
             others.push(project_locks.acquire(project(n)).await.unwrap());
@@ -99,6 +101,8 @@ mod tests {
         );
         drop(first);
         assert!(acquire_with_timeout(0).await.is_ok());
+
+        // Release the other locks, and use many more projects than the map may hold.
         for n in 0..3 * MAX_CACHED_PROJECTS as u128 {
             drop(others.pop());
             drop(project_locks.acquire(project(1000 + n)).await.unwrap());

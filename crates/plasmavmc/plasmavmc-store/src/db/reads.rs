@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, oneshot};
 /// Maximum number of unbatched reads in flight. Further reads are queued.
 const MAX_DIRECT_READS: usize = 2;
 /// Maximum number of tasks that send batches. Each has one transaction in flight.
-const MAX_SENDERS: usize = 2;
+const MAX_BATCH_TASKS: usize = 2;
 
 /// Maximum number of records read in one transaction (etcd allows 128 operations).
 pub(crate) const READ_BATCH: usize = 100;
@@ -23,7 +23,8 @@ type ReadResult = Result<Option<KeyValue>, Error>;
 #[derive(Debug, Default)]
 struct Queue {
     reads: VecDeque<(String, oneshot::Sender<ReadResult>)>,
-    senders: usize,
+    /// Number of running tasks that send batches.
+    batch_tasks: usize,
 }
 
 #[derive(Debug)]
@@ -49,37 +50,41 @@ impl ReadBatcher {
     }
 
     pub(crate) async fn get(self: &Arc<Self>, key: &str) -> ReadResult {
-        // Without a permit, join a batch. Read directly after all if the batch's task was stopped.
-        let permit = self.direct_permits.try_acquire();
-        if permit.is_err()
-            && let Ok(outcome) = self.enqueue(key).await
-        {
-            return outcome;
+        // The permit is held until the direct read below has finished.
+        let direct_permit = self.direct_permits.try_acquire();
+        if direct_permit.is_err() {
+            let batched = self.enqueue(key).await;
+            // The channel fails only if the batch's task was stopped. In that case, read directly after all.
+            if let Ok(outcome) = batched {
+                return outcome;
+            }
         }
         self.client.get(key).await
     }
 
+    /// Queues a read, and starts another task that sends batches if fewer than the maximum are running.
     fn enqueue(self: &Arc<Self>, key: &str) -> oneshot::Receiver<ReadResult> {
-        let (sender, receiver) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let mut queue = self.queue();
-        queue.reads.push_back((key.to_owned(), sender));
-        if queue.senders < MAX_SENDERS {
-            queue.senders += 1;
-            let reads = Arc::clone(self);
+        queue.reads.push_back((key.to_owned(), reply));
+        if queue.batch_tasks < MAX_BATCH_TASKS {
+            queue.batch_tasks += 1;
+            let batcher = Arc::clone(self);
             self.tasks.spawn("batched reads", Kind::Background, async move {
-                reads.send_all().await;
+                batcher.send_all().await;
                 Ok(())
             });
         }
         receiver
     }
 
+    /// Sends batches until the queue is empty.
     async fn send_all(&self) {
         loop {
             let batch: Vec<_> = {
                 let mut queue = self.queue();
                 if queue.reads.is_empty() {
-                    queue.senders -= 1;
+                    queue.batch_tasks -= 1;
                     return;
                 }
                 let count = queue.reads.len().min(READ_BATCH);
@@ -88,15 +93,15 @@ impl ReadBatcher {
             let txn = Txn::new().then(batch.iter().map(|(key, _)| Op::get(key)));
             match self.client.txn(txn).await {
                 Ok(response) => {
-                    for (index, (_, sender)) in batch.into_iter().enumerate() {
-                        let _cancelled = sender.send(Ok(response.get(index).cloned()));
+                    for (index, (_, reply)) in batch.into_iter().enumerate() {
+                        let _cancelled = reply.send(Ok(response.get(index).cloned()));
                     }
                 }
                 // Fail the queued reads too. Otherwise a read would wait for the deadlines of all batches
                 // ahead of it.
                 Err(error) => {
-                    for (_, sender) in batch.into_iter().chain(self.queue().reads.drain(..)) {
-                        let _cancelled = sender.send(Err(error.clone()));
+                    for (_, reply) in batch.into_iter().chain(self.queue().reads.drain(..)) {
+                        let _cancelled = reply.send(Err(error.clone()));
                     }
                 }
             }

@@ -25,10 +25,10 @@ pub struct Retention {
     pub min_age_ms: i64,
 }
 
-/// An incrementally updated cache of the end times of one kind of record. An open record has `None`.
+/// An incrementally updated cache of the end times of one kind of record.
 #[derive(Debug, Default)]
 pub struct EndTimes {
-    /// Unix times in milliseconds.
+    /// Unix times in milliseconds. A record that has not ended yet has `None`.
     pub(crate) by_key: BTreeMap<Vec<u8>, Option<i64>>,
     /// The first revision that has not been read yet.
     next_revision: i64,
@@ -44,7 +44,7 @@ impl Store {
         times: &mut EndTimes,
     ) -> Result<(), StoreError> {
         let mut start = prefix.as_bytes().to_vec();
-        let mut revision = None;
+        let mut first_page_revision = None;
         loop {
             let range = RangeRequest {
                 key: start.clone().into(),
@@ -60,17 +60,16 @@ impl Store {
                 .map_err(while_doing("reading changed records"))?;
 
             // Keep the revision of the first page, so that the next call sees changes made during this one.
-            revision = revision.or_else(|| page.header.map(|header| header.revision));
+            first_page_revision = first_page_revision.or_else(|| page.header.map(|header| header.revision));
             for kv in page.kvs {
                 let kv = KeyValue::from(kv);
                 // Appending a zero byte gives the smallest key after this one.
                 start = [&kv.key[..], &[0]].concat();
-                times
-                    .by_key
-                    .insert(kv.key.to_vec(), ended_at_ms(&decode(&kv)?.value));
+                let record = decode::<T>(&kv)?.value;
+                times.by_key.insert(kv.key.to_vec(), ended_at_ms(&record));
             }
             if !page.more {
-                times.next_revision = revision.map_or(0, |revision| revision + 1);
+                times.next_revision = first_page_revision.map_or(0, |revision| revision + 1);
                 return Ok(());
             }
         }
@@ -85,11 +84,13 @@ impl Store {
         now_ms: i64,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
-        let ended = times
-            .by_key
-            .iter()
-            .filter_map(|(key, ended_at_ms)| Some(((*ended_at_ms)?, key.clone())));
-        let expired = keys_to_delete(ended.collect(), retention, now_ms);
+        let mut ended = Vec::new();
+        for (key, ended_at_ms) in &times.by_key {
+            if let Some(ended_at_ms) = ended_at_ms {
+                ended.push((*ended_at_ms, key.clone()));
+            }
+        }
+        let expired = keys_to_delete(ended, retention, now_ms);
         let mut trimmed = 0;
         for batch in expired.chunks(DELETE_BATCH_SIZE) {
             let txn = Txn::new()
@@ -108,9 +109,10 @@ impl Store {
     }
 }
 
-/// Returns the keys of the ended records to delete: those past the maximum age and, while too many remain,
-/// the oldest of the project that has the most. This keeps a busy project from displacing other projects'
-/// records.
+/// Chooses which of the `ended` records, each an end time and a key, to delete.
+///
+/// All records past the maximum age are deleted. While too many remain, the project that has the most loses
+/// its oldest one, so that a busy project cannot displace the records of other projects.
 fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: i64) -> Vec<Vec<u8>> {
     ended.sort_unstable();
     let expired_count =
@@ -118,11 +120,11 @@ fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: 
     let (expired, unexpired) = ended.split_at(expired_count);
 
     // Rank each record by the number of newer ones in its project. A key ends in `PROJECT/ID`.
-    let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let mut count_by_project: BTreeMap<&[u8], usize> = BTreeMap::new();
     let mut ranked = Vec::new();
     for (ended_at_ms, key) in unexpired.iter().rev() {
         let project = key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
-        let newer_count = counts.entry(project).or_default();
+        let newer_count = count_by_project.entry(project).or_default();
         ranked.push(RankedRecord {
             newer_in_project: *newer_count,
             age_ms: now_ms - ended_at_ms,
@@ -132,6 +134,7 @@ fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: 
     }
     ranked.sort_unstable();
 
+    // The first `max_count` ranked records are kept. The rest are deleted, unless they are too young.
     let mut keys: Vec<Vec<u8>> = expired.iter().map(|(_, key)| key.clone()).collect();
     for surplus in ranked.into_iter().skip(retention.max_count).rev() {
         if surplus.age_ms >= retention.min_age_ms {
@@ -141,7 +144,8 @@ fn keys_to_delete(mut ended: Vec<(i64, Vec<u8>)>, retention: Retention, now_ms: 
     keys
 }
 
-/// Sorts the records that are most worth keeping first.
+/// The derived order puts the records that are most worth keeping first: the newest of each project, then the
+/// second newest of each, and so on.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankedRecord<'a> {
     newer_in_project: usize,
