@@ -25,7 +25,7 @@ pub struct Caller {
     pub authorizer: Authorizer,
     /// The test user, who initially has no bindings.
     pub user: PrincipalId,
-    /// An access token of `user` that may create credentials.
+    /// An access token of `user` that may also create lasting credentials, such as TSIG keys.
     pub token: String,
     /// An access token of `user` that may not create credentials.
     pub ordinary_token: String,
@@ -58,6 +58,7 @@ impl Caller {
         Self {
             authorizer: world.authorizer(),
             user,
+            // `dns_keys_token` issues a token that may also create TSIG keys.
             token: world.dns_keys_token(user).unwrap(),
             ordinary_token: world.token(user).unwrap(),
             admin_token: world.dns_keys_token(admin).unwrap(),
@@ -114,7 +115,7 @@ impl Caller {
             changes.push((role_key(role_id), Some(serde_json::to_vec(&role).unwrap())));
             changes.push((binding_key, Some(serde_json::to_vec(&binding).unwrap())));
         }
-        // Keep the current revision, because Aegis compares it with the revision of its store.
+        // Keep the current revision. Aegis, the IAM service, compares it with the revision of its store.
         let changes = changes
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_deref()));

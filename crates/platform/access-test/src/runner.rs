@@ -1,5 +1,8 @@
 //! Runs a permission table. Each row is sent first as the callers who must be refused, and then as the
 //! permitted caller.
+//!
+//! Users authenticate with tokens. Services authenticate with client certificates, which are identified by a
+//! *path* such as `service/aegis`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,8 +21,8 @@ const WAIT_LIMIT_AFTER_FAILURE: Duration = Duration::from_secs(5);
 const MAX_BODY_CHARS: usize = 300;
 /// Certificate path of a service that no route grants special access to.
 const UNPRIVILEGED_SERVICE: &str = "service/metrics";
-/// A grant that makes the project visible to the caller, so that a refusal is a 403 and can be told from the
-/// 404 of a missing resource. No operation checks this permission on a project.
+/// A grant that makes the project visible to the caller. A refusal is then a 403, which cannot be mistaken
+/// for the 404 of a missing resource. The grant allows nothing, because no operation checks it on a project.
 const MEMBERSHIP: Grant<'static> = Grant {
     action: "cluster.log.read",
     scope: Scope::Project,
@@ -50,7 +53,9 @@ struct Case {
 #[derive(Default)]
 struct ExpectedResponse {
     status: u16,
+    /// Texts that the body must contain.
     present: Vec<String>,
+    /// Texts that the body must not contain.
     absent: Vec<String>,
     /// Maps each variable to the JSON pointer of the response field that it receives.
     captures: BTreeMap<String, String>,
@@ -171,7 +176,7 @@ impl<'a> PermissionTest<'a> {
                 }
                 self.expect_refusal(&case, "the administrator", as_admin, 403)
                     .await;
-                // A row that names the unprivileged service is open to every workload, so there is no
+                // A row that names the unprivileged service is open to every service, so there is no
                 // certificate to refuse.
                 if path != UNPRIVILEGED_SERVICE {
                     let request = case.with_certificate(UNPRIVILEGED_SERVICE);
@@ -186,6 +191,8 @@ impl<'a> PermissionTest<'a> {
                 self.check_authentication(&case).await;
                 self.check_outsiders(&case, permissions).await;
                 self.check_permissions(&case, permissions).await;
+
+                // From here on, the user holds exactly the row's permissions.
                 self.caller.set_grants(&exact_grants(permissions));
                 if *needs_credentials_token {
                     let ordinary = case.with_header(bearer(&self.caller.ordinary_token));
@@ -205,29 +212,35 @@ impl<'a> PermissionTest<'a> {
         self.expect_refusal(case, "an expired token", expired, 401).await;
     }
 
-    /// Checks that another project's administrator and an unprivileged service are both refused, if the row's
-    /// first permission is on the project.
+    /// Checks that another project's administrator and an unprivileged service are both refused. Does nothing
+    /// unless the row's first permission is on the project and is tested.
     async fn check_outsiders(&mut self, case: &Case, permissions: &[Permission]) {
-        let first = permissions.first().filter(|first| first.scope == Scope::Project);
-        let Some(refusal) = first.and_then(|first| first.refusal_status) else {
+        let Some(first) = permissions.first() else { return };
+        if first.scope != Scope::Project {
+            return;
+        }
+        let Some(refusal_status) = first.refusal_status else {
             return;
         };
+
         self.caller.set_grants(&[Grant {
             action: ADMIN_ROLE,
             scope: Scope::OtherProject,
         }]);
-        // A 403 would reveal that the project exists.
+        // A path that names the project must get 404, because a 403 would reveal that the project exists.
         let names_project = case.request.path.contains(&format!("/projects/{PROJECT}"));
-        let status = if names_project { 404 } else { refusal };
+        let status = if names_project { 404 } else { refusal_status };
         let request = case.with_header(self.credential.clone());
         let response = self.transport.send(request).await;
-        // A 404 always counts as a refusal, because the 404 of a hidden project can match the row's expected
-        // response.
+        // A refusal must normally differ from the row's response. A 404 is exempt from that rule, because the
+        // row itself may expect a 404.
         let is_refused =
             response.status == 404 || (response.status == status && !case.expected.matches(&response));
         if !is_refused {
             self.record_failure(case, "another project's administrator is not refused", &response);
         }
+
+        // The service is refused if it gets an error, or any response other than the permitted caller's.
         let request = case.with_certificate(UNPRIVILEGED_SERVICE);
         let response = self.transport.send(request).await;
         if response.status < 400 && case.expected.matches(&response) {
@@ -240,14 +253,14 @@ impl<'a> PermissionTest<'a> {
     async fn check_permissions(&mut self, case: &Case, permissions: &[Permission]) {
         let request = case.with_header(self.credential.clone());
         for (index, permission) in permissions.iter().enumerate() {
-            let Some(refusal) = permission.refusal_status else {
+            let Some(refusal_status) = permission.refusal_status else {
                 continue;
             };
             let mut grants = exact_grants(permissions);
             grants[index].scope = permission.scope.widest_insufficient();
             self.caller.set_grants(&grants);
             let caller_label = format!("a caller without `{}`", permission.action);
-            self.expect_refusal(case, &caller_label, request.clone(), refusal)
+            self.expect_refusal(case, &caller_label, request.clone(), refusal_status)
                 .await;
             // The row needs the built-in role itself, so an equivalent custom role must be refused.
             if permission.action == ADMIN_ROLE {
@@ -258,7 +271,7 @@ impl<'a> PermissionTest<'a> {
                     case,
                     "a custom role with all permissions",
                     request.clone(),
-                    refusal,
+                    refusal_status,
                 )
                 .await;
             }
@@ -276,6 +289,7 @@ impl<'a> PermissionTest<'a> {
                 &response,
             );
         } else if response.status == 401 && case.request.path.starts_with("/v1/") && !response.has_challenge {
+            // A 401 of the REST API under `/v1/` must also say how to authenticate.
             self.record_failure(case, "the 401 lacks `WWW-Authenticate`", &response);
         }
     }
@@ -295,8 +309,10 @@ impl<'a> PermissionTest<'a> {
         let mut last_response = None;
         // The timeout error can be ignored, because `check_response` reports the last response as a mismatch.
         let _ = wait::try_until_async("the response matches the row", limit, async || {
-            let response = last_response.insert(self.transport.send(request.clone()).await);
-            case.expected.matches(response)
+            let response = self.transport.send(request.clone()).await;
+            let is_expected = case.expected.matches(&response);
+            last_response = Some(response);
+            is_expected
         })
         .await;
         self.check_response(case, &last_response.unwrap());
@@ -338,8 +354,9 @@ impl<'a> PermissionTest<'a> {
         let mut parts = text.split('$');
         let mut expanded = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            let end = part.find(|c: char| !c.is_ascii_lowercase() && c != '_');
-            let (name, rest) = part.split_at(end.unwrap_or(part.len()));
+            // Each part follows a `$`, so it begins with a variable's name.
+            let name_end = part.find(|c: char| !c.is_ascii_lowercase() && c != '_');
+            let (name, rest) = part.split_at(name_end.unwrap_or(part.len()));
             let value = self.variables.get(name);
             expanded += value.unwrap_or_else(|| panic!("unknown variable `${name}` in `{text}`"));
             expanded += rest;
@@ -347,6 +364,7 @@ impl<'a> PermissionTest<'a> {
         expanded
     }
 
+    /// Parses a status, followed by any of `$NAME=/POINTER`, `!ABSENT_TEXT` and `PRESENT_TEXT`.
     fn parse_expected_response(&self, column: &str) -> ExpectedResponse {
         let mut words = column.split_whitespace();
         let mut expected = ExpectedResponse {
@@ -373,7 +391,7 @@ impl<'a> PermissionTest<'a> {
         let mut query = "";
         let mut rest = column.as_str();
 
-        // Consume the words before the body. The `table` module describes the syntax.
+        // Consume the words before the body: `?QUERY`, `PARAMETER=VALUE` and `HEADER:VALUE`.
         while !rest.is_empty() && !rest.starts_with(['{', '<', '@']) {
             let (word, after) = rest.split_once(' ').unwrap_or((rest, ""));
             if word.starts_with('?') {
@@ -410,13 +428,14 @@ impl<'a> PermissionTest<'a> {
 
 /// Replaces each `{parameter}` in a path. One without a value becomes `ghost`, a resource that does not exist.
 fn fill_path(template: &str, parameters: &BTreeMap<String, String>) -> String {
-    let segments = template
-        .split('/')
-        .map(|segment| match segment.strip_prefix('{') {
-            Some(name) => parameters
-                .get(name.trim_end_matches('}'))
-                .map_or("ghost", String::as_str),
-            None => segment,
-        });
-    segments.collect::<Vec<_>>().join("/")
+    let mut segments = Vec::new();
+    for segment in template.split('/') {
+        if let Some(placeholder) = segment.strip_prefix('{') {
+            let value = parameters.get(placeholder.trim_end_matches('}'));
+            segments.push(value.map_or("ghost", String::as_str));
+        } else {
+            segments.push(segment);
+        }
+    }
+    segments.join("/")
 }

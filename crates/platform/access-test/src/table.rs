@@ -10,15 +10,20 @@
 //!
 //! **Operation:** an OpenAPI operation ID, or `METHOD /path` for a route outside the document.
 //!
-//! **Request:** any of `PARAMETER=VALUE` for the path, `?QUERY` and `HEADER:VALUE`, then a body: JSON, `<TEXT` with `\n` for
-//! line breaks, or `@NAME` for bytes from the test. A path parameter defaults to the variable of its name, or else to
-//! `ghost`. `$NAME` stands for a variable.
+//! **Request:** any of `PARAMETER=VALUE` for the path, `?QUERY` and `HEADER:VALUE`, followed by a body. The
+//! body is JSON, `<TEXT` with `\n` for line breaks, or `@NAME` for bytes from the test. `$NAME` stands for a
+//! variable. A path parameter without a value takes the variable of its name. If there is no such variable,
+//! the parameter becomes `ghost`, the name of a resource that does not exist.
 //!
 //! **Requirement:** all permissions that the request needs, or one of the keywords of [`Requirement`]. A
-//! permission is needed on the project, unless `@root`, `@organisation` or `@other` follows it. A caller
-//! without the permission must get 403, unless `:STATUS` follows it. The name `admin` stands for the built-in
-//! admin role, and `credentials-token` for a token that may create credentials. A permission prefixed with
-//! `+` is granted, but the request is not tested without it.
+//! permission is written `[+]ACTION[@SCOPE][:STATUS]`:
+//!
+//! - `+` grants the permission without testing that the request is refused without it.
+//! - `ACTION` may be `admin`, for the built-in admin role.
+//! - `SCOPE` is where the permission is needed: `root`, `organisation`, `other`, or by default `project`.
+//! - `STATUS` is what a caller without the permission must get, by default 403.
+//!
+//! The additional word `credentials-token` means that the request needs a token that may create credentials.
 //!
 //! **Response:** the status, then any of `TEXT` that the body must contain, `!TEXT` that it must not contain,
 //! and `$NAME=/POINTER`, which stores a field in a variable. A response to a refused caller must not match
@@ -171,13 +176,14 @@ impl Requirement {
             ["public"] => Self::Public,
             ["certificate", path] => Self::Certificate(path.to_owned()),
             _ => {
-                let is_permission = |word: &&&str| !["signed-in", "credentials-token"].contains(word);
+                let mut permissions = Vec::new();
+                for &word in &words {
+                    if !matches!(word, "signed-in" | "credentials-token") {
+                        permissions.push(Permission::parse(word));
+                    }
+                }
                 Self::User {
-                    permissions: words
-                        .iter()
-                        .filter(is_permission)
-                        .map(|word| Permission::parse(word))
-                        .collect(),
+                    permissions,
                     needs_credentials_token: words.contains(&"credentials-token"),
                 }
             }

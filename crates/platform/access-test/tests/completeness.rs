@@ -45,10 +45,12 @@ fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
+/// Returns the names of all permissions, which are also called actions. The admin role holds every one.
 fn actions() -> impl Iterator<Item = &'static str> {
     Role::Admin.actions().map(|action| action.name)
 }
 
+/// Returns the permissions for which the service's table tests that a caller without them is refused.
 fn tested_actions(service: Service) -> BTreeSet<String> {
     let mut tested = BTreeSet::new();
     for row in Table::load(service).test_rows() {
@@ -85,6 +87,7 @@ fn named_actions(service: Service) -> BTreeSet<&'static str> {
             read_sources(&path.join("src"), &mut sources);
         }
     }
+    // Splitting at quotes also yields the code between literals, but none of that equals a permission's name.
     let literals: BTreeSet<&str> = sources.split('"').collect();
     actions().filter(|action| literals.contains(action)).collect()
 }

@@ -58,38 +58,52 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self
     }
 
-    /// Treats these operations as streams. WebSockets, event streams and binary transfers are detected
-    /// automatically.
+    /// Treats these operations as streams, which are long-lived requests whose number is limited. WebSockets,
+    /// event streams and binary transfers are detected automatically.
     pub fn streams(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.overrides.streams.push((operations, true));
+        let is_stream = true;
+        self.conventions.overrides.streams.push((operations, is_stream));
         self
     }
 
-    /// Lets these operations write to Chainfire's reserved space, so that they work when it is nearly full.
-    /// Reads and deletions are always allowed to.
+    /// Lets these operations write to the reserved space of Chainfire, the cluster's key-value store, so that
+    /// they work when the store is nearly full. Reads and deletions may always use that space.
     pub fn essential(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.overrides.essential.push((operations, true));
+        let is_essential = true;
+        self.conventions
+            .overrides
+            .essential
+            .push((operations, is_essential));
         self
     }
 
     /// Excludes these operations from an earlier call to [`Self::essential`].
     pub fn inessential(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.overrides.essential.push((operations, false));
+        let is_essential = false;
+        self.conventions
+            .overrides
+            .essential
+            .push((operations, is_essential));
         self
     }
 
     /// Marks short operations on a tenant's data, which are neither audited nor counted as streams.
     pub fn data_plane(mut self, operations: &'static [&'static str]) -> Self {
-        self.conventions.overrides.streams.push((operations, false));
+        let is_stream = false;
+        self.conventions.overrides.streams.push((operations, is_stream));
         self.unaudited(operations, "data plane")
     }
 
-    /// Enables dry runs of `operations`, given by ID, through the endpoint `route`. Their handlers must have
-    /// no side effects except through the [`DryRunState`].
-    pub fn dry_runs(mut self, route: &'static [&'static str], operations: &'static [&'static str]) -> Self {
+    /// Enables dry runs of `operations`, given by ID. Their handlers must have no side effects except through
+    /// the [`DryRunState`]. `endpoint` selects the operation that accepts the dry runs.
+    pub fn dry_runs(
+        mut self,
+        endpoint: &'static [&'static str],
+        operations: &'static [&'static str],
+    ) -> Self {
         self.conventions.overrides.dry_runs = operations;
-        self.unaudited(route, DRY_RUN_AUDIT_EXEMPTION)
-            .body_limit_of(route, dry_run::MAX_BODY_BYTES)
+        self.unaudited(endpoint, DRY_RUN_AUDIT_EXEMPTION)
+            .body_limit_of(endpoint, dry_run::MAX_BODY_BYTES)
     }
 
     /// Returns the runner that the handler of the dry-run endpoint calls.
@@ -98,6 +112,7 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         S: DryRunState,
     {
         let routes = document::finish(&mut self.document, &self.conventions);
+        // The runner checks each operation's body limit itself.
         DryRunner::new(self.router.layer(DefaultBodyLimit::disable()), routes)
     }
 
@@ -115,7 +130,8 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
         self
     }
 
-    /// Adds no derived fields to the responses of the paths with this prefix, for example because they are signed.
+    /// Adds no derived fields ([`Self::timestamp`], [`Self::alias`]) to the responses of the paths with this
+    /// prefix, for example because those responses are signed.
     pub fn verbatim(mut self, prefix: &'static str) -> Self {
         self.conventions.verbatim.push(prefix);
         self
@@ -185,6 +201,7 @@ fn assemble(
     requests: RequestStore,
     overrides: &RuleOverrides,
 ) -> Router {
+    // A selector that matches no operation is a mistake in the service.
     debug_assert_eq!(overrides.unused_selector(document), None);
     let text = axum::body::Bytes::from(document.to_string());
     let serve_document = async move || ([("content-type", "application/json")], text);

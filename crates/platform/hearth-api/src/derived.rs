@@ -35,17 +35,20 @@ pub(crate) struct DerivedField {
 }
 
 impl DerivedField {
+    /// Computes the field's value from the value of its source. An invalid time gives `null`.
     fn value(self, source: &Value) -> Value {
         let Conversion::Timestamp(unit) = self.conversion else {
             return source.clone();
         };
-        let time = source.as_u64().map(match unit {
+        let to_duration = match unit {
             TimeUnit::Seconds => Duration::from_secs,
             TimeUnit::Milliseconds => Duration::from_millis,
-        });
+        };
+        let time = source.as_u64().map(to_duration);
         time.and_then(hearth_service::clock::rfc3339).into()
     }
 
+    /// Returns the field's schema, given the schema of its source.
     fn schema(self, source: &Value) -> Value {
         let (mut schema, description) = match self.conversion {
             Conversion::Copy => (source.clone(), format!("Same as `{}`.", self.source)),
@@ -96,10 +99,14 @@ fn plan_schema(
     let mut steps = Vec::new();
     let mut nested_properties = Vec::new();
     if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
-        let nested = properties.iter().filter(|(_, property)| has_subschemas(property));
-        nested_properties.extend(nested.map(|(name, _)| name.clone()));
+        for (name, property) in properties.iter() {
+            if has_subschemas(property) {
+                nested_properties.push(name.clone());
+            }
+        }
         for field in fields {
-            if let Some(derived) = properties.get(field.source).map(|source| field.schema(source)) {
+            if let Some(source) = properties.get(field.source) {
+                let derived = field.schema(source);
                 properties.entry(field.name).or_insert(derived);
                 steps.push(Step::Add(*field));
             }
@@ -111,25 +118,26 @@ fn plan_schema(
         .get("$ref")
         .and_then(Value::as_str)
         .and_then(|target| target.strip_prefix('#'));
-    let mut alternatives: Vec<String> = reference.map(str::to_owned).into_iter().collect();
+    // A referenced or combined schema describes the same value as this one.
+    let mut same_value_schemas = Vec::new();
+    if let Some(pointer) = reference {
+        same_value_schemas.push(pointer.to_owned());
+    }
     for keyword in COMBINATIONS {
         let count = schema.get(keyword).and_then(Value::as_array).map_or(0, Vec::len);
-        alternatives.extend((0..count).map(|index| format!("{location}/{keyword}/{index}")));
+        same_value_schemas.extend((0..count).map(|index| format!("{location}/{keyword}/{index}")));
     }
     let mut containers = CONTAINERS.to_vec();
     containers.retain(|keyword| schema.get(keyword).is_some_and(has_subschemas));
 
+    // Visit the subschemas.
     ancestors.push(location.to_owned());
-    for alternative in alternatives {
-        steps.extend(plan_schema(document, &alternative, fields, ancestors));
+    for pointer in same_value_schemas {
+        steps.extend(plan_schema(document, &pointer, fields, ancestors));
     }
     for name in nested_properties {
-        let inner = plan_schema(
-            document,
-            &format!("{location}/properties/{}", escape(&name)),
-            fields,
-            ancestors,
-        );
+        let pointer = format!("{location}/properties/{}", escape(&name));
+        let inner = plan_schema(document, &pointer, fields, ancestors);
         if !inner.is_empty() {
             steps.push(Step::Field(name, inner));
         }
@@ -159,11 +167,13 @@ pub(crate) fn escape(segment: &str) -> String {
     segment.replace('~', "~0").replace('/', "~1")
 }
 
+/// Adds derived fields to `value`, following the steps that [`plan`] has returned for its schema.
 pub(crate) fn apply(steps: &[Step], value: &mut Value) {
     for step in steps {
         match (step, &mut *value) {
             (Step::Add(field), Value::Object(object)) => {
-                if let Some(derived) = object.get(field.source).map(|source| field.value(source)) {
+                if let Some(source) = object.get(field.source) {
+                    let derived = field.value(source);
                     object.entry(field.name).or_insert(derived);
                 }
             }
@@ -178,6 +188,7 @@ pub(crate) fn apply(steps: &[Step], value: &mut Value) {
             (Step::Each(steps), Value::Array(items)) => {
                 items.iter_mut().for_each(|inner| apply(steps, inner))
             }
+            // The step does not apply to this value, which may be `null` or another variant of the schema.
             _ => {}
         }
     }

@@ -47,15 +47,15 @@ pub(crate) fn initial_document(title: &str, description: &str, openapi: &utoipa:
 
 /// Returns the path and method of every operation.
 pub(crate) fn operations(document: &Value) -> Vec<(String, Method)> {
-    let paths = document["paths"].as_object().into_iter().flatten();
-    paths
-        .flat_map(|(path, item)| {
-            let methods = METHODS
-                .into_iter()
-                .filter(|method| item.get(method_key(method)).is_some());
-            methods.map(|method| (path.clone(), method))
-        })
-        .collect()
+    let mut operations = Vec::new();
+    for (path, item) in document["paths"].as_object().into_iter().flatten() {
+        for method in METHODS {
+            if item.get(method_key(&method)).is_some() {
+                operations.push((path.clone(), method));
+            }
+        }
+    }
+    operations
 }
 
 pub(crate) fn method_key(method: &Method) -> String {
@@ -74,6 +74,7 @@ pub(crate) fn finish(document: &mut Value, conventions: &Conventions) -> Routes 
     )
 }
 
+/// Applies the conventions to one operation in `document`, and returns its entry for the route table.
 fn finish_operation(document: &mut Value, path: String, method: Method, conventions: &Conventions) -> Route {
     let has_prefix_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
     let is_public = has_prefix_in(&conventions.public);
@@ -90,17 +91,20 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
         operation["security"] = json!([]);
     }
 
-    // The middleware handles these two headers, unless the operation declares them itself.
-    let is_mutation = !(method.is_safe() || is_public || is_foreign_protocol);
-    let accepts_idempotency_key = is_mutation && !declares_parameter(operation, "Idempotency-Key");
-    let precondition = if is_mutation && !declares_parameter(operation, "If-Match") {
+    // The middleware handles these two headers for a mutation by an authenticated caller, unless the
+    // operation declares them itself.
+    let is_managed_mutation = !method.is_safe() && !is_public && !is_foreign_protocol;
+    let accepts_idempotency_key = is_managed_mutation && !declares_parameter(operation, "Idempotency-Key");
+    let precondition = if is_managed_mutation && !declares_parameter(operation, "If-Match") {
         resource_precondition
     } else {
+        // The middleware ignores `If-Match`.
         Precondition::Handler
     };
     if accepts_idempotency_key {
         add_parameter(operation, idempotency_key_parameter());
     }
+    // The middleware evaluates `If-Match` for a POST too, but the document does not list the header there.
     if matches!(precondition, Precondition::Resource(_)) && method != Method::POST {
         add_parameter(operation, if_match_parameter());
     }
@@ -143,8 +147,9 @@ fn response_schema_pointer(path: &str, method: &Method, status: &str) -> String 
     format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema")
 }
 
-/// Finds the resource whose ETag guards a mutation: the mutation's own path if it has a GET, or else the
-/// nearest parent with a GET if the path ends in an action or sub-resource, such as `/stop`.
+/// Finds the resource whose ETag guards a mutation of `path`. That is `path` itself if it has a GET.
+/// Otherwise trailing fixed segments, such as `/stop`, are removed until the rest has a GET. The result holds
+/// the number of removed segments.
 fn precondition_for(paths: &Value, mut path: &str) -> Precondition {
     let mut trailing_segments = 0;
     while paths[path].get("get").is_none() {
@@ -185,13 +190,13 @@ fn finish_responses(responses: &mut Value, method: &Method) -> Vec<String> {
     responses["5XX"]["description"] = "Server error".into();
     let mut successes = Vec::new();
     for (status, response) in responses.as_object_mut().into_iter().flatten() {
-        if status.starts_with(['4', '5']) && response.get("content").is_none() {
+        let has_content = response.get("content").is_some();
+        let has_json = response
+            .get("content")
+            .is_some_and(|types| types.get(JSON).is_some());
+        if status.starts_with(['4', '5']) && !has_content {
             response["content"][JSON]["schema"]["$ref"] = "#/components/schemas/ErrorBody".into();
-        } else if status.starts_with('2')
-            && response
-                .get("content")
-                .is_some_and(|types| types.get(JSON).is_some())
-        {
+        } else if status.starts_with('2') && has_json {
             successes.push(status.clone());
             if method == Method::GET {
                 response["headers"]["ETag"] = json!({

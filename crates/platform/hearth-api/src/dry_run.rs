@@ -115,19 +115,21 @@ impl<S: DryRunState> DryRunner<S> {
     }
 
     /// Returns the lock that serializes the caller's dry runs. Every dry run in progress holds a reference to
-    /// it, so the reference count enforces `MAX_PER_CALLER`.
+    /// the lock, so its reference count enforces `MAX_PER_CALLER`.
     async fn caller_lock(&self, ctx: &OpContext) -> Result<Arc<Mutex<()>>, ApiError> {
         let mut locks = self.caller_locks.lock().await;
+        // The map itself holds one reference. A lock with no other reference is unused.
         locks.retain(|_, caller_mutex| Arc::strong_count(caller_mutex) > 1);
         let caller_mutex = locks.entry(format!("{:?}", ctx.actor().subject())).or_default();
-        if Arc::strong_count(caller_mutex) > MAX_PER_CALLER {
+        let runs_in_progress = Arc::strong_count(caller_mutex) - 1;
+        if runs_in_progress >= MAX_PER_CALLER {
             let message = format!("you already have {MAX_PER_CALLER} dry runs in progress");
             return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again when one has ended"));
         }
         Ok(Arc::clone(caller_mutex))
     }
 
-    /// Runs the requests with the credentials of `caller`.
+    /// Runs the requests with the credentials in `caller`, the head of the HTTP request that submitted them.
     ///
     /// # Errors
     /// Fails if the dry run is malformed or exceeds a limit.
@@ -151,8 +153,8 @@ impl<S: DryRunState> DryRunner<S> {
             let handlers = self.handlers.clone().with_state(state.clone());
             self.run_in_order(&state, &handlers, caller, run.requests).await
         };
-        // An error-level span is enabled at every log level, so all that the handlers log is marked as a dry
-        // run.
+        // The span marks everything that the handlers log as part of a dry run. It has the level `error` only
+        // so that it is enabled at every log level.
         let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::error_span!("dry_run"))).await;
         result.map_err(|_| limit_error(ErrorKind::DeadlineExceeded, "timed out"))?
     }
@@ -167,20 +169,20 @@ impl<S: DryRunState> DryRunner<S> {
     ) -> Result<DryRunResult, ApiError> {
         let mut responses = Vec::new();
         let mut remaining_bytes = MAX_RESPONSE_BYTES;
-        let mut has_changed = false;
+        let mut previous_request_wrote = false;
         for request in requests {
-            if has_changed {
+            if previous_request_wrote {
                 state.simulate_background_work().await?;
             }
             let is_read = request.method == "GET";
-            let (head, body) = dispatch(handlers, &self.routes, caller, request.into_http(caller)?)
-                .await
-                .into_parts();
+            let request = request.into_http(caller)?;
+            let response = dispatch(handlers, &self.routes, caller, request).await;
+            let (head, body) = response.into_parts();
             let body = axum::body::to_bytes(body, remaining_bytes).await;
             let body =
                 body.map_err(|_| limit_error(ErrorKind::ResourceExhausted, "has too large responses"))?;
             remaining_bytes -= body.len();
-            has_changed = !is_read && head.status.is_success();
+            previous_request_wrote = !is_read && head.status.is_success();
             responses.push(DryRunResponse {
                 status: head.status.as_u16(),
                 body: serde_json::from_slice(&body).ok(),
@@ -213,7 +215,7 @@ async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: R
         return body_too_large_response(route);
     }
 
-    let name = if route.is_create {
+    let created_name = if route.is_create {
         target::name_from_body(request.body().as_bytes())
     } else {
         None
@@ -222,20 +224,23 @@ async fn dispatch(handlers: &Router, routes: &Routes, caller: &Parts, request: R
     let store = caller.extensions.get::<RequestStore>();
     let outbox = store.and_then(|store| store.outbox_for(route));
     let (Some(store), Some(outbox)) = (store, outbox) else {
+        // This route is not audited.
         let Ok(response) = handlers.clone().oneshot(request).await;
         return response;
     };
 
     let access = RequestAccess::default();
-    // Ignore an authentication failure here, because the handler reports it.
+    // Authenticate first, so that the audit record can name the caller. Ignore a failure here, because the
+    // handler reports it.
     let _ = access.observe(async { (store.authenticate)(caller) }).await;
     let project =
         target::project(&route.template, request.uri().path()).and_then(|name| access.project_named(&name));
     let record = AuditedCall::new(outbox, access.clone(), request_metadata(route, &request, project));
-    if let Some(name) = name {
+    if let Some(name) = created_name {
         record.created_name().get_or_init(|| name);
     }
-    // `record` is not installed as the task's current audit call, so no handler can commit it as a success.
+    // The handler runs under `access.observe`, not `record.observe`. It therefore cannot see `record`, and
+    // cannot commit it as a success.
     let Ok(response) = access.observe(handlers.clone().oneshot(request)).await;
     record.finish_dry_run(response.status()).await;
     response

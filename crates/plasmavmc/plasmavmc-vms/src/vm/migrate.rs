@@ -1,8 +1,12 @@
 //! Plans live and offline VM migrations: checks that the VM can move, chooses the target node and reserves
 //! capacity on it.
 //!
-//! An *offline* migration copies the files of a stopped VM. The VM and each copied volume get a new *epoch*
-//! on the target, which tells them from the instances on the source.
+//! An *offline* migration copies the files of a stopped VM. In both kinds of migration, the VM and each
+//! copied volume get a new *epoch* on the target: a number that distinguishes the copy from the original on
+//! the source.
+//!
+//! An *activity* is work in progress on a VM. The admission rules decide from the current activities whether
+//! a new one runs, waits or is refused.
 
 use std::collections::BTreeSet;
 
@@ -45,17 +49,12 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Res
     if let Some(migration) = &vm.migration
         && requested_node.as_ref().is_none_or(|node| *node == migration.to)
     {
-        let operation = Some(OperationRef {
+        let mut reported_vm = vm.clone();
+        reported_vm.operation = Some(OperationRef {
             id: migration.operation,
             kind: OperationKind::Migrate,
         });
-        return Ok(PlannedChange::no_op(cx.vm_response(
-            before,
-            &VmRecord {
-                operation,
-                ..vm.clone()
-            },
-        )));
+        return Ok(PlannedChange::no_op(cx.vm_response(before, &reported_vm)));
     }
     let source = check_migratable(cx.scope, before, vm.name.as_str()).await?;
     let migrator = Migrator {
@@ -83,12 +82,12 @@ fn precondition_error(reason: impl Into<String>, hint: impl Into<String>) -> Api
 }
 
 /// Checks that the VM can be migrated now, and returns its current node.
-async fn check_migratable(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapshot, ApiError> {
+async fn check_migratable(scope: &Scope<'_>, view: &VmView, vm_name: &str) -> Result<NodeSnapshot, ApiError> {
     let record = &view.record.value;
     let offline = view.is_off() && record.desired != Desired::Deleted;
     if record.desired != Desired::Running && !offline {
         return Err(precondition_error(
-            format!("VM `{vm}` is stopping or being deleted"),
+            format!("VM `{vm_name}` is stopping or being deleted"),
             "a VM can be migrated while it runs, or once it has stopped",
         ));
     }
@@ -98,12 +97,13 @@ async fn check_migratable(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<
     let source = scope.store.node(&record.placement.node).await?;
     if let Some((reason, hint)) = pinning_reason(view) {
         let verb = if offline { "moved" } else { "live-migrated" };
-        let message = format!("VM `{vm}` cannot be {verb}: {reason}");
+        let message = format!("VM `{vm_name}` cannot be {verb}: {reason}");
         return Err(precondition_error(message, hint));
     }
-    // This also rejects a stopped VM whose node is unreachable.
+    // A live migration needs a running guest. An offline migration needs only a reachable node, and
+    // `check_running` reports an unreachable node before it looks at the guest.
     if !offline || !view.node_alive {
-        check_running(view, vm)?;
+        check_running(view, vm_name)?;
     }
     source
         .ok_or_else(|| precondition_error(format!("node {} is unknown", record.placement.node), "try again"))
@@ -155,12 +155,17 @@ fn pinning_reason(view: &VmView) -> Option<(String, &'static str)> {
 /// Returns the features that the target of a live migration needs to recreate the running guest.
 fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
     let mut features = required_features(&view.effective_settings());
-    // A guest that started before its node's KVM probe succeeded is still emulated.
-    let reported = view
+    // Prefer the accelerator that the guest reports to that of its node. A guest that started before the node
+    // had detected KVM is still emulated.
+    let guest_accelerator = view
         .current_observation()
         .map(|observed| &observed.accelerator)
         .filter(|name| !name.is_empty());
-    features.insert(reported.unwrap_or(&source.info.value.accelerator).clone());
+    features.insert(
+        guest_accelerator
+            .unwrap_or(&source.info.value.accelerator)
+            .clone(),
+    );
     features
 }
 
@@ -173,8 +178,8 @@ pub struct Migrator<'a> {
 }
 
 impl Migrator<'_> {
-    /// Starts a migration on behalf of background work, provided that `guards` hold. Returns `false` if the
-    /// VM is busy or a record has changed concurrently.
+    /// Starts a migration on behalf of background work, provided that the transaction conditions in `guards`
+    /// hold. Returns `false` if the VM is busy or a record has changed concurrently.
     pub async fn begin(
         &self,
         before: &VmView,
@@ -213,50 +218,54 @@ impl Migrator<'_> {
         let inputs = store.placement_inputs(record.project_id, &record.groups).await?;
         self.nodes.refresh(store).await?;
         let inventory = store.device_inventory_for(&record.settings.devices).await?;
-        let (decision, to) = self.choose_target(before, source, &inputs, &inventory, requested_node)?;
-        if store.has_superseded_copy(&to.name, record.id).await? {
+        let (decision, target) = self.choose_target(before, source, &inputs, &inventory, requested_node)?;
+        // An earlier failover may have left a disk of this VM on the target, which would be overwritten.
+        if store.has_superseded_copy(&target.name, record.id).await? {
             return Err(precondition_error(
                 format!(
                     "node {} has not moved the VM's superseded disk to the trash yet",
-                    to.name
+                    target.name
                 ),
                 "try again; upgrade its agent first if that is of an older release",
             ));
         }
 
         // Claim capacity and devices on the target.
-        let mut alloc = to.alloc.value.clone();
-        alloc
+        let mut claims = target.alloc.value.clone();
+        claims
             .alloc
             .claim(record.id, record.claim(), decision.limits)
             .map_err(|_| contended())?;
         let mut vm = record.clone();
-        let device_writes = devices::claim(&inventory, &mut vm, &to.name)?;
+        let device_writes = devices::claim(&inventory, &mut vm, &target.name)?;
 
         let mut new_operation =
             operation::begin_with_id(id, self.actor, OperationKind::Migrate, &mut vm, now);
         let offline = before.is_off();
         if offline {
-            // This also applies if the guest has shut itself down while its desired state is still running.
+            // The operation must end with a stopped VM, even if the VM's desired state is still `Running`
+            // because the guest has shut itself down.
             new_operation.goal.desired = Desired::Stopped;
         }
         let epoch = record.next_epoch();
         new_operation.migration = Some(MigrationGoal {
             from: record.placement.node.clone(),
-            to: to.name.clone(),
+            to: target.name.clone(),
             epoch,
             source_downtime_ms: 0,
         });
 
-        let (volumes, volume_writes) = self.reserve_copies(record, &to.name, &mut alloc.alloc).await?;
+        let (volumes, volume_writes) = self
+            .reserve_copies(record, &target.name, &mut claims.alloc)
+            .await?;
         let migration = MigrationRecord {
             volumes,
             progress_at_ms: None,
-            to: to.name.clone(),
+            to: target.name.clone(),
             operation: new_operation.id,
             offline,
             state: Migration {
-                to: to.name.to_string(),
+                to: target.name.to_string(),
                 epoch,
                 address: None,
                 begun_at_ms: now,
@@ -266,8 +275,8 @@ impl Migrator<'_> {
         let write_set = MigrationStart {
             vm: &before.record,
             after: &vm,
-            to: &to,
-            alloc: &alloc,
+            to: &target,
+            alloc: &claims,
             basis: &inputs,
         }
         .write_set(&migration)?
@@ -279,6 +288,7 @@ impl Migrator<'_> {
             vm: Some(vm),
             write_set,
             fail_points: FAIL_POINTS,
+            // An API request fills in the response afterwards, and background work needs none.
             ..PlannedChange::no_op(json!(null))
         })
     }
@@ -376,7 +386,9 @@ impl Migrator<'_> {
                 "it is being deleted, or no longer exists on its node".to_owned(),
             ));
         }
-        if let Some(busy) = conflicting_activity(record).filter(|busy| busy.activity != Activity::Migrate) {
+        if let Some(busy) = conflicting_activity(record)
+            && busy.activity != Activity::Migrate
+        {
             return Ok(Some(format!("{}; wait for that to finish", busy.message)));
         }
         if view.phase() == Phase::Failed {

@@ -39,6 +39,7 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<
     Ok(with_floating_ips(app, &view, edge.as_ref()))
 }
 
+/// Reads the project's *edge* record, which holds its floating IPs and load balancers.
 async fn external_addresses(scope: &Scope<'_>) -> Result<Option<EdgeRecord>, ApiError> {
     Ok(scope
         .store
@@ -50,8 +51,11 @@ async fn external_addresses(scope: &Scope<'_>) -> Result<Option<EdgeRecord>, Api
 fn with_floating_ips(app: &App, view: &VmView, edge: Option<&EdgeRecord>) -> VmDetails {
     let vm = &view.record.value;
     let mut details = wire::vm(view, &app.config().domain);
-    for (name, ip) in edge.into_iter().flat_map(|edge| &edge.floating_ips) {
-        if let Some(target) = ip.attached.filter(|target| target.vm == vm.id)
+    let Some(edge) = edge else { return details };
+    for (name, ip) in &edge.floating_ips {
+        // The attachment may be stale: its NIC may have been removed, or the VM may be being deleted.
+        if let Some(target) = ip.attached
+            && target.vm == vm.id
             && VmSummary::from_record(vm).is_some_and(|summary| summary.has_nic(target))
         {
             details.floating_ips.push(VmFloatingIp::new(

@@ -1,7 +1,8 @@
 //! Lists, adds, changes and removes the NICs of a VM. The node applies changes of the record even while the
 //! guest is running.
 //!
-//! The stored form of a NIC is called a port.
+//! The stored form of a NIC is called a *port*. A *claim* is a record that reserves an IP or MAC address for
+//! one VM. A *retired* port is the old form of a removed or changed port, which is kept for its claims.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +23,8 @@ use crate::network::draft::{self, PortsDraft};
 use crate::network::{bridged, lookup};
 use crate::{App, Scope, wire};
 
-/// Limits on a VM's retired ports, and on its claims including those of retired ports. One transaction must
-/// be able to release them all.
+// One transaction must be able to release all claims of a VM, including those of its retired ports. These two
+// limits keep that transaction small enough.
 const MAX_RETIRED_PORTS: usize = 16;
 const MAX_CLAIMS: usize = 48;
 
@@ -61,8 +62,9 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     let scope = cx.scope;
     let old = &before.record.value;
 
-    // A transaction that relies on a security group, network or range being unused guards the quota record.
-    // Reading that record first and rewriting it here makes such a transaction conflict with this one.
+    // A transaction that needs a security group, network or range to be unused checks that the quota record
+    // is unchanged. This change may start to use one of them, so it rewrites the quota record as it is. The
+    // two transactions then conflict.
     let quota = scope.store.placement_inputs(old.project_id, []).await?.quota;
     let mut write_set = WriteSet {
         guards: vec![unchanged(&keys::quota(old.project_id), quota.revision)],
@@ -70,13 +72,14 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     };
 
     let mut after = old.next_generation();
-    let (index, replaced) = match change {
+    let (index, old_port) = match change {
         NicChange::Add(request) => {
             let used = old.ports().iter().map(|port| port.index).collect();
             let index = draft::free_index(request.index, &used)?;
             let mut draft = PortsDraft::default();
             draft.add(app, scope, index, request).await?;
             for port in &mut draft.ports {
+                // The serial distinguishes this NIC from earlier ones at the same index.
                 port.options.serial = after.generation;
             }
             scope.store.check_all_reported().await?;
@@ -102,7 +105,8 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     };
 
     draft::check_compatible(&after.ports())?;
-    draft::check_devices(&after, 0)?;
+    let new_volumes = 0;
+    draft::check_devices(&after, new_volumes)?;
     if let Some(port) = after.port(index) {
         check_node(scope, &after, &port).await?;
         write_set
@@ -112,9 +116,10 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     }
 
     if before.stays_off() {
+        // No guest runs, so none can still use an old address.
         after.nics.retired.clear();
     } else {
-        retire(&mut after, replaced)?;
+        retire(&mut after, old_port)?;
     }
     let claims = draft::claim(scope, old.id, &old.port_claims(), &after.port_claims()).await?;
     update::plan_record_change(cx, before, after, write_set.and(claims))
@@ -157,17 +162,8 @@ async fn apply_update(
 /// claims until the node has applied the change, so that no other VM gets an address that the guest can still
 /// use.
 fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
-    let keeps_all = |old: &Port| {
-        let current = vm.port(old.index);
-        current.is_some_and(|current| {
-            old.options
-                .allowed
-                .iter()
-                .all(|allowed| current.options.allowed.contains(allowed))
-        })
-    };
     if let Some(old) = old
-        && !keeps_all(&old)
+        && !keeps_addresses_of(vm, &old)
     {
         vm.nics.retired.push(old);
     }
@@ -181,11 +177,23 @@ fn retire(vm: &mut VmRecord, old: Option<Port>) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Whether `vm` still has a port at the index of `old`, with all the allowed addresses of `old`.
+fn keeps_addresses_of(vm: &VmRecord, old: &Port) -> bool {
+    let Some(current) = vm.port(old.index) else {
+        return false;
+    };
+    old.options
+        .allowed
+        .iter()
+        .all(|allowed| current.options.allowed.contains(allowed))
+}
+
 /// Fails if the VM's node, or its migration target, lacks a feature that the port needs and would ignore the
 /// port.
 pub async fn check_node(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result<(), ApiError> {
     let needed: BTreeSet<String> = port.features();
-    for name in std::iter::once(&vm.placement.node).chain(vm.migration.as_ref().map(|moving| &moving.to)) {
+    let migration_target = vm.migration.as_ref().map(|migration| &migration.to);
+    for name in std::iter::once(&vm.placement.node).chain(migration_target) {
         let node = scope.store.node(name).await?;
         let features = node.map(|node| node.view().features).unwrap_or_default();
         if let Some(missing) = needed.iter().find(|feature| !features.contains(*feature)) {

@@ -1,7 +1,8 @@
 //! Requests that change a VM's power state, including its deletion.
 //!
-//! Each request has an operation kind, which is stored, and an *activity*, which decides what it waits for.
-//! `Activity::Pause` covers everything that keeps the guest's process: pause, resume and reset.
+//! Each request has an operation kind and an *activity*. The kind is stored in the operation's record. The
+//! activity decides which other work on the VM the request waits for or cancels. `Activity::Pause` covers
+//! every request that keeps the guest's process: pause, resume and reset.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
@@ -27,7 +28,7 @@ pub async fn plan(
     before: &VmView,
     action: &PowerAction,
 ) -> Result<PlannedChange, ApiError> {
-    let image = match action {
+    let rescue_image = match action {
         PowerAction::Rescue(Some(options)) => Some(usable_disk(cx.scope, &options.image).await?),
         _ => None,
     };
@@ -42,18 +43,18 @@ pub async fn plan(
         PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
         PowerAction::Resume => (OperationKind::Resume, Activity::Pause),
         PowerAction::Reset => (OperationKind::Reset, Activity::Pause),
-        // Older servers know no reboot, so it is stored as a reset with another display name.
+        // Older servers cannot read a reboot kind, so a reboot is stored as a reset and shown as "reboot".
         PowerAction::Reboot(_) => (OperationKind::Reset, Activity::Start),
         PowerAction::Rescue(Some(_)) => (OperationKind::Rescue, Activity::Start),
         PowerAction::Rescue(None) => (OperationKind::Unrescue, Activity::Start),
         PowerAction::Delete { .. } => (OperationKind::Delete, Activity::Delete),
     };
-    let Some(desired) = desired_state(cx, before, action, image.as_ref()).await? else {
+    let Some(desired) = desired_state(cx, before, action, rescue_image.as_ref()).await? else {
         return plan_unchanged(cx, before, kind, activity).await;
     };
 
     let mut after = desired.apply_to(old);
-    // A job that is replacing the VM's disks must not start it afterwards.
+    // A job that is replacing the VM's disks may start the VM when it finishes. A stop cancels that start.
     if kind == OperationKind::Stop {
         after.cancel_pending_start();
     }
@@ -65,13 +66,13 @@ pub async fn plan(
         (Desired::Stopped, Desired::Running) => claim_for_start(cx.app, &after).await?,
         _ => WriteSet::default(),
     };
-    if let Some(image) = &image {
+    if let Some(image) = &rescue_image {
         extra.guards.push(unchanged(&image.value.key(), image.revision));
     }
     cx.plan_vm_update(activity, operation, before, after, extra)
 }
 
-/// Claims the vCPUs and memory again that the VM released when it was stopped. Fails if its node lacks the
+/// Claims again the vCPUs and memory that the VM released when it was stopped. Fails if its node lacks the
 /// capacity.
 pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiError> {
     let mut change = WriteSet::default();
@@ -81,15 +82,17 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     let key = keys::node_alloc(&node.name);
     let info = &node.info.value;
     let mut claims = node.alloc.value.clone();
+    // An idle VM claims only its disk.
     let idle = false;
     let was_idle = claims.alloc.set_idle(vm.id, idle);
     if was_idle {
         claims.alloc.resize(vm.id, vm.claim());
-        if let Some(resource) =
-            app.config()
-                .policy()
-                .shortage(info.capacity, &info.cells, &node.alloc.value.alloc, &claims.alloc)
-        {
+        let previous = &node.alloc.value.alloc;
+        let shortage = app
+            .config()
+            .policy()
+            .shortage(info.capacity, &info.cells, previous, &claims.alloc);
+        if let Some(resource) = shortage {
             let message = format!(
                 "node {} does not have enough free {resource} to start VM `{}`",
                 node.name, vm.name
@@ -101,8 +104,9 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
         }
         change.writes.push(encode(&key, &claims)?);
     }
-    // Guard the claim even if it is unchanged, because a concurrent report of the stop may release it.
-    if app.config().release_stopped_vms || !change.writes.is_empty() {
+    // With `release_stopped_vms`, the node's report of the last stop may release the claim concurrently. The
+    // claim must therefore be guarded even if it was not written here.
+    if app.config().release_stopped_vms || was_idle {
         change.guards.push(unchanged(&key, node.alloc.revision));
     }
     Ok(change)
@@ -113,7 +117,7 @@ async fn desired_state<'i>(
     cx: &Context<'_>,
     view: &VmView,
     action: &PowerAction,
-    image: Option<&'i Stored<ImageRecord>>,
+    rescue_image: Option<&'i Stored<ImageRecord>>,
 ) -> Result<Option<DesiredState<'i>>, ApiError> {
     let record = &view.record.value;
     let vm = record.name.as_str();
@@ -168,10 +172,12 @@ async fn desired_state<'i>(
             })
         }
         PowerAction::Rescue(_) => {
-            let is_same_image =
-                record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
+            // Without `rescue_image`, the request is to leave rescue mode.
+            let current_image_id = record.rescue.as_ref().map(|image| image.id);
+            let requested_image_id = rescue_image.map(|image| image.value.id);
+            let is_same_image = current_image_id == requested_image_id;
             // The VM is already out of rescue mode, or already runs this rescue image.
-            if is_same_image && (image.is_none() || check_powered_on(view, vm).is_ok()) {
+            if is_same_image && (rescue_image.is_none() || check_powered_on(view, vm).is_ok()) {
                 return Ok(None);
             }
             if record.hypervisor != Hypervisor::KVM {
@@ -182,7 +188,7 @@ async fn desired_state<'i>(
                 return Err(precondition(message).hint("stop the VM and open its disk on its node"));
             }
             Some(DesiredState {
-                boot: Some(image.map_or(BootFrom::RootDisk, BootFrom::Rescue)),
+                boot: Some(rescue_image.map_or(BootFrom::RootDisk, BootFrom::Rescue)),
                 ..running
             })
         }
@@ -200,7 +206,8 @@ async fn deleted_state(
     let record = &view.record.value;
     settings::check_unprotected(record)?;
     protection::check_volumes_of(cx.scope.store, record, |volume| volume.is_root_disk).await?;
-    if purge && record.disks.trash_item.is_some() {
+    let is_moving_to_trash = record.disks.trash_item.is_some();
+    if purge && is_moving_to_trash {
         return Err(already_deleting(&record.name));
     }
     if record.desired == Desired::Deleted {
@@ -212,8 +219,9 @@ async fn deleted_state(
 
     // There is nothing to keep in the trash if the node has lost the VM, or if the VM is an unfinished clone.
     let is_lost = view.phase() == Phase::Gone && record.boot_volume().is_none();
-    let is_empty = is_lost || record.snapshots.clone_source.is_some();
-    let trash_item = cx.app.config().trash_item(purge || is_empty);
+    let is_unfinished_clone = record.snapshots.clone_source.is_some();
+    let skips_trash = purge || is_lost || is_unfinished_clone;
+    let trash_item = cx.app.config().trash_item(skips_trash);
     if trash_item.is_some() {
         cx.scope.store.admit_trash_item(record.project_id).await?;
     }
@@ -242,13 +250,18 @@ async fn plan_unchanged(
     if kind == OperationKind::Stop {
         after.cancel_pending_start();
     }
-    // An open creation also ends when the VM reaches its desired state.
-    let is_same = |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
-    // A queued request, which has no caller, already has an operation of its own.
-    if cx.caller.is_some()
-        && after.hold == old.hold
+    // The operation that creates the VM counts as equivalent, because it too ends when the VM reaches its
+    // desired state.
+    let is_equivalent =
+        |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
+    // A request that waited in the VM's queue has no caller, and already has an operation of its own.
+    let was_queued = cx.caller.is_none();
+    // The cancellation of a pending start must be written, so such a request cannot be a no-op.
+    let has_cancelled_start = after.hold != old.hold;
+    if !was_queued
+        && !has_cancelled_start
         && let Some(Stored { value: open, .. }) = open_operations.last()
-        && is_same(open)
+        && is_equivalent(open)
     {
         after.operation = Some(OperationRef {
             id: open.id,
@@ -257,19 +270,20 @@ async fn plan_unchanged(
         return Ok(PlannedChange::no_op(cx.vm_response(before, &after)));
     }
 
+    // The node may never report again, so evaluate the new operation against its latest report. The guard
+    // ensures that this report is still the latest at the commit.
     let mut operation = cx.begin_operation(kind, &mut after);
     if let Some(observation) = before.current_observation() {
         operation = operation.after_observation(old, observation, now_ms());
     }
-    // The node may never report again, so the operation was evaluated against the latest report. The guard
-    // ensures that this report is still the latest.
     let observed_guard = unchanged(&keys::observed(old.id), revision_of(before.observed.as_ref()));
     let write_set = WriteSet {
         guards: vec![observed_guard],
         writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],
     };
     let response = cx.vm_response(before, &after);
-    // A request that changes nothing must not abort a migration or disk move.
+    // A request that changes nothing must not abort a migration or disk move. `Activity::Metadata` aborts
+    // nothing.
     let is_metadata_only =
         old.migration.is_some() || old.disks.current_move.is_some() || kind == OperationKind::Unrescue;
     Ok(PlannedChange {

@@ -53,11 +53,12 @@ pub async fn plan(
     let old = &before.record.value;
     let mut change = WriteSet::default();
     let mut after = old.clone();
-    let kind = match (action, &mut after.disks.replication) {
+    let display_kind = match (action, &mut after.disks.replication) {
         (ReplicationAction::Set(settings), _) => {
             change = configure(cx, before, &mut after, settings).await?;
             "set_replication"
         }
+        // All other actions need an existing replica.
         (_, None) => return Err(not_replicated(old)),
         (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
         (ReplicationAction::Run, Some(replication)) => {
@@ -71,7 +72,8 @@ pub async fn plan(
             check_replica_not_last_copy(before)?;
             after.disks.replication = None;
             // Without a replica, HA would restart the VM from its image, without its data.
-            if old.ha && old.replica_claims().next().is_some() {
+            let has_local_disks = old.replica_claims().next().is_some();
+            if old.ha && has_local_disks {
                 after = volume::next_vm_generation(&after, |vm| {
                     vm.ha = false;
                     vm.updates.ha_unconfirmed = false;
@@ -81,10 +83,11 @@ pub async fn plan(
         }
     };
     // The operation ends at once. It is stored as a `Start`, because older servers cannot read a new kind.
+    let failure = None;
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut after)
-        .with_display_kind(kind)
-        .end(None, now_ms());
+        .with_display_kind(display_kind)
+        .end(failure, now_ms());
     operation.detail =
         (old.ha && !after.ha).then(|| "HA is now off, because the VM has local disks".to_owned());
     if before.is_off() {
@@ -94,7 +97,7 @@ pub async fn plan(
 }
 
 /// Returns the requirements for running the VM from a replica, except for disk space.
-fn placement(vm: &VmRecord) -> Placement {
+fn failover_requirements(vm: &VmRecord) -> Placement {
     Placement {
         resources: Resources {
             disk_bytes: 0,
@@ -106,8 +109,8 @@ fn placement(vm: &VmRecord) -> Placement {
     }
 }
 
-/// Changes the replication interval, or places a new replica and claims its space. A replica on another node
-/// is deleted.
+/// Changes the replication interval, or places a new replica and claims its space. If the replica moves to
+/// another node, the old replica is deleted.
 async fn configure(
     cx: &Context<'_>,
     before: &VmView,
@@ -124,7 +127,7 @@ async fn configure(
                 .hint("use 1 minute to 7 days"),
         );
     }
-    let node = settings
+    let requested_node = settings
         .node
         .as_deref()
         .map(str::parse::<Name>)
@@ -132,17 +135,14 @@ async fn configure(
         .map_err(|error| invalid(format!("invalid node name: {error}")))?;
 
     // If the replica stays on its node, only the interval changes.
-    if let Some(existing) = vm
-        .disks
-        .replication
-        .as_mut()
-        .filter(|old| node.as_ref().is_none_or(|node| *node == old.node))
+    if let Some(existing) = &mut vm.disks.replication
+        && requested_node.as_ref().is_none_or(|node| *node == existing.node)
     {
         existing.interval_s = interval_s;
         return Ok(WriteSet::default());
     }
 
-    if node.as_ref() == Some(&vm.placement.node) {
+    if requested_node.as_ref() == Some(&vm.placement.node) {
         return Err(
             precondition(format!("the VM itself is on node {}", vm.placement.node))
                 .hint("choose another node for its replica"),
@@ -155,7 +155,7 @@ async fn configure(
         );
     }
     check_replica_not_last_copy(before)?;
-    place_replica(cx, vm, node.as_ref(), interval_s).await
+    place_replica(cx, vm, requested_node.as_ref(), interval_s).await
 }
 
 /// Chooses the node for a new replica and records it in `vm`. Returns the writes that claim its space and
@@ -170,7 +170,7 @@ async fn place_replica(
     // vCPUs and memory are needed only at failover, so the replica requests only disk space.
     let mut requirements = Placement {
         resources: Resources::default(),
-        ..placement(vm)
+        ..failover_requirements(vm)
     };
     for (pool, _, bytes) in vm.replica_claims() {
         pools::require(&mut requirements, pool, bytes);
@@ -205,15 +205,16 @@ pub(crate) fn failover_target(
 ) -> Result<(NodeSnapshot, AllocRecord), ApiError> {
     // There is only one candidate, so the choice needs no randomness.
     let seed = 0;
-    let result = nodes.decide_other_node(&placement(vm), &vm.placement.node, Some(&replica.node), seed);
+    let requirements = failover_requirements(vm);
+    let result = nodes.decide_other_node(&requirements, &vm.placement.node, Some(&replica.node), seed);
     let (mut decision, node) = result.map_err(|no_node| no_target_error(&no_node, Some(&replica.node)))?;
     let mut claims = node.alloc.value.clone();
     for (pool, id, bytes) in vm.replica_claims() {
-        // The root disk is part of the VM's own claim from now on.
+        // The replica claimed the root disk like a volume, under the VM's ID. That disk becomes part of the
+        // VM's own claim below, so its volume claim is released with a size of 0.
         let is_root_disk = id.as_uuid() == vm.id.as_uuid();
-        claims
-            .alloc
-            .set_volume(pool, id, if is_root_disk { 0 } else { bytes });
+        let claimed_bytes = if is_root_disk { 0 } else { bytes };
+        claims.alloc.set_volume(pool, id, claimed_bytes);
     }
     // The disks are already on the node, so do not check its free space.
     decision.limits.node.disk_bytes = u64::MAX;
@@ -225,7 +226,8 @@ pub(crate) fn failover_target(
     Ok((node, claims))
 }
 
-/// Whether the node's fencing agent holds its lease. That shows that the host is up even without its agent.
+/// Whether the node's fencing agent (its *guard*) holds its lease. The lease shows that the host is up, even
+/// if the separate agent that manages its VMs does not report.
 async fn has_fencing_lease(cx: &Context<'_>, node: &Name) -> Result<bool, ApiError> {
     let fencing_agents = cx.scope.store.guards().await?;
     Ok(fencing_agents.get(node).is_some_and(|agent| agent.has_lease))
@@ -253,14 +255,14 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
     let store = cx.scope.store;
     let vm = &before.record.value;
     if before.node_alive || has_fencing_lease(cx, &vm.placement.node).await? {
+        let agent_note = if before.node_alive {
+            ""
+        } else {
+            " although its agent is not"
+        };
         return Err(precondition(format!(
-            "node {} is up{}, and may have newer data than the replica",
-            vm.placement.node,
-            if before.node_alive {
-                ""
-            } else {
-                " although its agent is not"
-            }
+            "node {} is up{agent_note}, and may have newer data than the replica",
+            vm.placement.node
         ))
         .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"));
     }
@@ -284,6 +286,8 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
     cx.app.nodes().refresh(store).await?;
     let (node, claims) = failover_target(cx.app.nodes(), vm, replica)?;
 
+    // `begin_operation` links the operation to the record that it is given. Only that link is taken from this
+    // copy, because `prepare_failover` builds the VM's new record.
     let mut with_operation = vm.clone();
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut with_operation)

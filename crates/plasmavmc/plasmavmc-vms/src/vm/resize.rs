@@ -33,11 +33,11 @@ pub(crate) async fn charge(
         let alloc = &mut node.alloc.value.alloc;
         let previous = alloc.clone();
         alloc.resize(before.id, after.claim());
-        if let Some(resource) = app
+        let shortage = app
             .config()
             .policy()
-            .shortage(info.capacity, &info.cells, &previous, alloc)
-        {
+            .shortage(info.capacity, &info.cells, &previous, alloc);
+        if let Some(resource) = shortage {
             let message = format!("node {} does not have enough free {resource}", node.name);
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(
                 "request less, or first move the VM with `hearth vm migrate`; \
@@ -46,6 +46,7 @@ pub(crate) async fn charge(
         }
     }
 
+    // A local root volume is not part of the VM's claim. It has its own claim on a pool of the VM's node.
     if let Some(root) = after.local_volumes().find(|volume| volume.boot)
         && let Some(node) = charges.nodes.first_mut()
     {
@@ -84,7 +85,9 @@ async fn grow_root_volume(
         ..stored.value.clone()
     };
     let quota = &mut charges.quota.value;
-    let used = limits.admit_volume(quota.used, 0, root.size_bytes - before.size_bytes);
+    let added_volumes = 0;
+    let added_bytes = root.size_bytes - before.size_bytes;
+    let used = limits.admit_volume(quota.used, added_volumes, added_bytes);
     quota.used = used.map_err(|over| over_quota(&over))?;
     let key = keys::volume(vm.project_id, root.id);
     Ok(WriteSet {

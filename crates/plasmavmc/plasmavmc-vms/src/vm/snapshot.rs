@@ -1,5 +1,8 @@
 //! VM snapshots: creation, listing, rollback and deletion. Each request commits one transaction, and the VM's
 //! node then does the disk work.
+//!
+//! A snapshot is stored in two parts. Its *entry* in the VM's record holds its state. Its own *record* holds
+//! its description and the VM's configuration at the time.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -107,8 +110,10 @@ fn snapshot_response(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&Snaps
     response
 }
 
-/// Creates an operation that runs alongside the VM's latest one, without superseding it or being superseded.
-/// The node's report on the snapshot ends it, so it gets a goal that no observation of the VM can reach.
+/// Creates an operation that runs alongside the VM's latest operation. Neither supersedes the other.
+///
+/// An ordinary operation ends when the VM reaches the operation's goal. This one must end only with the
+/// node's report on the snapshot, so its goal is a generation that the VM never reaches.
 fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> OperationRecord {
     // The VM is cloned so that its record keeps its latest operation. Older servers cannot read a new kind,
     // so `Create` is stored.
@@ -124,11 +129,8 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result
     let vm = find_vm(&scope, vm).await?.record.value;
     let mut snapshots = Vec::new();
     for entry in &vm.snapshots.entries {
-        snapshots.push(snapshot_response(
-            &vm,
-            entry,
-            scope.store.snapshot(&vm, entry.id).await?.as_ref(),
-        ));
+        let record = scope.store.snapshot(&vm, entry.id).await?;
+        snapshots.push(snapshot_response(&vm, entry, record.as_ref()));
     }
     Ok(snapshots)
 }
@@ -143,11 +145,8 @@ pub async fn get(
     let scope = app.authorize_in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
     let entry = find_entry(&vm, name)?;
-    Ok(snapshot_response(
-        &vm,
-        entry,
-        scope.store.snapshot(&vm, entry.id).await?.as_ref(),
-    ))
+    let record = scope.store.snapshot(&vm, entry.id).await?;
+    Ok(snapshot_response(&vm, entry, record.as_ref()))
 }
 
 /// Checks the request and the VM's limit on snapshots. Returns the new snapshot's name.
@@ -246,7 +245,7 @@ pub(crate) async fn plan_create(
     let response = snapshot_response(old, &entry, Some(&record));
     let mut after = old.next_generation();
     after.snapshots.entries.push(entry);
-    // This feature marks the VM's disks as layered.
+    // The VM's disks now have layers, so it may run only on a node that supports snapshots.
     after
         .node_requirements
         .features
@@ -277,7 +276,7 @@ pub(crate) async fn plan_delete(
         ));
     }
     let record = scope.store.snapshot(old, entry.id).await?;
-    let open = match entry.operation {
+    let open_operation = match entry.operation {
         Some(id) => scope
             .store
             .operation(old.project_id, id)
@@ -285,18 +284,15 @@ pub(crate) async fn plan_delete(
             .filter(|open| open.value.is_open()),
         None => None,
     };
-    if entry.state == State::Deleting && open.is_some() {
-        return Ok(PlannedChange::no_op(json!(snapshot_response(
-            old,
-            &entry,
-            record.as_ref()
-        ))));
+    if entry.state == State::Deleting && open_operation.is_some() {
+        let response = snapshot_response(old, &entry, record.as_ref());
+        return Ok(PlannedChange::no_op(json!(response)));
     }
 
     let operation = side_operation(cx, old, "delete_snapshot");
     let mut write_set = WriteSet::default();
-    // The snapshot is still being created. The deletion supersedes that operation.
-    if let Some(open) = open {
+    // An open operation now means that the snapshot is still being created. The deletion supersedes it.
+    if let Some(open) = open_operation {
         let ended = open
             .value
             .clone()
@@ -308,13 +304,10 @@ pub(crate) async fn plan_delete(
     entry.reason = None;
     entry.operation = Some(operation.id);
     let mut after = old.next_generation();
-    for existing in after
-        .snapshots
-        .entries
-        .iter_mut()
-        .filter(|existing| existing.id == entry.id)
-    {
-        existing.clone_from(&entry);
+    for existing in &mut after.snapshots.entries {
+        if existing.id == entry.id {
+            existing.clone_from(&entry);
+        }
     }
     Ok(PlannedChange {
         response: json!(snapshot_response(old, &entry, record.as_ref())),
@@ -350,9 +343,10 @@ pub(crate) async fn plan_rollback(
     let identity_writes = Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?;
     let write_set = write_set.and(identity_writes);
 
-    // A running guest boots again from the rolled-back disks.
+    // Raising the boot generation makes a running guest boot again, from the rolled-back disks.
     vm.boot_generation = vm.generation;
     vm.paused = false;
+    // Older servers cannot read a new kind, so `Start` is stored.
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut vm)
         .with_display_kind("rollback");

@@ -1,7 +1,8 @@
 //! Updates a VM. After validation, one transaction changes its record, name, quota usage, node allocation and
 //! operation.
 //!
-//! A VM's *generation* counts changes of its desired state. A node's *guard* is its fencing agent.
+//! A VM's *generation* counts changes of its desired state. Its *guest data* is its SSH keys and user data. A
+//! node's *guard* is its fencing agent.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,7 @@ use crate::placement::{devices, platform};
 use crate::{App, Scope};
 
 const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<PlannedChange, ApiError> {
     let app = cx.app;
@@ -61,17 +63,20 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
         }
     }
 
-    let mut devices = WriteSet::default();
-    if request.settings.contains_key("devices") {
-        devices = devices::update(scope, old, &mut after).await?;
-    }
+    let device_writes = if request.settings.contains_key("devices") {
+        devices::update(scope, old, &mut after).await?
+    } else {
+        WriteSet::default()
+    };
     let (after, write_set) = prepare(app, scope, before, after).await?;
-    plan_record_change(cx, before, after, write_set.and(devices))
+    plan_record_change(cx, before, after, write_set.and(device_writes))
 }
 
-/// Applies the size, guest data, restart policy and settings of `config` to a VM, for when its disks are
-/// replaced with earlier ones. The root disk never shrinks. The size of a boot volume, the name, labels,
-/// network, devices, high availability and deletion protection do not change.
+/// Applies an earlier `config` to a VM whose disks are being replaced with earlier ones.
+///
+/// The VM takes the size, guest data, restart policy and settings of `config`, except that the root disk
+/// never shrinks. The VM keeps its name, labels, network, devices, high availability, deletion protection
+/// and the size of its boot volume.
 ///
 /// Returns the next generation of the record, and the writes that must be committed with it.
 pub async fn reconfigure(
@@ -89,11 +94,12 @@ pub async fn reconfigure(
     }
     after.ssh_keys.clone_from(&config.ssh_keys);
     after.user_data.clone_from(&config.user_data);
-    // An HA VM cannot have the restart policy `never`.
-    let restart = config
-        .restart
-        .filter(|restart| !old.ha || *restart != RestartPolicy::Never);
-    after.restart = restart.unwrap_or(old.restart);
+    // An HA VM cannot have the restart policy `never`, so it keeps its current policy.
+    after.restart = match config.restart {
+        Some(RestartPolicy::Never) if old.ha => old.restart,
+        Some(restart) => restart,
+        None => old.restart,
+    };
     after.settings = config.settings.clone();
     after.settings.devices.clone_from(&old.settings.devices);
     after.settings.deletion_protection = old.settings.deletion_protection;
@@ -101,6 +107,7 @@ pub async fn reconfigure(
     prepare(app, scope, before, after).await
 }
 
+/// Sets each label that has a value in `changes`, and removes each label that has `None`.
 fn apply_label_changes(
     labels: &Labels,
     changes: &BTreeMap<String, Option<String>>,
@@ -117,11 +124,13 @@ fn apply_label_changes(
 
 fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
     let name = &vm.name;
-    let max = match vm.boot_volume() {
+    let max_bytes = match vm.boot_volume() {
         Some(_) => MAX_VOLUME_BYTES,
         None => app.config().limits().max_disk_bytes,
     };
-    let size = match vm.volumes.iter_mut().find(|volume| volume.boot) {
+    // The size is stored in the boot volume, or in the VM's resources if the VM has no boot volume.
+    let size_bytes = match vm.volumes.iter_mut().find(|volume| volume.boot) {
+        // `is_root_disk` marks a volume that was created with the VM. Any other volume is resized on its own.
         Some(volume) if !volume.is_root_disk && volume.size_bytes != disk_bytes => {
             let volume = &volume.name;
             return Err(invalid(format!("VM `{name}` boots from the volume `{volume}`"))
@@ -130,21 +139,25 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
         Some(volume) => &mut volume.size_bytes,
         None => &mut vm.resources.disk_bytes,
     };
-    if disk_bytes == *size {
+    if disk_bytes == *size_bytes {
         return Ok(());
     }
-    if disk_bytes < *size {
+    if disk_bytes < *size_bytes {
         let message = format!(
             "a root disk cannot shrink, and this one has {} MiB",
-            size.div_ceil(MIB)
+            size_bytes.div_ceil(MIB)
         );
         return Err(invalid(message).hint("give the new total size, not the increase"));
     }
-    if disk_bytes > max || !disk_bytes.is_multiple_of(MIB) {
-        return Err(invalid(format!("invalid disk size of {disk_bytes} bytes"))
-            .hint(format!("use a whole number of MiB, at most {} GiB", max >> 30)));
+    if disk_bytes > max_bytes || !disk_bytes.is_multiple_of(MIB) {
+        return Err(
+            invalid(format!("invalid disk size of {disk_bytes} bytes")).hint(format!(
+                "use a whole number of MiB, at most {} GiB",
+                max_bytes / GIB
+            )),
+        );
     }
-    *size = disk_bytes;
+    *size_bytes = disk_bytes;
     Ok(())
 }
 
@@ -176,11 +189,12 @@ pub async fn prepare(
     }
 
     // A running guest may keep its old size for a while, and is charged for it until then.
-    after.keep_charged(if before.stays_off() {
+    let in_use = if before.stays_off() {
         after.resources
     } else {
         old.claim()
-    });
+    };
+    after.keep_charged(in_use);
     let mut write_set = resize::charge(app, scope, old, &after).await?;
     write_set = write_set.and(scope.store.meter_change(old, &after, now_ms()).await?);
     if after.name != old.name {
@@ -194,6 +208,7 @@ pub async fn prepare(
 
 /// Returns whether the change affects the node, as opposed to only the control plane.
 fn affects_node(before: &VmRecord, after: &VmRecord) -> bool {
+    // Deletion protection is the only setting that does not concern the node.
     let node_settings = |vm: &VmRecord| {
         let mut settings: VmSettings = vm.settings.clone();
         settings.deletion_protection = false;
@@ -228,10 +243,8 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     }
     let required_before = required_features(&before.settings);
     let required_after = required_features(&after.settings);
-    if let Some(missing) = required_after
-        .difference(&required_before)
-        .find(|feature| !features.contains(*feature))
-    {
+    let mut newly_required = required_after.difference(&required_before);
+    if let Some(missing) = newly_required.find(|feature| !features.contains(*feature)) {
         return Err(precondition(format!(
             "node {name} lacks the feature `{missing}`, which these settings need"
         ))
@@ -239,7 +252,9 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     }
 
     if after.ha && !before.ha {
-        if after.local_volumes().next().is_some() && after.disks.replication.is_none() {
+        // Without a replica, a local volume ties the VM to its node.
+        let has_local_volumes = after.local_volumes().next().is_some();
+        if has_local_volumes && after.disks.replication.is_none() {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
         let guards = scope.store.guards().await?;
@@ -271,9 +286,10 @@ pub fn plan_record_change(
         // A guest that has shut itself down stays off.
         operation.goal.desired = Desired::Stopped;
     }
-    // The activity decides which work in progress this change waits for or is refused by.
+    // The activity decides whether other work on the VM delays or refuses this change.
     let activity = if changes_disks(old, &after) {
         if old.desired == Desired::Deleted {
+            // A deletion refuses an `Update`, but would let a `Resize` run.
             Activity::Update
         } else {
             Activity::Resize
@@ -281,7 +297,8 @@ pub fn plan_record_change(
     } else if affects_node(old, &after) {
         Activity::Update
     } else {
-        operation = operation.end(None, now_ms());
+        let failure = None;
+        operation = operation.end(failure, now_ms());
         Activity::Metadata
     };
     cx.plan_vm_update(activity, operation, before, after, extra)

@@ -39,8 +39,8 @@ const MAX_START_DELAY_S: u32 = 3600;
 /// OVMF does not start with less memory than this.
 const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
 
-/// Together with the address space that QEMU reserves, this fits into QEMU's default of 40 physical address
-/// bits.
+/// This much memory and the address space that QEMU reserves fit together into QEMU's default of 40 physical
+/// address bits.
 const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
 const MAX_PLATFORM_NAME_BYTES: usize = 64;
 
@@ -86,6 +86,7 @@ pub(super) fn update(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmR
     raw.name = request.name.clone().unwrap_or(raw.name);
     raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);
     raw.memory_bytes = request.memory_bytes.unwrap_or(raw.memory_bytes);
+    // If the request has no SSH keys or user data, validate empty ones instead of those of the record.
     raw.ssh_keys = request.ssh_keys.clone().unwrap_or_default();
     raw.user_data = request.user_data.clone().unwrap_or_default();
     // The record also lists features that the server has added, so it may exceed the limit for users.
@@ -166,8 +167,8 @@ fn check_range(name: &str, value: Option<u32>, allowed: RangeInclusive<u32>) -> 
 }
 
 pub(super) fn description(text: &str) -> Result<(), ApiError> {
-    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(|c: char| c.is_control() && !"\t\r\n".contains(c))
-    {
+    let is_forbidden = |c: char| c.is_control() && !"\t\r\n".contains(c);
+    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(is_forbidden) {
         return Err(invalid("invalid description")
             .hint("use at most 8 KiB of text, without control characters other than tabs and line breaks"));
     }
@@ -213,6 +214,7 @@ fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError>
         .hint("add `disk` to the boot order, or give the VM a CD")),
         [] | [_] => Ok(()),
         [first, second] if first != second => Ok(()),
+        // There are only two boot devices, so a longer list also repeats one.
         _ => Err(invalid("the boot order names a device twice").hint("give for example `disk,cdrom`")),
     }
 }
@@ -226,12 +228,14 @@ fn check_hotplug_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), Api
         return Err(invalid(message).hint("omit the limits, or use the hypervisor `kvm`"));
     }
     let upper_bound = Limits::default().max_vcpus;
-    if let Some(vcpus) = vcpus.filter(|vcpus| !(1..=upper_bound).contains(vcpus)) {
+    if let Some(vcpus) = vcpus
+        && !(1..=upper_bound).contains(&vcpus)
+    {
         return Err(invalid(format!("invalid hot-plug limit of {vcpus} CPUs"))
             .hint(format!("use 1 to {upper_bound}")));
     }
-    if let Some(bytes) =
-        memory.filter(|bytes| *bytes > MAX_HOTPLUG_MEMORY_BYTES || !bytes.is_multiple_of(MIB))
+    if let Some(bytes) = memory
+        && (bytes > MAX_HOTPLUG_MEMORY_BYTES || !bytes.is_multiple_of(MIB))
     {
         return Err(
             invalid(format!("invalid hot-plug limit of {bytes} bytes of memory"))
@@ -244,13 +248,11 @@ fn check_hotplug_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), Api
 /// Checks the syntax of the CPU model and machine type. The scheduler checks whether a node supports them.
 fn check_platform_names(settings: &VmSettings, hypervisor: &Hypervisor) -> Result<(), ApiError> {
     let kind = hypervisor.as_str();
+    let supports_cpu_model = matches!(kind, "kvm" | "microvm");
+    let supports_machine_type = kind == "kvm";
     let names = [
-        (
-            "CPU model",
-            &settings.cpu_model,
-            matches!(kind, "kvm" | "microvm"),
-        ),
-        ("machine type", &settings.machine_type, kind == "kvm"),
+        ("CPU model", &settings.cpu_model, supports_cpu_model),
+        ("machine type", &settings.machine_type, supports_machine_type),
     ];
     for (label, name, supported) in names {
         let Some(name) = name else { continue };

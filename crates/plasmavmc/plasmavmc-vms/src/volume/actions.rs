@@ -1,5 +1,8 @@
 //! Plans attaching, detaching, resizing and deleting a volume. `plasmavmc_core::Volume` decides which state
 //! changes are valid; this module adds the related changes of the VM, the quota and the node's claims.
+//!
+//! The *subject* of a request is the volume and, if the request involves one, its VM. An *attachment* is the
+//! entry for a volume in its VM's record.
 
 use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
@@ -26,17 +29,17 @@ pub async fn plan(
 ) -> Result<PlannedChange, ApiError> {
     let scope = cx.scope;
     let before = subject.volume()?;
-    let holder = subject.vm.as_ref().map(|view| &view.record);
+    let vm_before = subject.vm.as_ref().map(|view| &view.record);
     let mut after = before.value.clone();
-    let mut vm = holder.map(|vm| vm.value.next_generation());
+    let mut vm_after = vm_before.map(|vm| vm.value.next_generation());
 
     let (kind, activity, goal) = match action {
         VolumeAction::Attach(_) => {
-            // Unlike the other actions, this one fails if the VM no longer exists.
-            let vm = vm.insert(subject.vm()?.record.value.next_generation());
+            // Unlike the other actions, this one needs the VM: `subject.vm()` fails if it no longer exists.
+            let vm = vm_after.insert(subject.vm()?.record.value.next_generation());
             if let Some(node) = required_destination(subject) {
-                // This plan is only a projection: the request will be queued, and its job moves the volume
-                // first.
+                // The volume is stored on another node, so the request will be queued, and a job will move
+                // the volume first. Here, only check that the move is possible and assume that it is done.
                 disk_move::plan_to_node(cx, before, node).await?;
                 after.volume.node = Some(node.to_string());
             }
@@ -47,7 +50,7 @@ pub async fn plan(
                 VolumeGoal::Attached(vm.id),
             )
         }
-        VolumeAction::Detach => match &mut vm {
+        VolumeAction::Detach => match &mut vm_after {
             Some(vm) => {
                 detach(&mut after, vm)?;
                 check_volume_replica_not_last_copy(subject.vm()?, after.id)?;
@@ -57,7 +60,8 @@ pub async fn plan(
                     VolumeGoal::Detached(vm.id),
                 )
             }
-            // The request was queued behind the deletion of its VM, which has already detached the volume.
+            // A request without a caller comes from the queue. There it waited for the deletion of its VM,
+            // which has already detached the volume.
             None if cx.caller.is_none() => return Ok(PlannedChange::no_op(json!(null))),
             None => return Err(volume_error(&VolumeRequestError::NotAttached)),
         },
@@ -66,12 +70,12 @@ pub async fn plan(
                 .volume
                 .resize(*bytes)
                 .map_err(|error| volume_error(&error))?;
-            for attachment in vm
-                .iter_mut()
-                .flat_map(|vm| &mut vm.volumes)
-                .filter(|attachment| attachment.id == after.id)
-            {
-                attachment.size_bytes = *bytes;
+            if let Some(vm) = &mut vm_after {
+                for attachment in &mut vm.volumes {
+                    if attachment.id == after.id {
+                        attachment.size_bytes = *bytes;
+                    }
+                }
             }
             (
                 OperationKind::ResizeVolume,
@@ -92,13 +96,13 @@ pub async fn plan(
         return Ok(PlannedChange::no_op(json!(volume_response(scope, &after).await?)));
     }
 
-    // A detached volume needs a node that does the work.
+    // A detached volume has no VM whose node could resize or delete it. A node is assigned to do that
+    // work, as the volume's *reconciler*.
     if after.volume.deleting || after.volume.needs_reconciler() {
-        after.volume = after
-            .volume
-            .assign_reconciler(&choose_owning_node(scope, &after).await?);
+        let reconciler = choose_owning_node(scope, &after).await?;
+        after.volume = after.volume.assign_reconciler(&reconciler);
     }
-    let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm.as_ref());
+    let volume_operation = operation::begin_on_volume(cx, kind, &mut after, goal, vm_after.as_ref());
 
     // A volume that grows needs more quota and, if it is local, more space on its node.
     let mut quota = None;
@@ -115,21 +119,21 @@ pub async fn plan(
     let change = VolumeChange {
         before: Some(before),
         after: Some(&after),
-        vm: holder.zip(vm.as_ref()),
+        vm: vm_before.zip(vm_after.as_ref()),
         quota: quota.as_ref().map(|(quota, used)| (quota, *used)),
         alloc: alloc
             .as_ref()
-            .map(|(node, after)| (&node.name, &node.alloc, after)),
+            .map(|(node, claims)| (&node.name, &node.alloc, claims)),
         write_set: WriteSet::default(),
     };
-    let names = vm.iter().map(|vm| (vm.id, vm.name.clone())).collect();
+    let vm_names = vm_after.iter().map(|vm| (vm.id, vm.name.clone())).collect();
     Ok(PlannedChange {
         activity,
         operation: Some(volume_operation),
         write_set: change.into_write_set()?,
         fail_points: FAIL_POINTS,
-        response: json!(wire::volume(&after, &names)),
-        vm,
+        response: json!(wire::volume(&after, &vm_names)),
+        vm: vm_after,
         volume: Some(after),
     })
 }
@@ -142,8 +146,10 @@ async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord)
     check_attachable(scope, vm, record).await?;
     // A restored volume has the same serial number as its original, but the guest must be able to distinguish
     // them.
-    if vm.has_serial(&serial(record.id, record.volume.serial.as_deref())) {
-        record.volume.serial = Some(serial(new_volume_id(), None));
+    let current_serial = serial(record.id, record.volume.serial.as_deref());
+    if vm.has_serial(&current_serial) {
+        let inherited = None;
+        record.volume.serial = Some(serial(new_volume_id(), inherited));
     }
     vm.volumes.push(record.new_attachment(vm.generation));
     Ok(())
@@ -152,7 +158,8 @@ async fn attach(scope: &Scope<'_>, record: &mut VolumeRecord, vm: &mut VmRecord)
 /// Marks a volume for deletion. Its data goes to the trash, unless `purge` is set or the trash is turned off.
 async fn mark_deleted(cx: &Context<'_>, record: &mut VolumeRecord, purge: bool) -> Result<(), ApiError> {
     protection::check_volume(record)?;
-    if purge && record.volume.trash_item.is_some() {
+    let is_moving_to_trash = record.volume.trash_item.is_some();
+    if purge && is_moving_to_trash {
         return Err(already_deleting(&record.name));
     }
     let was_deleting = record.volume.deleting;
@@ -211,7 +218,7 @@ pub async fn check_attachable(
         let text = format!("node {} is unknown", vm.placement.node);
         return Err(precondition(text).hint("check `hearth node list`"));
     };
-    // If the VM's node lacks the volume's pool, the volume moves into the default pool there.
+    // If the VM's node lacks the volume's pool, the volume moves into the default pool (`None`) there.
     let pool = record
         .volume
         .pool

@@ -96,7 +96,8 @@ pub async fn plan(
         operation: None,
     };
     let kind = OperationKind::CreateVolume;
-    let create_operation = operation::begin_on_volume(cx, kind, &mut record, VolumeGoal::Provisioned, None);
+    let no_vm = None;
+    let create_operation = operation::begin_on_volume(cx, kind, &mut record, VolumeGoal::Provisioned, no_vm);
     let no_vm_names = Default::default();
     let response = wire::volume(&record, &no_vm_names);
 
@@ -128,6 +129,7 @@ pub async fn plan(
 /// Returns the guards and writes that make the creation conflict with the loss of its node, image or source.
 fn dependency_writes(validated: &ValidatedRequest, node: &NodeSnapshot) -> Result<WriteSet, ApiError> {
     let mut write_set = WriteSet::default();
+    // The session key exists while the node's agent is connected.
     write_set.guards.push(Compare::exists(keys::session(&node.name)));
     if let Some(image) = &validated.image {
         write_set
@@ -169,26 +171,27 @@ async fn validate(
         None => None,
     };
     let source = source_volume(subject, request)?;
+    let requests_storage = !request.class.is_empty() || request.pool.is_some();
     let class = match &source {
         // A copy uses its source's storage class unless the request specifies a class or pool.
-        Some(source) if request.class.is_empty() && request.pool.is_none() => source.value.volume.class,
+        Some(source) if !requests_storage => source.value.volume.class,
         _ => class,
     };
-    let inherited = match &source {
+    let source_pool = match &source {
         Some(source) if !class.is_shared() => source.value.volume.pool.as_deref(),
         _ => None,
     };
-    let pool = pools::parse(request.pool.as_deref().or(inherited), class)?;
+    let pool = pools::parse(request.pool.as_deref().or(source_pool), class)?;
 
-    // A request without a size has 0, and gets the size of its source or image.
-    let min_bytes = match (&image, &source) {
-        (_, Some(source)) => source.value.volume.size_bytes,
-        (Some(image), None) => {
-            image.value.virtual_size_bytes.div_ceil(SIZE_GRANULARITY_BYTES) * SIZE_GRANULARITY_BYTES
-        }
-        (None, None) => 0,
+    let min_bytes = if let Some(source) = &source {
+        source.value.volume.size_bytes
+    } else if let Some(image) = &image {
+        image.value.virtual_size_bytes.div_ceil(SIZE_GRANULARITY_BYTES) * SIZE_GRANULARITY_BYTES
+    } else {
+        0
     };
     let size_bytes = match request.size_bytes {
+        // The request gives no size, so the volume gets the size of its source or image.
         0 => min_bytes,
         requested_bytes if requested_bytes < min_bytes => {
             return Err(invalid(format!(
@@ -264,21 +267,22 @@ async fn choose_node(
         }
     }
 
-    // A missing pool passes here, because claiming the space reports it.
+    // A node without the pool passes this check. Claiming the space later reports the missing pool.
     let has_space =
         |node: &NodeSnapshot| free_bytes(app, node, pool).is_none_or(|free| free >= request.size_bytes);
     let Some(requested_node) = &request.node else {
-        let first = nodes
+        // The candidates are ordered by free space, with the most first.
+        let emptiest = nodes
             .first()
             .cloned()
             .ok_or_else(|| no_storage_node_error(request.class))?;
-        if request.class == StorageClass::Local && !has_space(&first) {
+        if request.class == StorageClass::Local && !has_space(&emptiest) {
             return Err(
                 ApiError::new(ErrorKind::ResourceExhausted, "no node has enough free disk space")
                     .hint("request less or delete unused resources; `hearth node list` shows free capacity"),
             );
         }
-        return Ok(first);
+        return Ok(emptiest);
     };
     let chosen = nodes.into_iter().find(|node| node.name == *requested_node);
     let chosen = chosen.ok_or_else(|| {

@@ -1,7 +1,9 @@
 //! Moves a volume or a root disk to another pool, class or node, either on request or because the volume is
 //! being attached to a VM on another node.
 //!
-//! A volume's *epoch* rises whenever another node may open it. The new copy reserves an epoch of its own.
+//! The *sender* is the node that reads the disk, and the *receiver* is the node that writes the new copy.
+//! They may be the same node. A volume's *epoch* is a counter that rises whenever another node may open the
+//! volume. The new copy reserves an epoch of its own.
 
 use std::time::Duration;
 
@@ -42,8 +44,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The disk to move.
 struct Disk<'a> {
-    /// `None` for a root disk in its VM's directory. `record` then describes it as a volume.
+    /// The volume's record as it was read. `None` for a root disk in its VM's directory, which is not a
+    /// volume yet.
     stored: Option<&'a Stored<VolumeRecord>>,
+    /// A copy of `stored`, or else the record of the volume that the root disk will become.
     record: VolumeRecord,
     vm: Option<&'a VmView>,
 }
@@ -54,13 +58,12 @@ pub async fn plan_volume(
     request: &DiskMove,
 ) -> Result<PlannedChange, ApiError> {
     let stored = subject.volume()?;
-    let planned = Disk {
+    let disk = Disk {
         stored: Some(stored),
         record: stored.value.clone(),
         vm: subject.vm.as_ref(),
-    }
-    .plan(cx, request)
-    .await?;
+    };
+    let planned = disk.plan(cx, request).await?;
 
     // The response shows the volume at its destination.
     let mut record = planned.volume.clone().unwrap_or_else(|| stored.value.clone());
@@ -101,28 +104,23 @@ pub async fn plan_root(
         Some(stored) => stored.value.clone(),
         None => root_as_volume(cx, vm).await?,
     };
-    let planned = Disk {
+    let disk = Disk {
         stored: stored.as_ref(),
         record: record.clone(),
         vm: Some(view),
-    }
-    .plan(cx, request)
-    .await?;
+    };
+    let planned = disk.plan(cx, request).await?;
+
     // The operation belongs to the volume. Only the response presents it as the VM's.
     let record = planned.volume.as_ref().unwrap_or(&record);
-    let operation = if record.volume.moving.is_some() {
+    let mut reported_vm = vm.clone();
+    reported_vm.operation = if record.volume.moving.is_some() {
         record.operation
     } else {
         None
     };
     Ok(PlannedChange {
-        response: cx.vm_response(
-            view,
-            &VmRecord {
-                operation,
-                ..vm.clone()
-            },
-        ),
+        response: cx.vm_response(view, &reported_vm),
         volume: None,
         ..planned
     })
@@ -130,6 +128,7 @@ pub async fn plan_root(
 
 /// Returns the record of the volume that a root disk in the VM's directory becomes when it moves.
 async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord, ApiError> {
+    // A queued request has no caller any more.
     if let Some(caller) = cx.caller {
         cx.app
             .authorize_in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
@@ -148,7 +147,8 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
     let size_bytes = vm.resources.disk_bytes.next_multiple_of(MIB);
     check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
 
-    // If the VM's name is taken, add a suffix. The name is shortened to keep within 63 characters.
+    // The volume is named after the VM. If a volume has that name already, append `-root-` and the last 8 hex
+    // digits of the operation's ID. The VM's name is then cut to 49 characters, to stay within 63.
     let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
         None => vm.name.clone(),
         Some(_) => format!(
@@ -166,6 +166,7 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
         project: vm.project.clone(),
         name,
         volume: Volume {
+            // The volume has yet to be created, but the VM already holds it.
             holder: Volume::new_attached(vm.id, node, size_bytes).holder,
             serial: vm.inherited.root_serial.clone(),
             ..Volume::new(StorageClass::Local, node, size_bytes)
@@ -205,11 +206,12 @@ impl Disk<'_> {
             return Err(invalid("the move has no destination").hint("give a class, a pool or a node"));
         }
         let volume = &self.record.volume;
-        let class = request
-            .class
-            .as_deref()
-            .map_or(Ok(StorageClass::Local), str::parse)
-            .map_err(|reason| volume_error(&reason))?;
+        let class = match request.class.as_deref() {
+            Some(class) => class
+                .parse::<StorageClass>()
+                .map_err(|reason| volume_error(&reason))?,
+            None => StorageClass::Local,
+        };
         let current_pool = if class.is_shared() {
             None
         } else {
@@ -234,7 +236,8 @@ impl Disk<'_> {
                 .hint("move both with `hearth vm migrate`, or detach the volume first"));
         }
 
-        // The node that has the disk sends it. Any capable node can send a detached shared volume.
+        // The node that has the disk sends it. A detached shared volume is on no node. It is sent by the
+        // requested node, or else by the node with the most free space that has both kinds of storage.
         let emptiest = || {
             candidate_nodes(cx.app, nodes.to_vec(), class, pool.as_deref())
                 .into_iter()
@@ -249,7 +252,11 @@ impl Disk<'_> {
             precondition("no reachable node has both the volume's storage and the requested one")
                 .hint("check `hearth node list` and `hearth node pools`")
         })?;
-        let node = (!class.is_shared()).then(|| requested_node.unwrap_or_else(|| sender.clone()));
+        let node = if class.is_shared() {
+            None
+        } else {
+            Some(requested_node.unwrap_or_else(|| sender.clone()))
+        };
         Ok((Location { class, node, pool }, sender))
     }
 
@@ -258,7 +265,9 @@ impl Disk<'_> {
         let vm = &view.record.value;
         let from = self.record.volume.class;
         view.check_disks_present()?;
-        if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
+        // An HA VM without a replica needs shared storage to restart on another node.
+        let leaves_shared_storage = from.is_shared() && !to.class.is_shared();
+        if vm.ha && vm.disks.replication.is_none() && leaves_shared_storage {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
         if [from, to.class].contains(&StorageClass::Rbd) {
@@ -276,24 +285,18 @@ impl Disk<'_> {
                     .hint(format!("run `hearth vm stop {} --wait` first", vm.name)),
             );
         }
-        // The root disk is either the boot volume or not among the volumes. Every snapshot includes it.
-        let is_root = vm
+        // A snapshot lists its data volumes, and always includes the root disk.
+        let is_data_volume = vm
             .volumes
             .iter()
-            .all(|attachment| attachment.id != self.record.id || attachment.boot);
-        match vm
-            .snapshots
-            .entries
-            .iter()
-            .find(|snapshot| is_root || snapshot.volumes.contains(&self.record.id))
-        {
-            Some(snapshot) => Err(precondition(format!(
-                "the snapshot `{}` cannot move to or from Ceph",
-                snapshot.name
-            ))
-            .hint("delete it first")),
-            None => Ok(()),
+            .any(|attachment| attachment.id == self.record.id && !attachment.boot);
+        for snapshot in &vm.snapshots.entries {
+            if !is_data_volume || snapshot.volumes.contains(&self.record.id) {
+                let message = format!("the snapshot `{}` cannot move to or from Ceph", snapshot.name);
+                return Err(precondition(message).hint("delete it first"));
+            }
         }
+        Ok(())
     }
 
     /// Plans the start of the move. The response is left as `null` for the caller to fill in.
@@ -333,18 +336,22 @@ impl Disk<'_> {
             )?;
         }
 
-        // Record the move in the volume. A root disk becomes a new volume, which needs quota.
+        // Record the move in the volume.
         let volume = &mut after.volume;
-        if self.stored.is_none() {
+        let becomes_volume = self.stored.is_none();
+        if becomes_volume {
+            // The root disk's new volume is created at the destination, and needs quota.
             volume.class = to.class;
             volume.node = to.node.clone();
             volume.pool = to.pool.clone();
             let added_volumes = 1;
             quota = Some(charge_quota(cx.scope, added_volumes, volume.size_bytes).await?);
         } else if self.vm.is_none() {
-            // Two nodes must never open a shared volume in the same epoch.
+            // The volume is detached. Release it from any node that was still working on it.
             volume.holder = Holder::Nobody;
             if volume.class.is_shared() {
+                // The sender may not be the last node that opened the volume, and two nodes must never open
+                // a shared volume in the same epoch.
                 volume.epoch += 1;
             }
         }
@@ -356,7 +363,8 @@ impl Disk<'_> {
         };
         volume.moving = Some(Box::new(disk_move.clone()));
 
-        // A VM's node learns of the move from the VM's record. Otherwise the receiver gets a task.
+        // The node of a VM learns of the move from the VM's record. For a detached volume, the receiver gets
+        // a task instead.
         let vm_move = records::DiskMove {
             // The node has not asked to switch to the copy yet.
             request: 0,
@@ -370,13 +378,14 @@ impl Disk<'_> {
         });
         let mut write_set = WriteSet::default();
         if vm.is_none() {
+            // The sender gets its task later, once the receiver has reported its address.
             let unknown_address = "";
             let task = after.move_task(&disk_move, disk_move.receiver(), unknown_address)?;
             write_set.writes.push(task);
         }
 
-        // Older servers know no move, so it is stored as a resize to the same size. It ends when the node
-        // reports that size for the new copy.
+        // Older servers cannot read a new operation kind, so the move is stored as a resize to the same size.
+        // The operation ends when the node reports that size for the new copy.
         let new_operation = operation::begin_on_volume(
             cx,
             OperationKind::ResizeVolume,
@@ -426,13 +435,12 @@ pub(crate) async fn plan_to_node(
     let mut request = DiskMove::default();
     request.node = Some(node.to_string());
     request.pool = Some(pool.unwrap_or(DEFAULT_POOL).to_owned());
-    Disk {
+    let disk = Disk {
         stored: Some(stored),
         record: stored.value.clone(),
         vm: None,
-    }
-    .plan(cx, &request)
-    .await
+    };
+    disk.plan(cx, &request).await
 }
 
 /// Moves the volume to the VM's node, as the first step of a queued attachment.
@@ -440,14 +448,17 @@ pub(crate) async fn plan_to_node(
 pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
     let store = job.store();
     let project = job.record.project_id;
+    // The move that was last started or seen in progress. Its result is checked once it has ended.
     let mut awaited_operation = None;
     loop {
         let subject = Subject::read(store, project, ids, &[]).await?;
         let Some(node) = required_destination(&subject) else {
+            // The volume needs no move any more.
             return Ok(());
         };
         let stored = subject.volume()?;
         if let Some(disk_move) = &stored.value.volume.moving {
+            // A move is in progress. Wait for it.
             awaited_operation = disk_move.id.parse().ok();
             job.step(
                 "moving the volume",
@@ -460,6 +471,7 @@ pub(crate) async fn move_to_vm_node(job: &Job, cx: &Context<'_>, ids: SubjectIds
                 .await?
                 .and_then(|ended| ended.value.error)
         {
+            // The awaited move has failed.
             return Err(precondition(format!(
                 "cannot move the volume to node {node}: {error}"
             )));

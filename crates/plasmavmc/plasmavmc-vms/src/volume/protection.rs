@@ -34,13 +34,13 @@ pub async fn update(
             }
             after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
             let response = volume::volume_response(&scope, &after).await?;
-            let change = VolumeWrite {
+            let volume_write = VolumeWrite {
                 before: Some(&before),
                 after: &after,
-            }
-            .write_set()?
-            .and(idempotent.write_set(&response)?);
+            };
+            let change = volume_write.write_set()?.and(idempotent.write_set(&response)?);
             let committed = scope.store.commit("changing a volume", change).await?;
+            // After a conflict, `None` makes `run` repeat this attempt.
             Ok(committed.then_some(response))
         })
         .await
@@ -68,11 +68,11 @@ pub async fn check_volumes_of(
 ) -> Result<WriteSet, ApiError> {
     let mut write_set = WriteSet::default();
     for stored in store.volumes_of_vm(vm).await? {
-        if vm
+        let affected = vm
             .volumes
             .iter()
-            .any(|attachment| attachment.id == stored.value.id && is_affected(attachment))
-        {
+            .any(|attachment| attachment.id == stored.value.id && is_affected(attachment));
+        if affected {
             check_volume(&stored.value)?;
             write_set.guards.push(unchanged(
                 &keys::volume(vm.project_id, stored.value.id),
@@ -91,20 +91,18 @@ pub async fn protect_volumes_of(
 ) -> Result<WriteSet, ApiError> {
     let mut change = WriteSet::default();
     for before in store.volumes_of_vm(vm).await? {
-        if vm
+        let affected = vm
             .volumes
             .iter()
-            .any(|attachment| attachment.id == before.value.id && is_affected(attachment))
-        {
+            .any(|attachment| attachment.id == before.value.id && is_affected(attachment));
+        if affected {
             let mut after = before.value.clone();
             after.volume.protected = true;
-            change = change.and(
-                VolumeWrite {
-                    before: Some(&before),
-                    after: &after,
-                }
-                .write_set()?,
-            );
+            let volume_write = VolumeWrite {
+                before: Some(&before),
+                after: &after,
+            };
+            change = change.and(volume_write.write_set()?);
         }
     }
     Ok(change)

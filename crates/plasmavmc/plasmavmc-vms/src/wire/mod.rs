@@ -37,12 +37,13 @@ const NO_IMAGE: ImageId = ImageId::from_uuid(uuid::Uuid::nil());
 
 pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     let mut details = VmDetails::from(basic_vm(view, domain));
-    details.settings = view.record.value.settings.clone();
-    let cdroms = view.record.value.cdroms.iter();
-    details.cdroms = cdroms
+    let record = &view.record.value;
+    details.settings = record.settings.clone();
+    details.cdroms = record
+        .cdroms
+        .iter()
         .map(|(drive, image)| Cdrom::new(*drive, image.display_name()))
         .collect();
-    let record = &view.record.value;
     details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
     details.platform = vm_platform(view);
     details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
@@ -61,19 +62,20 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
 
     details.warnings.extend(record.ha_warning());
     let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();
+    // An Ignition configuration reaches the guest without cloud-init.
     if record.settings.no_cloud_init && has_guest_data && !plasmavmc_core::is_ignition(&record.user_data) {
         details
             .warnings
             .push("the guest gets its SSH keys and user data only with `--cloud-init true`".to_owned());
     }
-    if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
-        let reason = || {
-            format!(
-                "a change could not be applied while the guest runs: {}",
-                running.error
-            )
-        };
-        details.vm.state_reason.get_or_insert_with(reason);
+    if let Some(running) = view.running()
+        && !running.error.is_empty()
+        && details.vm.state_reason.is_none()
+    {
+        details.vm.state_reason = Some(format!(
+            "a change could not be applied while the guest runs: {}",
+            running.error
+        ));
     }
     details
 }
@@ -83,7 +85,7 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
     nic.index = port.index;
     nic.network = port.network.as_ref().map(|network| network.name.to_string());
     nic.mac = port.mac().to_string();
-    nic.address = Some(port.address).filter(|address| !address.is_unspecified());
+    nic.address = (!port.address.is_unspecified()).then_some(port.address);
     nic.ipv6_address = port.ipv6();
     nic.trunk_vlans = port.options.bridged.trunk_vlans.iter().copied().collect();
     nic.unfiltered = port.options.bridged.unfiltered;
@@ -100,6 +102,7 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
     nic
 }
 
+/// Returns the [`Vm`] part of [`VmDetails`]. An *observation* is the node's latest report on the VM.
 fn basic_vm(view: &VmView, domain: &str) -> Vm {
     let record = &view.record.value;
     let observation = view.current_observation();
@@ -197,14 +200,16 @@ fn state_reason(
     display_state: DisplayState,
     observation: Option<&ObservedRecord>,
     node: &str,
-    alive: bool,
+    node_alive: bool,
 ) -> Option<String> {
     match display_state {
         DisplayState::Unknown => Some(format!(
             "node {node} is unreachable; the guest may still be running"
         )),
         DisplayState::Lost => Some(format!("the VM no longer exists on node {node}; delete it")),
-        DisplayState::Deleting if !alive => Some(format!("waiting for node {node}, which is unreachable")),
+        DisplayState::Deleting if !node_alive => {
+            Some(format!("waiting for node {node}, which is unreachable"))
+        }
         DisplayState::Deleting | DisplayState::Phase(_) => observation
             .map(|observation| observation.reason.clone())
             .filter(|reason| !reason.is_empty()),
@@ -247,7 +252,7 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
 
 /// Returns one usage entry for each size that the VM has had.
 pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
-    let months = match record.deleted_at_ms {
+    let current_size_months = match record.deleted_at_ms {
         Some(_) => record.account.months.clone(),
         None => record.account.months_at(now_ms),
     };
@@ -268,34 +273,41 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
         gone_at: record.deleted_at_ms.map(rfc3339),
         months: months.into_iter().map(month_usage).collect(),
     };
-    let previous_sizes = record.earlier_sizes.iter().cloned();
-    previous_sizes
-        .chain([(record.resources, months)])
-        .map(entry)
-        .collect()
+    let earlier_sizes = record.earlier_sizes.iter().cloned();
+    let current_size = (record.resources, current_size_months);
+    earlier_sizes.chain([current_size]).map(entry).collect()
 }
 
-pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {
+pub fn volume(record: &VolumeRecord, vm_names: &BTreeMap<VmId, Name>) -> VolumeDetails {
     let volume = &record.volume;
-    let mut details = VolumeDetails::from(basic_volume(record, vms));
+    let mut details = VolumeDetails::from(basic_volume(record, vm_names));
     details.deletion_protection = volume.protected;
     details.pool =
         (!volume.class.is_shared()).then(|| volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned());
     details
 }
 
-fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
+fn basic_volume(record: &VolumeRecord, vm_names: &BTreeMap<VmId, Name>) -> Volume {
     let volume = &record.volume;
+    // The holder is the only party that may open the volume. The first matching arm wins.
     let state = match &volume.holder {
         _ if volume.deleting => VolumeState::Deleting,
         Holder::Vm { leaving: true, .. } => VolumeState::Detaching,
         Holder::Vm { plugged: true, .. } => VolumeState::Attached,
         Holder::Vm { .. } => VolumeState::Attaching,
         Holder::Nobody | Holder::Keeper { .. } if !volume.provisioned => VolumeState::Creating,
-        // A keeper is a node that works on a detached volume.
+        // A keeper is a node that creates, resizes or deletes a detached volume. Only resizing is left here.
         Holder::Keeper { .. } => VolumeState::Resizing,
         Holder::Nobody => VolumeState::Available,
     };
+    let move_note = volume
+        .moving
+        .as_ref()
+        .map(|moving| format!("moving to {}", moving.to));
+    let vm_name_or_id = volume.vm().map(|id| match vm_names.get(&id) {
+        Some(name) => name.to_string(),
+        None => id.to_string(),
+    });
     Volume {
         id: record.id,
         name: record.name.clone(),
@@ -305,16 +317,9 @@ fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         size_bytes: volume.size_bytes,
         seen_bytes: volume.observed_bytes,
         state,
-        state_reason: volume.last_error.clone().or_else(|| {
-            volume
-                .moving
-                .as_ref()
-                .map(|moving| format!("moving to {}", moving.to))
-        }),
+        state_reason: volume.last_error.clone().or(move_note),
         node: volume.node.clone(),
-        vm: volume
-            .vm()
-            .map(|vm| vms.get(&vm).map_or_else(|| vm.to_string(), ToString::to_string)),
+        vm: vm_name_or_id,
         image: record.image.as_ref().map(ImageReference::display_name),
         source: record.source.as_ref().map(|source| source.name.to_string()),
         snapshot: volume.frozen,
@@ -389,7 +394,7 @@ pub fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> Security
 pub fn node(node: &NodeSnapshot) -> Node {
     let info = &node.info.value;
     let claimed = node.alloc.value.alloc.total();
-    // The total covers only the default pool.
+    // `claimed.disk_bytes` covers only the default pool, so the claims on named pools are added to it.
     let mut named_pool_bytes = 0;
     for (pool, _, bytes) in node.alloc.value.alloc.volumes() {
         if pool.is_some() {
@@ -440,18 +445,19 @@ pub fn vm_platform(view: &VmView) -> VmPlatform {
 }
 
 pub(crate) fn replication_status(vm: &VmRecord) -> Option<wire::Replication> {
-    let record = vm.disks.replication.as_ref()?;
+    let replication = vm.disks.replication.as_ref()?;
     let mut status = wire::Replication::default();
-    status.node = record.node.to_string();
-    status.interval_s = record.interval_s;
+    status.node = replication.node.to_string();
+    status.interval_s = replication.interval_s;
     status.ready = vm.complete_replica().is_some();
-    status.lagging = record.is_lagging(now_ms());
-    status.pending = record
+    status.lagging = replication.is_lagging(now_ms());
+    // Each request for a run raises the `request` counter, and a run records the value that it has served.
+    status.pending = replication
         .last
         .as_ref()
-        .is_none_or(|last| last.request < record.request);
-    status.error.clone_from(&record.error);
-    if let Some(last) = &record.last {
+        .is_none_or(|last| last.request < replication.request);
+    status.error.clone_from(&replication.error);
+    if let Some(last) = &replication.last {
         let run = status.last_run.get_or_insert_default();
         run.taken_at = rfc3339(last.taken_at_ms);
         run.transferred_bytes = last.sent_bytes;

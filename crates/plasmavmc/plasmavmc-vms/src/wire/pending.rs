@@ -33,6 +33,7 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
     // The API never returns SSH keys or user data, so compare only their revision.
     let revision = vm.updates.guest_data_revision;
     compare("guest_data", running.guest_data_revision.into(), revision.into());
+    // HA is pending from when it is turned on until the node confirms it. Only then is the VM movable.
     compare("ha", vm.is_movable().into(), vm.ha.into());
 
     // Live settings take effect at once, so they are never pending.
@@ -54,12 +55,16 @@ fn compare_objects(
     compare: &mut dyn FnMut(&str, Value, Value),
 ) {
     let empty = Map::new();
-    for name in current.keys().chain(desired.keys()).collect::<BTreeSet<_>>() {
+    let names: BTreeSet<_> = current.keys().chain(desired.keys()).collect();
+    for name in names {
         let path = format!("{path}.{name}");
-        let [old, new] = [current, desired].map(|fields| fields.get(name).cloned().unwrap_or_default());
+        // A missing field counts as `null`.
+        let old = current.get(name).cloned().unwrap_or_default();
+        let new = desired.get(name).cloned().unwrap_or_default();
         if old.is_object() || new.is_object() {
-            let [old, new] = [&old, &new].map(|value| value.as_object().unwrap_or(&empty));
-            compare_objects(&path, old, new, compare);
+            let old_fields = old.as_object().unwrap_or(&empty);
+            let new_fields = new.as_object().unwrap_or(&empty);
+            compare_objects(&path, old_fields, new_fields, compare);
         } else {
             compare(&path, old, new);
         }

@@ -1,5 +1,6 @@
 //! Builds the audit record of one request while it runs, and submits it to the outbox when the request ends.
-//! The outbox is a queue in Chainfire, from which Aegis moves records to the audit log.
+//! The outbox is a queue in Chainfire, the cluster's key-value store. Aegis, the IAM service, moves records
+//! from there to the audit log.
 //!
 //! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
@@ -69,13 +70,19 @@ pub fn current() -> Option<AuditedCall> {
 #[hearth_service::boxed]
 pub async fn admit() -> Result<(), ApiError> {
     let Some(call) = current() else { return Ok(()) };
-    let admitted = call
-        .0
-        .outbox
-        .admit(&call.0.access, call.0.metadata.is_deletion)
-        .await;
-    // The outbox has no room for this caller, so the refusal is not recorded either.
-    admitted.inspect_err(|_| call.0.is_finished.store(true, Relaxed))
+    let Inner {
+        outbox,
+        access,
+        metadata,
+        is_finished,
+        ..
+    } = &*call.0;
+    let admitted = outbox.admit(access, metadata.is_deletion).await;
+    if admitted.is_err() {
+        // The outbox has no room for this caller, so the refusal is not recorded either.
+        is_finished.store(true, Relaxed);
+    }
+    admitted
 }
 
 /// Returns the success record of the current request, if that request is `operation` and the name of what it
@@ -83,8 +90,10 @@ pub async fn admit() -> Result<(), ApiError> {
 /// a separate write.
 #[must_use]
 pub fn in_transaction(operation: &str, status: StatusCode) -> Option<PendingRecord> {
-    let call = current()
-        .filter(|call| call.0.metadata.operation == operation && call.0.created_name.get().is_some())?;
+    let call = current()?;
+    if call.0.metadata.operation != operation || call.0.created_name.get().is_none() {
+        return None;
+    }
     let record = call.pending(status)?;
     call.mark_recorded();
     Some(record)
@@ -106,9 +115,9 @@ impl PendingRecord {
         let Some(&first) = records.peek() else {
             return Vec::new();
         };
-        first
-            .outbox
-            .put_ops(records.map(|record| (record.tenant.as_str(), &record.event)))
+        // All records of a service belong to the same outbox.
+        let events = records.map(|record| (record.tenant.as_str(), &record.event));
+        first.outbox.put_ops(events)
     }
 }
 
@@ -155,7 +164,7 @@ impl AuditedCall {
     }
 
     /// Returns a success record for the handler to commit together with its change. The handler must then
-    /// call [`Self::mark_recorded`].
+    /// call [`Self::mark_recorded`]. Returns `None` if the caller is not authenticated.
     #[must_use]
     pub fn pending(&self, status: StatusCode) -> Option<PendingRecord> {
         Some(PendingRecord {
@@ -181,7 +190,7 @@ impl AuditedCall {
         let Inner {
             access,
             metadata,
-            created_name: created,
+            created_name,
             ..
         } = &*self.0;
         let actor = access.actor();
@@ -198,11 +207,12 @@ impl AuditedCall {
             // After a server error or a disconnect, the change may or may not have been made.
             _ => (AuditResult::Unknown, granted),
         };
-        let target = match created.get() {
+        let target = match created_name.get() {
             Some(name) => format!("{}/{name}", metadata.target),
             None => metadata.target.clone(),
         };
-        let checked_project = permission.and_then(|(_, project)| project);
+        // The record names the project of the permission that it shows, or else that of the granted one.
+        let shown_project = permission.and_then(|(_, project)| project);
         let granted_project = granted.and_then(|(_, project)| project);
 
         let mut event = Event {
@@ -222,7 +232,7 @@ impl AuditedCall {
                 .to_owned(),
             operation: metadata.operation.clone(),
             target,
-            project_id: checked_project.or(granted_project),
+            project_id: shown_project.or(granted_project),
             result,
             status,
             ..Event::default()
@@ -234,6 +244,7 @@ impl AuditedCall {
             event.project_id = description.project;
             event.detail = format!("{:.500}", description.detail);
         }
+        // A project in the request's path takes precedence over both.
         if let Some(project) = &metadata.project {
             event.project_id = Some(project.id);
             event.project = project.name.to_string();
@@ -258,8 +269,8 @@ impl AuditedCall {
             None if succeeded => ANONYMOUS.to_owned(),
             None => return None,
         };
-        // A failed request that passed no write check cannot have changed anything. The outbox records only a
-        // limited number of those.
+        // A request cannot have changed anything if it was rate-limited, or if it failed before it passed a
+        // check of a write permission. The outbox records only a limited number of such requests.
         let had_no_effect = status == Some(StatusCode::TOO_MANY_REQUESTS)
             || (!succeeded && self.0.access.granted().is_none());
         self.0.outbox.enqueue(tenant, self.event(status), had_no_effect)
@@ -281,22 +292,26 @@ impl AuditedCall {
         }
     }
 
-    /// Records the result. Returns false if a success must not be acknowledged, because its record is not stored yet.
+    /// Records the result, and returns whether the response may be sent. Returns `false` only for a success
+    /// whose record was not stored in time.
     #[hearth_service::boxed]
     pub async fn finish(&self, status: StatusCode) -> bool {
-        match self.enqueue(Some(status)) {
+        let Some(receipt) = self.enqueue(Some(status)) else {
+            // There is nothing to record.
+            return true;
+        };
+        if status.as_u16() < 400 {
+            let is_stored = receipt.wait_until_stored().await;
             // An unauthenticated success, such as a machine joining the cluster, is acknowledged even without
             // a stored record, because that caller could not request the response again.
-            Some(receipt) if status.as_u16() < 400 => {
-                receipt.wait_until_stored().await || self.0.access.actor().is_none()
-            }
-            Some(receipt) if status.is_client_error() => {
-                receipt.wait_briefly().await;
-                true
-            }
-            // There is nothing to record, or the response is a server error and does not wait.
-            _ => true,
+            let is_anonymous = self.0.access.actor().is_none();
+            return is_stored || is_anonymous;
         }
+        // A client error waits briefly for its record. A server error does not wait at all.
+        if status.is_client_error() {
+            receipt.wait_briefly().await;
+        }
+        true
     }
 }
 
@@ -306,6 +321,8 @@ pub(crate) struct RecordOnDrop(pub(crate) AuditedCall);
 
 impl Drop for RecordOnDrop {
     fn drop(&mut self) {
-        self.0.enqueue(None);
+        // This does nothing if the request has finished.
+        let unknown_status = None;
+        self.0.enqueue(unknown_status);
     }
 }

@@ -1,9 +1,10 @@
-//! The outbox, which stores audit records in Chainfire until Aegis collects them. Records of concurrent
-//! requests are written in one transaction, and each tenant has its own size limit.
+//! The outbox, which stores audit records in Chainfire (the cluster's key-value store) until Aegis (the IAM
+//! service) collects them. Records of concurrent requests are written in one transaction, and each tenant has
+//! its own size limit.
 //!
 //! Records are queued in memory until they are written, so a crash loses them. A successful request therefore
-//! waits for its `Receipt` before it is acknowledged. The exception is a full Chainfire, which releases all
-//! waiting requests.
+//! waits for its `Receipt` before it is acknowledged. Requests do not wait while Chainfire is full, because
+//! the deletions that free space must still succeed.
 //!
 //! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
@@ -64,6 +65,7 @@ struct State {
 struct QueuedEvent {
     tenant: String,
     event: Event,
+    /// Wakes the waiting request. `None` once that has happened.
     done: Option<oneshot::Sender<()>>,
 }
 
@@ -149,11 +151,13 @@ impl Outbox {
             return Ok(());
         };
         let (mut bytes, measured_at) = self.with_usage(&tenant, |usage| (usage.bytes, usage.measured_at));
+        // No caller has a lower limit than this.
         if bytes < MAX_TENANT_BYTES {
             return Ok(());
         }
         let limit = limit_bytes(access, is_deletion);
-        if bytes >= limit && measured_at.is_none_or(|time| time.elapsed() > MEASURE_INTERVAL) {
+        let may_remeasure = measured_at.is_none_or(|time| time.elapsed() > MEASURE_INTERVAL);
+        if bytes >= limit && may_remeasure {
             bytes = self.remeasure(&tenant).await?;
         }
         if bytes < limit {
@@ -185,8 +189,9 @@ impl Outbox {
         }
         let mut puts = Vec::new();
         for (tenant, events) in by_tenant {
-            for entry in events.chunks(MAX_ENTRY_EVENTS) {
-                puts.push(self.put_op(tenant, entry.iter().copied().cloned().collect()));
+            for chunk in events.chunks(MAX_ENTRY_EVENTS) {
+                let entry_events = chunk.iter().map(|&event| event.clone()).collect();
+                puts.push(self.put_op(tenant, entry_events));
             }
         }
         puts
@@ -202,17 +207,19 @@ impl Outbox {
         )
     }
 
-    /// Queues an event, and starts the writer task if it is not running. Returns `None` if the event is
-    /// skipped because the tenant has exceeded `MAX_REFUSALS`. Only events that `had_no_effect` count towards it.
+    /// Queues an event, and starts the writer task if it is not running.
+    ///
+    /// An event that `had_no_effect` counts as a refusal. Returns `None` if the event is skipped because it
+    /// is a refusal beyond the tenant's `MAX_REFUSALS`.
     pub(super) fn enqueue(&self, tenant: String, mut event: Event, had_no_effect: bool) -> Option<Receipt> {
         if had_no_effect {
-            match self.with_usage(&tenant, TenantUsage::count_refusal) {
-                ..MAX_REFUSALS => {}
-                MAX_REFUSALS => {
-                    event.detail =
-                        "this caller's further refusals are not recorded for up to 10 minutes".to_owned()
-                }
-                _ => return None,
+            let refusals = self.with_usage(&tenant, TenantUsage::count_refusal);
+            if refusals > MAX_REFUSALS {
+                return None;
+            }
+            if refusals == MAX_REFUSALS {
+                event.detail =
+                    "this caller's further refusals are not recorded for up to 10 minutes".to_owned();
             }
         }
 
@@ -223,10 +230,12 @@ impl Outbox {
             done: Some(done),
         };
         let mut state = self.state();
-        if state.last_failure == Some(ErrorKind::ResourceExhausted) {
+        let is_store_full = state.last_failure == Some(ErrorKind::ResourceExhausted);
+        if is_store_full {
             queued.release();
         }
         if state.last_failure.is_some() && state.queued_count(&queued.tenant) >= MAX_QUEUED {
+            // The record is only logged. Dropping it makes its receipt fail, unless it was released above.
             tracing::warn!(event = ?queued.event, "cannot store an audit record");
         } else {
             state.queue.push_back(queued);
@@ -234,7 +243,8 @@ impl Outbox {
 
         let was_writing = std::mem::replace(&mut state.is_writing, true);
         drop(state);
-        // Requests are also dropped while the runtime shuts down, when no task can be spawned.
+        // A request that is dropped during the runtime's shutdown also queues an event. No task can be
+        // spawned then, so check that there is a runtime.
         if !was_writing && tokio::runtime::Handle::try_current().is_ok() {
             self.spawn_writer();
         }
@@ -293,10 +303,8 @@ impl Outbox {
             // If Chainfire is full, release the waiting requests, so that the deletions that free space are
             // not blocked.
             if error.kind() == ErrorKind::ResourceExhausted {
-                batch
-                    .iter_mut()
-                    .chain(&mut self.state().queue)
-                    .for_each(QueuedEvent::release);
+                batch.iter_mut().for_each(QueuedEvent::release);
+                self.state().queue.iter_mut().for_each(QueuedEvent::release);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -307,16 +315,11 @@ impl Outbox {
 /// Returns the size of uncollected records at which a request is refused. Deletions get a higher limit, so
 /// that a leaked key that has filled the outbox can still be revoked.
 fn limit_bytes(access: &RequestAccess, is_deletion: bool) -> usize {
-    if access.is_administrator() {
-        if is_deletion {
-            usize::MAX
-        } else {
-            MAX_ADMINISTRATOR_BYTES
-        }
-    } else if is_deletion {
-        2 * MAX_TENANT_BYTES
-    } else {
-        MAX_TENANT_BYTES
+    match (access.is_administrator(), is_deletion) {
+        (true, true) => usize::MAX,
+        (true, false) => MAX_ADMINISTRATOR_BYTES,
+        (false, true) => 2 * MAX_TENANT_BYTES,
+        (false, false) => MAX_TENANT_BYTES,
     }
 }
 

@@ -11,17 +11,17 @@ const MIN_SECRET_BYTES: usize = 32;
 
 /// Returns the value of each path parameter, paired with the preceding template segment, which names its
 /// collection. For `/vms/{vm}` and `/vms/web`, that is `("vms", "web")`.
-fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a str, String)> {
-    let pairs = template.split('/').zip(template.split('/').skip(1));
-    pairs
-        .zip(path.split('/').skip(1))
-        .filter(|((_, segment), _)| is_parameter(segment))
-        .map(|((collection, _), value)| {
-            (
-                collection,
-                sanitize(&percent_decode_str(value).decode_utf8_lossy()),
-            )
-        })
+fn parameters<'a>(template: &'a str, path: &str) -> Vec<(&'a str, String)> {
+    let mut parameters = Vec::new();
+    let mut previous_segment = "";
+    for (segment, value) in template.split('/').zip(path.split('/')) {
+        if is_parameter(segment) {
+            let decoded = percent_decode_str(value).decode_utf8_lossy();
+            parameters.push((previous_segment, sanitize(&decoded)));
+        }
+        previous_segment = segment;
+    }
+    parameters
 }
 
 /// Prepares user input for the audit log: limits its length, replaces control characters, and redacts a
@@ -59,29 +59,34 @@ fn singular(collection: &str) -> &str {
 }
 
 pub(crate) fn project(template: &str, path: &str) -> Option<String> {
-    parameters(template, path).find_map(|(collection, name)| (collection == "projects").then_some(name))
+    parameters(template, path)
+        .into_iter()
+        .find(|(collection, _)| *collection == "projects")
+        .map(|(_, name)| name)
 }
 
 /// Returns the resource that the path names, such as `vm/web/snapshot/monday`. For a creation the result ends
 /// in the resource kind, and the new name is appended later.
 pub(crate) fn resource(template: &str, path: &str, is_create: bool) -> String {
     let last = template.rsplit('/').next().unwrap_or_default();
-    // The project has its own field in the record, and the PowerDNS API's `/servers/localhost` says nothing.
-    let mut parts: Vec<String> = parameters(template, path)
-        .filter(|(collection, _)| !matches!(*collection, "projects" | "servers"))
-        .map(|(collection, name)| {
-            // A parameter that directly follows another one has no collection.
-            if is_parameter(collection) {
-                name
-            } else {
-                format!("{}/{name}", singular(collection))
-            }
-        })
-        .collect();
+    let mut parts = Vec::new();
+    for (collection, name) in parameters(template, path) {
+        // The project has its own field in the record, and the PowerDNS API's server is always `localhost`.
+        if matches!(collection, "projects" | "servers") {
+            continue;
+        }
+        if is_parameter(collection) {
+            // This parameter directly follows another parameter, so it has no collection.
+            parts.push(name);
+        } else {
+            parts.push(format!("{}/{name}", singular(collection)));
+        }
+    }
     if is_create {
         parts.push(singular(last).to_owned());
     }
     if parts.is_empty() {
+        // The path names no resource. Fall back to its project, or else to its last segment.
         return match project(template, path) {
             Some(name) => format!("project/{name}"),
             None => last.to_owned(),

@@ -55,6 +55,7 @@ const MAX_DERIVED_NAME: usize = 54;
 pub(super) struct ImportPlan {
     pub(super) name: Name,
     pub(super) config: VmConfig,
+    /// What the guest keeps from the source: its UUID, disk serial numbers and some MAC addresses.
     pub(super) identity: Identity,
     pub(super) report: VmImport,
 }
@@ -99,12 +100,9 @@ impl ImportPlan {
         plan.report.warnings.clone_from(&source.warnings);
         plan.set_machine(source, query)?;
         plan.add_disks(source, query)?;
-        let keeps_identity = if query.new_identity {
-            false
-        } else {
-            plan.keep_uuid(scope, source).await?
-        };
+        let keeps_identity = !query.new_identity && plan.keep_uuid(scope, source).await?;
         plan.add_nics(scope, source, query, keeps_identity).await?;
+
         let report = &mut plan.report;
         let config = &plan.config;
         report.name = config.name.clone();
@@ -120,9 +118,10 @@ impl ImportPlan {
 
     fn set_machine(&mut self, source: &Description, query: &VmImportQuery) -> Result<(), ApiError> {
         let config = &mut self.config;
-        let memory = query.memory_bytes.or(source
+        let source_memory = source
             .memory_bytes
-            .and_then(|bytes| bytes.checked_next_multiple_of(MIB)));
+            .and_then(|bytes| bytes.checked_next_multiple_of(MIB));
+        let memory = query.memory_bytes.or(source_memory);
         config.memory_bytes = memory.ok_or_else(|| {
             invalid("the source does not say how much memory the VM has").hint("give --memory")
         })?;
@@ -136,7 +135,8 @@ impl ImportPlan {
         settings.secure_boot = source.secure_boot.then_some(true);
         settings.tpm = source.tpm.then_some(true);
         settings.os = source.windows.then_some(GuestOs::Windows);
-        settings.cdrom_drives = Some(source.cdrom_drives.min(MAX_CDROM_DRIVES)).filter(|drives| *drives > 0);
+        let cdrom_drives = source.cdrom_drives.min(MAX_CDROM_DRIVES);
+        settings.cdrom_drives = (cdrom_drives > 0).then_some(cdrom_drives);
         // With a new instance id, cloud-init would set the guest up again. Its drive could also take the
         // device name of one of the disks.
         settings.no_cloud_init = true;
@@ -167,25 +167,11 @@ impl ImportPlan {
                 ));
             }
 
-            // The first disk becomes the root disk, and the others become volumes.
             let mut imported_disk = ImportedDisk::default();
             imported_disk.source = disk.name.clone();
             imported_disk.size_bytes = disk.size_bytes.next_multiple_of(MIB);
-            imported_disk.volume = index
-                .checked_sub(1)
-                .map(|index| data_disk_name(self.name.as_str(), index));
-            if let Some(volume) = &imported_disk.volume {
-                self.config
-                    .data_disks
-                    .get_or_insert_default()
-                    .push(DataDisk::new(None, imported_disk.size_bytes));
-                self.config.settings.volume_buses.extend(bus);
-                if let Ok(name) = volume.parse()
-                    && let Some(serial) = serial
-                {
-                    self.identity.serials.insert(name, serial);
-                }
-            } else {
+            // The first disk becomes the root disk, and the others become volumes.
+            if index == 0 {
                 if source.uefi && disk.bus == Bus::Pvscsi && query.disk_bus.is_none() {
                     self.warn(format!(
                         "disk {} moves from pvscsi to sata, because most builds of OVMF cannot boot from it",
@@ -196,13 +182,27 @@ impl ImportPlan {
                 self.config.disk_bytes = imported_disk.size_bytes;
                 self.config.settings.disk_bus = bus;
                 self.identity.root_serial = serial;
+            } else {
+                let volume_name = data_disk_name(self.name.as_str(), index - 1);
+                let data_disks = self.config.data_disks.get_or_insert_default();
+                data_disks.push(DataDisk::new(None, imported_disk.size_bytes));
+                if let Some(bus) = bus {
+                    self.config.settings.volume_buses.push(bus);
+                }
+                if let Ok(name) = volume_name.parse()
+                    && let Some(serial) = serial
+                {
+                    self.identity.serials.insert(name, serial);
+                }
+                imported_disk.volume = Some(volume_name);
             }
             self.report.disks.push(imported_disk);
         }
         Ok(())
     }
 
-    /// Keeps the source's UUID. Returns `false` if another VM in the cluster already has it.
+    /// Keeps the source's UUID, if it has one. Returns whether the VM may keep the source's identity, which
+    /// includes its MAC addresses. The VM may not if another VM in the cluster already has the UUID.
     async fn keep_uuid(&mut self, scope: &Scope<'_>, source: &Description) -> Result<bool, ApiError> {
         let Some(text) = &source.uuid else { return Ok(true) };
         let uuid = VmId::from_uuid(
@@ -223,11 +223,12 @@ impl ImportPlan {
         scope: &Scope<'_>,
         source: &Description,
         query: &VmImportQuery,
-        keeps_macs: bool,
+        keeps_identity: bool,
     ) -> Result<(), ApiError> {
         let map = network_map(query.networks.as_deref().unwrap_or_default(), &source.nics)?;
-        // A chosen MAC address needs a node with routed networking, which reports this feature.
-        let is_routed = scope
+        // A VM can have a MAC address of its own choice only on a node with routed networking. Such a node
+        // reports `nics::FEATURE`.
+        let has_routed_node = scope
             .store
             .nodes()
             .await?
@@ -250,30 +251,11 @@ impl ImportPlan {
             let is_only_nic = source.nics.len() == 1;
             request.network = self.choose_network(scope, nic, target, is_only_nic).await?;
 
-            let source_mac = if keeps_macs { nic.mac.as_ref() } else { None };
-            let mac: Option<MacAddress> = match source_mac {
-                Some(text) if is_routed => text.parse().ok(),
-                _ => None,
+            let mac = if keeps_identity {
+                self.keep_mac(nic, index, has_routed_node, &mut request)
+            } else {
+                None
             };
-            match (source_mac, mac) {
-                // A MAC address in the generated range cannot be requested, so pass it as part of the
-                // inherited identity.
-                (_, Some(mac)) if mac.is_reserved() => {
-                    let network = request.network.as_ref().and_then(|name| name.parse().ok());
-                    self.identity.nics.push(SavedNic {
-                        index,
-                        network,
-                        address: None,
-                        mac,
-                    });
-                }
-                (Some(text), None) => self.warn(format!(
-                    "not kept: the MAC address {text:.20}, which needs to be unicast and needs \
-                     routed networking"
-                )),
-                (_, Some(mac)) => request.mac = Some(mac.to_string()),
-                (None, None) => request.mac = None,
-            }
             if query.nic_model.is_none() {
                 self.keep_model(nic);
             }
@@ -297,19 +279,60 @@ impl ImportPlan {
         Ok(())
     }
 
-    /// All NICs of a VM have one model. Takes that of the first NIC, and warns if a later one differs.
+    /// Passes the source NIC's MAC address on to the new NIC at `index`, and returns the address. Returns
+    /// `None` if the source has no address or the address cannot be kept.
+    fn keep_mac(
+        &mut self,
+        nic: &Nic,
+        index: u8,
+        has_routed_node: bool,
+        request: &mut NicCreate,
+    ) -> Option<MacAddress> {
+        let text = nic.mac.as_ref()?;
+        let mac = match text.parse::<MacAddress>() {
+            Ok(mac) if has_routed_node => mac,
+            _ => {
+                self.warn(format!(
+                    "not kept: the MAC address {text:.20}, which needs to be unicast and needs \
+                     routed networking"
+                ));
+                return None;
+            }
+        };
+        if mac.is_reserved() {
+            // Hearth reserves a range for the addresses that it generates, and refuses a request for one of
+            // them. The VM can still inherit such an address through its identity.
+            let network = request.network.as_ref().and_then(|name| name.parse().ok());
+            self.identity.nics.push(SavedNic {
+                index,
+                network,
+                address: None,
+                mac,
+            });
+        } else {
+            request.mac = Some(mac.to_string());
+        }
+        Some(mac)
+    }
+
+    /// A VM has one model setting for all of its NICs. The first NIC decides the setting, and a later NIC
+    /// gets a warning if its model changes as a result.
     fn keep_model(&mut self, nic: &Nic) {
-        let model = MODELS
+        let source_model = MODELS
             .iter()
             .find(|(model, _)| *model == nic.model)
             .map(|(_, setting)| *setting);
-        match self.config.settings.nic_model {
-            None => self.config.settings.nic_model = model,
-            // If the first NIC is an e1000, the hypervisor emulates the others as e1000e.
-            Some(NicModel::E1000) if nic.model == Model::E1000e => {}
-            Some(NicModel::E1000) => self.warn(format!("NIC {} becomes an e1000e", nic.name)),
-            first if first != model => self.warn(format!("NIC {} gets the model of the first NIC", nic.name)),
-            _ => {}
+        let Some(vm_model) = self.config.settings.nic_model else {
+            self.config.settings.nic_model = source_model;
+            return;
+        };
+        if vm_model == NicModel::E1000 {
+            // With this setting only the first NIC is an e1000. The hypervisor emulates the others as e1000e.
+            if nic.model != Model::E1000e {
+                self.warn(format!("NIC {} becomes an e1000e", nic.name));
+            }
+        } else if source_model != Some(vm_model) {
+            self.warn(format!("NIC {} gets the model of the first NIC", nic.name));
         }
     }
 
@@ -323,27 +346,34 @@ impl ImportPlan {
         is_only_nic: bool,
     ) -> Result<Option<String>, ApiError> {
         let name = target.map_or_else(|| derived_name(&nic.network), str::to_owned);
-        match lookup::network(scope, Some(&name)).await {
-            Ok(_) => Ok(Some(name)),
-            Err(error) if error.kind != ErrorKind::NotFound => Err(error),
-            Err(_) if name == SHARED_NETWORK => Ok(None),
-            Err(error) if target.is_some() => Err(error),
-            Err(_) if is_only_nic => {
-                self.warn(format!(
-                    "NIC {} moves from `{}` to the shared network; choose another with --network",
-                    nic.name, nic.network
-                ));
-                Ok(None)
-            }
-            Err(_) => Err(invalid(format!(
-                "NIC {} was in `{}`, and the project has no network `{name}`",
-                nic.name, nic.network
-            ))
-            .hint(format!(
-                "map it with --network {}=NETWORK, where `shared` and `none` are networks too",
-                nic.name
-            ))),
+        let not_found = match lookup::network(scope, Some(&name)).await {
+            Ok(_) => return Ok(Some(name)),
+            Err(error) if error.kind == ErrorKind::NotFound => error,
+            Err(error) => return Err(error),
+        };
+
+        // The project has no network of this name.
+        if name == SHARED_NETWORK {
+            return Ok(None);
         }
+        if target.is_some() {
+            return Err(not_found);
+        }
+        if is_only_nic {
+            self.warn(format!(
+                "NIC {} moves from `{}` to the shared network; choose another with --network",
+                nic.name, nic.network
+            ));
+            return Ok(None);
+        }
+        Err(invalid(format!(
+            "NIC {} was in `{}`, and the project has no network `{name}`",
+            nic.name, nic.network
+        ))
+        .hint(format!(
+            "map it with --network {}=NETWORK, where `shared` and `none` are networks too",
+            nic.name
+        )))
     }
 
     /// Checks, for a dry run, that the VM's name is free and that it fits the quota and a node.
@@ -365,27 +395,34 @@ impl ImportPlan {
         if explanation.placeable {
             return Ok(());
         }
-        let nodes = explanation
+        let node_rejections = explanation
             .nodes
             .iter()
             .take(MAX_LISTED_NODES)
             .map(|node| format!("{}: {}", node.node, node.reasons.join(", ")));
-        let reason = explanation
-            .quota
-            .unwrap_or_else(|| format!("no node can take the VM: {}", Vec::from_iter(nodes).join("; ")));
+        let reason = match explanation.quota {
+            Some(quota_error) => quota_error,
+            None => format!(
+                "no node can take the VM: {}",
+                Vec::from_iter(node_rejections).join("; ")
+            ),
+        };
         Err(ApiError::new(ErrorKind::ResourceExhausted, reason)
             .hint("make room, or ask for less with --cpus and --memory"))
     }
 
-    /// Returns the report for the created VM. Inherited MAC addresses that were not free are replaced with
-    /// warnings.
+    /// Returns the report for the created VM. A NIC got a new MAC address if the source's address was taken.
+    /// In that case the report drops the source's address and gains a warning.
     pub(super) fn final_report(&self, vm: &VmRecord) -> VmImport {
         let mut report = self.report.clone();
         for (nic, port) in report.nics.iter_mut().zip(vm.ports()) {
-            if let Some(mac) = nic.mac.take_if(|mac| *mac != port.mac().to_string()) {
+            if let Some(mac) = &nic.mac
+                && *mac != port.mac().to_string()
+            {
                 report.warnings.push(format!(
                     "not kept: the MAC address {mac}, which is not free in that network"
                 ));
+                nic.mac = None;
             }
         }
         report
@@ -393,13 +430,14 @@ impl ImportPlan {
 }
 
 /// Parses a list of `SOURCE=TARGET` entries into a map from source NIC or network to target network. An entry
-/// without a source is the default, and has the empty key.
+/// without a source is the default, and has the key [`ANY_NIC`].
 fn network_map<'a>(text: &'a str, nics: &[Nic]) -> Result<BTreeMap<&'a str, &'a str>, ApiError> {
     let mut map = BTreeMap::new();
     for entry in text.split(',').filter(|entry| !entry.trim().is_empty()) {
-        let (source, target) = entry
-            .rsplit_once('=')
-            .map_or((ANY_NIC, entry), |(source, target)| (source.trim(), target));
+        let (source, target) = match entry.rsplit_once('=') {
+            Some((source, target)) => (source.trim(), target),
+            None => (ANY_NIC, entry),
+        };
         if source != ANY_NIC && !nics.iter().any(|nic| nic.name == source || nic.network == source) {
             let source_nics = Vec::from_iter(
                 nics.iter()

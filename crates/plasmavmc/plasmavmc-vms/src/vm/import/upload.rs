@@ -1,5 +1,6 @@
-//! Reads the body of a VM import as a VM stream. The CLI's sparse stream is forwarded directly to the node;
-//! an OVA or VMA is first stored and unpacked on this server.
+//! Reads the body of a VM import as a *VM stream*: a description of the VM, followed by its disks and
+//! firmware state. The CLI sends that stream in a sparse encoding, which is forwarded directly to the node.
+//! An OVA or VMA archive is first stored and unpacked on this server.
 
 use axum::body::BodyDataStream;
 use bytes::Bytes;
@@ -55,14 +56,13 @@ impl<'a> Upload<'a> {
             return Ok((vm, Self::Stored { stream, _directory }));
         }
 
-        // The first block of a sparse stream describes the VM.
-        let mut blocks = BlockReader::new(body, sparse, None);
-        let (_, header) = blocks
-            .next()
-            .await
-            .map_err(with_retry_hint)?
-            .filter(|(offset, _)| *offset == 0)
-            .unwrap_or_default();
+        // The block at offset 0 describes the VM. Without that block the header is empty, and parsing fails.
+        let expected_sha256 = None;
+        let mut blocks = BlockReader::new(body, sparse, expected_sha256);
+        let header = match blocks.next().await.map_err(with_retry_hint)? {
+            Some((0, data)) => data,
+            _ => Bytes::new(),
+        };
         let vm = Description::from_header(&header).map_err(|error| import_error(error.into()))?;
         if blocks.size_bytes() != vm.stream_bytes() {
             return Err(invalid("the length of the VM stream does not match its disks"));

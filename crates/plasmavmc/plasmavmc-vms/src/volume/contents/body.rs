@@ -25,13 +25,19 @@ pub(crate) struct BlockReader<'a> {
     checksum: Option<(Sha256, String)>,
     /// An extent that was received but not yet added to a block.
     pending: Option<(u64, Bytes)>,
-    /// The end offset of the data received so far. Once the body has ended, this is the size of the contents.
-    end: u64,
-    ended: bool,
+    /// In a plain body, the end offset of the data received so far. Once a body of either kind has ended,
+    /// this is the size of the contents.
+    contents_end: u64,
+    body_ended: bool,
     /// The last bytes before the offset `last_block_end`.
     tail: Vec<u8>,
     /// The end offset of the last block that was read.
     last_block_end: u64,
+}
+
+/// Converts an offset within a block to `usize`, limiting it to the length of a block.
+fn clamp_to_block(bytes: u64) -> usize {
+    usize::try_from(bytes.min(BLOCK_BYTES)).unwrap_or(usize::MAX)
 }
 
 fn upload_error(reason: &dyn std::fmt::Display) -> ApiError {
@@ -45,8 +51,8 @@ impl<'a> BlockReader<'a> {
             decoder: sparse.then(Decoder::default),
             checksum: sha256.map(|expected| (Sha256::new(), expected)),
             pending: None,
-            end: 0,
-            ended: false,
+            contents_end: 0,
+            body_ended: false,
             tail: Vec::new(),
             last_block_end: 0,
         }
@@ -58,13 +64,13 @@ impl<'a> BlockReader<'a> {
         self.decoder
             .as_ref()
             .and_then(Decoder::size_bytes)
-            .unwrap_or(self.end)
+            .unwrap_or(self.contents_end)
     }
 
     /// Returns the last bytes of the contents, or an empty slice if they end in a hole. Valid once
     /// [`Self::next`] has returned `None`.
     pub(crate) fn tail(&self) -> &[u8] {
-        if self.last_block_end == self.end {
+        if self.last_block_end == self.contents_end {
             &self.tail
         } else {
             &[]
@@ -72,8 +78,8 @@ impl<'a> BlockReader<'a> {
     }
 
     /// Returns the next block and its offset, or `None` once the whole body has been received and verified.
-    /// All-zero blocks are skipped, except that one is returned after `UPLOAD_IDLE_TIMEOUT` so that the node
-    /// does not time out.
+    /// All-zero blocks are skipped. If only zeros arrive for `UPLOAD_IDLE_TIMEOUT`, one such block is
+    /// returned anyway, so that the node that receives the blocks does not time out.
     pub(crate) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         let started = tokio::time::Instant::now();
         while let Some((start, block)) = self.next_block().await? {
@@ -103,10 +109,11 @@ impl<'a> BlockReader<'a> {
         let mut block = Vec::new();
         while let Some((offset, mut data)) = self.next_extent().await? {
             let start = *block_start.get_or_insert(offset / BLOCK_BYTES * BLOCK_BYTES);
-            let clamp_to_block = |bytes: u64| usize::try_from(bytes.min(BLOCK_BYTES)).unwrap_or(usize::MAX);
+            // An extent that starts beyond this block gets the position `block_len`, so none of it fits.
             let position = clamp_to_block(offset - start);
             let block_len = clamp_to_block(BLOCK_BYTES);
-            let rest = data.split_off(data.len().min(block_len - position));
+            let fitting_len = data.len().min(block_len - position);
+            let rest = data.split_off(fitting_len);
             block.resize(position, 0);
             block.extend_from_slice(&data);
             if !rest.is_empty() {
@@ -117,30 +124,33 @@ impl<'a> BlockReader<'a> {
         Ok(block_start.map(|start| (start, block)))
     }
 
+    /// Returns the next piece of data and its offset, or `None` at the end of the body.
     async fn next_extent(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         let decode_error = |error: InvalidStream| upload_error(&error);
-        while self.pending.is_none() && !self.ended {
+        while self.pending.is_none() && !self.body_ended {
             if let Some(decoder) = &mut self.decoder {
                 self.pending = decoder.extent().map_err(decode_error)?;
             }
             if self.pending.is_some() {
                 break;
             }
-            match (self.receive().await?, &mut self.decoder) {
-                (Some(bytes), Some(decoder)) => decoder.push(&bytes),
-                (Some(bytes), None) => {
-                    let offset = self.end;
-                    self.end += bytes.len() as u64;
-                    self.pending = Some((offset, bytes));
+            let received = self.receive().await?;
+            if let Some(decoder) = &mut self.decoder {
+                match received {
+                    Some(bytes) => decoder.push(&bytes),
+                    None => self.contents_end = decoder.finish().map_err(decode_error)?,
                 }
-                (None, Some(decoder)) => self.end = decoder.finish().map_err(decode_error)?,
-                (None, None) => {}
+            } else if let Some(bytes) = received {
+                // In a plain body, each chunk is an extent that follows the previous one.
+                let offset = self.contents_end;
+                self.contents_end += bytes.len() as u64;
+                self.pending = Some((offset, bytes));
             }
         }
         Ok(self.pending.take())
     }
 
-    /// Reads the next chunk of the body, and verifies the checksum at its end.
+    /// Reads the next chunk of the body. At the end of the body, verifies the checksum and returns `None`.
     async fn receive(&mut self) -> Result<Option<Bytes>, ApiError> {
         let timeout_error = |_| {
             upload_error(&format_args!(
@@ -154,7 +164,7 @@ impl<'a> BlockReader<'a> {
         let next = next
             .transpose()
             .map_err(|error| upload_error(&format_args!("the upload was interrupted: {error}")))?;
-        self.ended = next.is_none();
+        self.body_ended = next.is_none();
         match (&next, &mut self.checksum) {
             (Some(bytes), Some((hash, _))) => hash.update(bytes),
             (None, Some((hash, expected))) => {

@@ -1,4 +1,7 @@
 //! Streams a point-in-time copy of a volume's contents as a response body.
+//!
+//! A download runs as a *transfer*: a job that other requests on the volume may have to wait for. It reads an
+//! *export*, which is the stream of extents that the volume's node sends.
 
 use std::time::Duration;
 
@@ -71,10 +74,8 @@ pub async fn download(
         encoder: sparse.then(|| Encoder::new(size_bytes)),
         pending_zero_bytes: 0,
     };
-    Ok((
-        size_bytes,
-        stream_response(app, transfer, size_bytes, |out| Box::pin(download.send(out))),
-    ))
+    let body = stream_response(app, transfer, size_bytes, |out| Box::pin(download.send(out)));
+    Ok((size_bytes, body))
 }
 
 /// Writes a response body. The last chunk is held back until the job has ended, so a client that has received
@@ -85,6 +86,7 @@ pub(crate) struct BodyWriter {
 }
 
 impl BodyWriter {
+    /// Holds back `next`, and sends the chunk that was held back before.
     pub(crate) async fn write(&mut self, next: Bytes) -> Result<(), ApiError> {
         let Some(chunk) = self.last.replace(next) else {
             return Ok(());
@@ -96,8 +98,8 @@ impl BodyWriter {
     }
 }
 
-/// Runs `send` as the transfer's work and returns the body that it writes. The body is aborted if `send`
-/// fails.
+/// Runs `send` as the transfer's work and returns the body that it writes. `send` must hand the writer back,
+/// because the writer still holds the last chunk. The body is aborted if `send` fails.
 pub(crate) fn stream_response(
     app: &App,
     transfer: Transfer,
@@ -111,6 +113,7 @@ pub(crate) fn stream_response(
     // reading.
     app.tasks().spawn("download", Kind::Background, async move {
         let last_chunk = transfer.run(work).await.map(|out| out.last.unwrap_or_default());
+        // If the work failed, `run` has already ended the job.
         if last_chunk.is_ok() {
             transfer
                 .end(Ok(format!("sent {}", rounded_size(size_bytes))))
@@ -125,11 +128,8 @@ pub(crate) fn stream_response(
             .await
             .unwrap_or_else(|_| Err(precondition("the server is stopping")))
     });
-    Body::from_stream(
-        stream::poll_fn(move |context| chunks.poll_recv(context))
-            .map(Ok)
-            .chain(last_chunk),
-    )
+    let earlier_chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
+    Body::from_stream(earlier_chunks.map(Ok).chain(last_chunk))
 }
 
 impl Download {
@@ -144,13 +144,15 @@ impl Download {
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
         while self.pending_zero_bytes == 0 {
             let Some((offset, extent)) = self.next_extent().await? else {
+                // A sparse body ends with one more chunk. The next call finds no encoder, and ends.
                 return Ok(self.encoder.take().map(Encoder::finish));
             };
             self.job.progress("downloading", offset, self.size_bytes).await;
             match (extent, &mut self.encoder) {
                 (Extent::Data(data), Some(encoder)) => return Ok(Some(encoder.extent(offset, &data))),
                 (Extent::Data(data), None) => return Ok(Some(data)),
-                (_, Some(_)) => {}
+                // Any other extent is a run of zeros. A sparse body skips it, and a raw body must send it.
+                (_zeros, Some(_encoder)) => {}
                 (zeros, None) => self.pending_zero_bytes = zeros.len(),
             }
         }
@@ -166,14 +168,15 @@ impl Download {
         let Some(export) = &mut self.export else {
             return Ok(None);
         };
-        let next = export.next().await?.map(|(_, offset, extent)| (offset, extent));
-        if next
-            .as_ref()
-            .is_some_and(|(offset, extent)| offset + extent.len() == self.size_bytes)
-        {
+        let Some((_item, offset, extent)) = export.next().await? else {
+            return Ok(None);
+        };
+        let is_last = offset + extent.len() == self.size_bytes;
+        if is_last {
+            // The read after the last extent fails unless the export is complete and valid.
             export.next().await?;
             self.export = None;
         }
-        Ok(next)
+        Ok(Some((offset, extent)))
     }
 }

@@ -1,4 +1,8 @@
 //! Uploads and downloads of a volume's contents.
+//!
+//! A volume's *holder* is the only party that may open its file: a VM, or a *keeper*, which is a node that
+//! creates, resizes or deletes a detached volume. The volume's *epoch* rises whenever another node may open
+//! it, which fences the previous holder.
 
 pub(crate) mod body;
 pub mod download;
@@ -77,37 +81,44 @@ pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener
 async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord, Opener)>, ApiError> {
     let before = find_volume(scope, name).await?;
     let mut record = before.value.clone();
+    if record.volume.deleting {
+        return Err(volume_error(&VolumeRequestError::Deleting));
+    }
     match record.volume.holder {
-        _ if record.volume.deleting => Err(volume_error(&VolumeRequestError::Deleting)),
         Holder::Vm {
             vm, leaving: false, ..
         } => {
             // If the VM is being deleted, wait until that has detached the volume.
-            let view = scope.store.vm(scope.project.id, vm).await?;
-            let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
+            let Some(view) = scope.store.vm(scope.project.id, vm).await? else {
                 return Ok(None);
             };
+            if view.record.value.desired == Desired::Deleted {
+                return Ok(None);
+            }
             check_transferable(scope.store, &view.record.value).await?;
             Ok(Some((record, Opener::Vm(Box::new(view.record.value)))))
         }
+        // The volume is idle: nobody holds it, and no work on it is pending.
         Holder::Nobody if !record.volume.needs_reconciler() => {
-            let node =
-                choose_reconciler(&record, &scope.store.nodes().await?).and_then(|node| node.parse().ok());
-            let node = node.ok_or_else(|| no_storage_node_error(record.volume.class))?;
+            let nodes = scope.store.nodes().await?;
+            let node = choose_reconciler(&record, &nodes)
+                .and_then(|node| node.parse().ok())
+                .ok_or_else(|| no_storage_node_error(record.volume.class))?;
             // Two nodes must never open a volume in the same epoch.
             record.volume.epoch += 1;
             let is_stored = update(scope, &before, &record).await?;
             Ok(is_stored.then_some((record, Opener::Node(node))))
         }
-        // If the data is lost, the node's work never finishes and only an upload can repair the volume, so do
-        // not wait. The node's lock on the volume keeps its retries from overlapping the transfer, which
-        // either succeeds or fails with the same error.
+        // The keeper's work keeps failing. If the cause is lost data, that work never finishes and only an
+        // upload can repair the volume, so do not wait for it. The keeper locks the volume, so its retries
+        // cannot overlap the transfer. The transfer either succeeds or fails with the keeper's error.
         Holder::Keeper { ref node } if record.volume.provisioned && record.volume.last_error.is_some() => {
             let node = node
                 .parse()
                 .map_err(|_| no_storage_node_error(record.volume.class))?;
             Ok(Some((record, Opener::Node(node))))
         }
+        // The volume is being created, resized or detached.
         _ => Ok(None),
     }
 }

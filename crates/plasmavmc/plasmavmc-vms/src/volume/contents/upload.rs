@@ -1,7 +1,8 @@
 //! Replaces a volume's contents with an upload.
 //!
 //! A raw disk is streamed directly to the node. Any other format is first stored on this server, where it is
-//! unpacked and converted like an image.
+//! unpacked and converted like an image. An *import* is the connection over which the node receives the new
+//! contents. They take effect only when the import is committed.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -68,6 +69,7 @@ pub async fn upload(
     }
 
     let volume = find_volume(&scope, name).await?.value;
+    // A frozen volume is a read-only snapshot.
     if volume.volume.frozen {
         return Err(volume_error(&VolumeRequestError::Frozen));
     }
@@ -122,6 +124,7 @@ async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Resu
     let mut retry = Retry::new();
     while retry.attempt().await.is_ok() {
         let stored = scope.store.volume(scope.project.id, uploaded.id).await?;
+        // A new epoch means that the volume has been handed to another VM or node since the upload.
         let Some(before) = stored.filter(|stored| stored.value.volume.epoch == uploaded.volume.epoch) else {
             break;
         };
@@ -131,6 +134,7 @@ async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Resu
             return Ok(after);
         }
     }
+    // Give up. The node still retries after its backoff.
     Ok(uploaded.clone())
 }
 
@@ -139,15 +143,17 @@ fn io_error(error: std::io::Error) -> ApiError {
 }
 
 impl Upload<'_> {
-    /// Sends the upload to the node and commits it. With `raw`, its format is not detected.
-    async fn run(mut self, raw: bool) -> Result<VolumeRecord, ApiError> {
-        let first = self.blocks.next().await?;
+    /// Sends the upload to the node and commits it. With `force_raw`, the upload is taken as a raw disk
+    /// without detecting its format.
+    async fn run(mut self, force_raw: bool) -> Result<VolumeRecord, ApiError> {
+        let first_block = self.blocks.next().await?;
         if self.blocks.size_bytes() == 0 {
             return Err(invalid("the upload is empty").hint("check the file; the volume is unchanged"));
         }
-        // Blocks of zeros are skipped. If the first block is not at offset 0, there is no header to detect.
-        let converted = match &first {
-            Some((0, head)) if !raw => self.convert(head.clone()).await?,
+        // Blocks of zeros are skipped. If the first block is not at offset 0, the upload therefore starts
+        // with zeros. It then has no format header, and is a raw disk.
+        let converted = match &first_block {
+            Some((0, head)) if !force_raw => self.convert(head.clone()).await?,
             _ => None,
         };
         if converted.is_none() {
@@ -156,8 +162,8 @@ impl Upload<'_> {
 
         let (volume, mut import) = self.begin_import().await?;
         match converted {
-            Some((_files, disk)) => send_mapped(&mut import, disk).await?,
-            None => self.send_raw(&mut import, first, raw).await?,
+            Some((_keep_files, disk)) => send_mapped(&mut import, disk).await?,
+            None => self.send_raw(&mut import, first_block, force_raw).await?,
         }
 
         let current = self.recheck(&volume).await?;
@@ -237,7 +243,7 @@ impl Upload<'_> {
         &mut self,
         import: &mut Import,
         mut next: Option<(u64, Bytes)>,
-        raw: bool,
+        force_raw: bool,
     ) -> Result<(), ApiError> {
         while let Some((offset, block)) = next {
             self.check_fits(self.blocks.size_bytes())?;
@@ -248,7 +254,7 @@ impl Upload<'_> {
             next = self.blocks.next().await?;
         }
         // A fixed VHD looks like a raw disk until its footer arrives.
-        if !raw && plasmavmc_image::ends_with_vhd_footer(self.blocks.tail()) {
+        if !force_raw && plasmavmc_image::ends_with_vhd_footer(self.blocks.tail()) {
             return Err(
                 invalid("the upload is a fixed VHD, which cannot be uploaded as it is")
                     .hint("convert it with `qemu-img convert -f vpc -O raw OLD NEW`, or pack it with gzip"),
@@ -264,21 +270,24 @@ impl Upload<'_> {
         let (incoming, file) = files.begin_upload().map_err(io_error)?;
         let file = Arc::new(file);
         write_at(&file, 0, head).await?;
-        file.set_len(self.blocks.size_bytes().min(BLOCK_BYTES))
-            .map_err(io_error)?;
+        let head_bytes = self.blocks.size_bytes().min(BLOCK_BYTES);
+        file.set_len(head_bytes).map_err(io_error)?;
         if !plasmavmc_image::needs_conversion(&file).map_err(|error| image_error(error.into()))? {
             return Ok(None);
         }
 
+        // Store the rest of the upload.
         for stored_blocks in 0.. {
             let next = self.blocks.next().await?;
-            // Holes do not count towards the size limit, up to the size of the volume.
-            let excess = self
+            // The size limit for images applies to the data stored so far. Holes are free up to the size of
+            // the volume, so the limit also applies to the length by which the upload exceeds the volume.
+            let stored_bytes = stored_blocks * BLOCK_BYTES;
+            let bytes_beyond_volume = self
                 .blocks
                 .size_bytes()
                 .saturating_sub(self.volume.volume.size_bytes);
             files
-                .check_size(excess.max(stored_blocks * BLOCK_BYTES))
+                .check_size(bytes_beyond_volume.max(stored_bytes))
                 .map_err(image_error)?;
             let Some((offset, block)) = next else { break };
             self.job.progress("uploading", offset, Job::UNKNOWN_TOTAL).await;
@@ -289,6 +298,7 @@ impl Upload<'_> {
         self.job.step("converting", None).await?;
         let mapped = files.map_disk(incoming, self.volume.volume.size_bytes).await;
         if let Err(ImageError::Content(ImportError::DiskTooLarge { size, .. })) = &mapped {
+            // Prefer the error of `check_fits`, which says how to grow the volume.
             self.check_fits(*size)?;
         }
         mapped.map(Some).map_err(image_error)
@@ -307,13 +317,15 @@ async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiErr
     let file = Arc::new(File::open(&disk.path).map_err(io_error)?);
     // An extent's `offset` is its position in the file, and `start` its position in the volume.
     for extent in disk.extents {
-        for done_bytes in (0..extent.length.div_ceil(BLOCK_BYTES)).map(|block| block * BLOCK_BYTES) {
+        for block_index in 0..extent.length.div_ceil(BLOCK_BYTES) {
+            let done_bytes = block_index * BLOCK_BYTES;
             let file = file.clone();
             let read = run_blocking(move || {
-                let length = usize::try_from(BLOCK_BYTES.min(extent.length - done_bytes));
-                let mut block = vec![0; length.map_err(std::io::Error::other)?];
-                file.read_exact_at(&mut block, extent.offset + done_bytes)
-                    .map(|()| block)
+                let length = BLOCK_BYTES.min(extent.length - done_bytes);
+                let length = usize::try_from(length).map_err(std::io::Error::other)?;
+                let mut block = vec![0; length];
+                file.read_exact_at(&mut block, extent.offset + done_bytes)?;
+                Ok(block)
             });
             let block = read.await.map_err(image_error)?;
             if !is_zero(&block) {

@@ -10,15 +10,18 @@ use iam_client::{Node, Role};
 
 use super::*;
 
-/// Returns an outbox that never starts its writer task.
+/// Returns an outbox that never starts its writer task, so that every record stays in its queue. `listener`
+/// only provides an address for the Chainfire client.
 fn idle_outbox(listener: &TcpListener) -> Outbox {
     let config = ClientConfig::new([listener.local_addr().unwrap().to_string()]);
     let client = Client::connect(&config, None).unwrap();
     let outbox = Outbox::new(&client, "/test/", &Tasks::new());
+    // Pretend that a writer is running already.
     outbox.state().is_writing = true;
     outbox
 }
 
+/// Returns the access state of a request that has authenticated as `user`.
 async fn access_of(world: &TestWorld, user: PrincipalId) -> RequestAccess {
     let bearer = format!("Bearer {}", world.token(user).unwrap());
     let request = Request::builder().header("authorization", bearer).body(());
@@ -38,6 +41,7 @@ async fn deletions_and_administrators_have_higher_limits() {
     world.bind(root, Role::Admin, Node::Root);
     let administrator = access_of(&world, root).await;
     let user = access_of(&world, world.user("ada").unwrap()).await;
+    // Whether a request is admitted while its tenant has `bytes` of uncollected records.
     let is_admitted = async |access: &RequestAccess, is_deletion: bool, bytes: usize| {
         outbox.with_usage(&access.tenant().unwrap(), |usage| {
             usage.bytes = bytes;
@@ -81,9 +85,11 @@ async fn records_are_dropped_only_during_an_outage_and_for_a_tenant_at_its_limit
     enqueue("ada");
     assert!(!enqueue("ada").wait_until_stored().await);
     assert_eq!(queue_len(), MAX_QUEUED);
+    // Another tenant is not affected.
     enqueue("bob");
     assert_eq!(queue_len(), MAX_QUEUED + 1);
 
+    // After the outage, the limit no longer applies.
     outbox.state().last_failure = None;
     enqueue("ada");
     assert_eq!(queue_len(), MAX_QUEUED + 2);
@@ -105,5 +111,6 @@ async fn a_request_waits_for_its_record_unless_the_store_is_full() {
             .unwrap();
         assert_eq!(receipt.0.try_recv().is_ok(), is_released, "{failure:?}");
     }
+    // All three records are queued, including the one whose request did not wait.
     assert_eq!(outbox.state().queue.len(), 3);
 }
