@@ -1,4 +1,7 @@
 //! Dry-run support: a store that simulates nodes which carry out every assignment immediately.
+//!
+//! A dry run shows what a request would do. Its writes stay in memory, so no real node sees them or reports
+//! back. This module makes up those reports.
 
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::Tasks;
@@ -35,6 +38,7 @@ fn simulated_volumes(vm: &VmRecord) -> ReportedVolumes {
 }
 
 impl Store {
+    /// Returns a store that reads the real data but keeps its writes in memory.
     #[must_use]
     pub fn for_dry_run(&self, tasks: Tasks) -> Self {
         Self::new(self.client.for_dry_run(), FailPoints::none(), tasks)
@@ -65,9 +69,12 @@ impl Store {
         Ok(())
     }
 
+    /// Reports that the VM's node has taken the next step: finished cloning, or reached the desired state.
     async fn simulate_vm(&self, vm: &VmRecord) -> Result<(), StoreError> {
         let node = &vm.placement.node;
-        if vm.snapshots.clone_source.is_some() {
+        // This report changes the VM's record, so the next round simulates the VM again.
+        let is_being_cloned = vm.snapshots.clone_source.is_some();
+        if is_being_cloned {
             let report = SnapshotReport {
                 cloned: true,
                 ..SnapshotReport::default()
@@ -119,6 +126,7 @@ impl Store {
         self.observe(node, vm.id, &observed, &volumes).await.map(drop)
     }
 
+    /// Completes the volume's move, or else reports that its node has created, resized or deleted it.
     async fn simulate_volume(&self, stored: &Stored<VolumeRecord>) -> Result<(), StoreError> {
         let volume = &stored.value.volume;
         if let Some(volume_move) = &volume.moving {

@@ -10,8 +10,10 @@
 //! lease nor an agent session. A decision based on stale state, such as one made before the node came back,
 //! therefore has no effect.
 //!
-//! A VM's *epoch* rises whenever it gets another node. The disks that it leaves on the lost node are
-//! *superseded*. In a `WriteSet`, `guards` are the transaction's conditions, not fencing agents.
+//! A VM's *epoch* rises whenever the VM is placed on another node. The disks that the VM leaves on the lost
+//! node are *superseded*: they become an item in the trash, from which the user can restore them.
+//!
+//! A `WriteSet` also has a field `guards`. It holds the transaction's conditions, not fencing agents.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +56,7 @@ pub struct FailoverMove<'a> {
     /// The revision at which the VM's current node was fenced.
     pub fence_revision: i64,
     pub to: &'a NodeSnapshot,
-    /// The target node's resource claims, including this VM's.
+    /// The resources that are allocated on the target node, including this VM's.
     pub alloc: &'a AllocRecord,
     /// The writes that claim the VM's passthrough devices on the target node.
     pub devices: WriteSet,
@@ -69,17 +71,20 @@ impl VmRecord {
     }
 
     /// Returns the reason why an HA VM must wait for its node, if restarting it on another node would leave
-    /// data behind.
+    /// data behind. `planned_shutdown` says that the node was shut down on purpose, and has not failed.
     pub fn failover_blocker(&self, planned_shutdown: bool) -> Option<&'static str> {
-        if self.disks.replication.is_some() {
-            return match self.complete_replica() {
-                None => Some("its local disks have no complete replica yet"),
-                Some(_) if planned_shutdown => {
-                    Some("its node, which has newer data than its replica, was shut down on purpose")
-                }
-                Some(_) => None,
-            };
+        let is_replicated = self.disks.replication.is_some();
+        if is_replicated {
+            if self.complete_replica().is_none() {
+                return Some("its local disks have no complete replica yet");
+            }
+            if planned_shutdown {
+                return Some("its node, which has newer data than its replica, was shut down on purpose");
+            }
+            return None;
         }
+
+        // A VM without a boot volume has its root disk in its directory on the node.
         let has_local_root = self.boot_volume().is_none();
         let has_snapshots = self
             .snapshots
@@ -112,6 +117,7 @@ impl VmRecord {
             return is_replicated.then(|| warning.to_owned());
         }
 
+        // The warning is about a failure of the node.
         let planned_shutdown = false;
         if let Some(reason) = self.failover_blocker(planned_shutdown) {
             if is_replicated {
@@ -125,6 +131,7 @@ impl VmRecord {
             ));
         }
 
+        // HA can restart the VM. Warn only if the restart loses something.
         let loss = if is_replicated {
             if self.snapshots.entries.is_empty() {
                 return None;
@@ -146,6 +153,7 @@ impl VmRecord {
 
 /// Returns the properties of a VM that the failover decision depends on.
 pub fn failover_candidate(vm: &VmRecord) -> Candidate {
+    let has_only_shared_volumes = vm.volumes.iter().all(|volume| volume.class.is_shared());
     Candidate {
         desired: vm.desired,
         restart: if vm.is_movable() {
@@ -155,7 +163,7 @@ pub fn failover_candidate(vm: &VmRecord) -> Candidate {
         },
         storage: if vm.complete_replica().is_some() {
             Storage::Replicated
-        } else if vm.is_movable() && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
+        } else if vm.is_movable() && has_only_shared_volumes {
             match vm.boot_volume() {
                 Some(volume) => Storage::Shared(volume.name.to_string()),
                 // The root disk is local, and is recreated from its image.
@@ -179,16 +187,7 @@ impl Store {
             let Some(node) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            // An unreadable record may contain a fence. It is reported as absent, so it is neither
-            // overwritten nor used to justify a move.
-            let is_known_version = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
-            guards.entry(node).or_default().record = match serde_json::from_slice::<GuardRecord>(&kv.value) {
-                Ok(record) if is_known_version => Some(ObservedGuardRecord {
-                    revision: kv.mod_revision,
-                    fenced: record.fenced_at_ms.is_some(),
-                }),
-                _ => None,
-            };
+            guards.entry(node).or_default().record = parse_guard_record(&kv.value, kv.mod_revision);
         }
         for kv in leases {
             let Some(node) = keys::parse_last_segment(&kv.key) else {
@@ -226,17 +225,22 @@ impl Store {
             .get(&key)
             .await
             .map_err(while_doing("reading a guard"))?;
-        let Some(stored) = stored.filter(|kv| kv.mod_revision == revision) else {
+        let Some(stored) = stored else {
             return Ok(false);
         };
+        if stored.mod_revision != revision {
+            return Ok(false);
+        }
+
         GUARD_FORMAT.check_json(&key, "version", &stored.value)?;
         let mut record: GuardRecord =
             serde_json::from_slice(&stored.value).map_err(|error| damaged(error.to_string()))?;
         record.fenced_at_ms = Some(now_ms);
         let bytes = serde_json::to_vec(&record).map_err(|error| damaged(error.to_string()))?;
-        let mut guards = node_absent_conditions(node);
-        guards.extend([unchanged(&key, revision), leader.clone()]);
-        let txn = Txn::new().when(guards).then([Op::put(&key, bytes)]);
+
+        let mut conditions = node_absent_conditions(node);
+        conditions.extend([unchanged(&key, revision), leader.clone()]);
+        let txn = Txn::new().when(conditions).then([Op::put(&key, bytes)]);
         Ok(self.txn("fencing a node", txn).await?.succeeded)
     }
 
@@ -258,8 +262,11 @@ impl Store {
             let Some(vm) = keys::parse_last_segment(&kv.key) else {
                 continue;
             };
-            let view = self.vm(assign.value.project_id, vm).await?;
-            vms.extend(view.filter(|view| view.record.value.placement.node == *node));
+            if let Some(view) = self.vm(assign.value.project_id, vm).await?
+                && view.record.value.placement.node == *node
+            {
+                vms.push(view);
+            }
         }
         Ok(vms)
     }
@@ -287,8 +294,8 @@ impl Store {
     }
 
     /// Prepares the move of a VM from its lost node to `target`. Returns the VM's new record and the writes,
-    /// which the caller commits as one transaction. `claims` are the target's resource claims, including this
-    /// VM's.
+    /// which the caller commits as one transaction. `target_alloc` holds the resources that are allocated on
+    /// the target, including this VM's. If `operation` is given, it becomes the VM's current operation.
     ///
     /// Returns `None` if the target still has a superseded copy of the VM, or one of the VM's volumes cannot
     /// move.
@@ -297,7 +304,7 @@ impl Store {
         &self,
         vm: &Stored<VmRecord>,
         target: &NodeSnapshot,
-        claims: &AllocRecord,
+        target_alloc: &AllocRecord,
         operation: Option<OperationRef>,
     ) -> Result<Option<(VmRecord, WriteSet)>, StoreError> {
         let before = &vm.value;
@@ -314,21 +321,27 @@ impl Store {
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
 
-        // If the target has the VM's replica, its copies become the VM's local volumes.
+        // If the target has the VM's replica, the replica is promoted: its disks become the VM's local disks.
         let replica = before.bootable_replica().filter(|replica| replica.node == *to);
-        let (copies, mut promotion_writes) = match replica {
+        let (replicated_volumes, mut promotion_writes) = match replica {
             Some(replica) => self.split_local_volumes(before, &mut after, replica).await?,
             None => (Vec::new(), WriteSet::default()),
         };
 
         // The disks on the lost node may have newer data, so they go to the trash.
-        let superseded = TrashRecord::for_superseded_vm(before, &self.volumes_of_vm(&after).await?);
+        let volumes = self.volumes_of_vm(&after).await?;
+        let superseded = TrashRecord::for_superseded_vm(before, &volumes);
         let trash_item = superseded.as_ref().map(|item| item.id);
+
         let source_alloc_key = keys::node_alloc(from);
-        let alloc = self.get::<AllocRecord>(&source_alloc_key).await?;
-        let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
+        let source_alloc = self.get::<AllocRecord>(&source_alloc_key).await?;
+        let placement_inputs = self.placement_inputs(before.project_id, &before.groups).await?;
+
         // The volumes change node in the same transaction that raises the VM's epoch.
-        let Some(volume_writes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
+        let Some(volume_writes) = self
+            .move_volumes_writes(&mut after, &replicated_volumes, trash_item)
+            .await?
+        else {
             return Ok(None);
         };
         if let Some(replica) = replica {
@@ -339,13 +352,13 @@ impl Store {
         let target_alloc_key = keys::node_alloc(to);
         // The source must still be unreachable. The target must have an agent session and, for an HA VM, a
         // guard lease.
-        let mut guards = node_absent_conditions(from);
+        let mut conditions = node_absent_conditions(from);
         if before.ha {
-            guards.push(Compare::exists(guard::lease_key(to.as_str())));
+            conditions.push(Compare::exists(guard::lease_key(to.as_str())));
         }
-        guards.extend([
+        conditions.extend([
             unchanged(&vm_key, vm.revision),
-            unchanged(&source_alloc_key, revision_of(alloc.as_ref())),
+            unchanged(&source_alloc_key, revision_of(source_alloc.as_ref())),
             Compare::exists(keys::session(to)),
             unchanged(&keys::node_info(to), target.info.revision),
             unchanged(&target_alloc_key, target.alloc.revision),
@@ -361,7 +374,7 @@ impl Store {
         };
         let mut writes = vec![
             encode(&vm_key, &after)?,
-            encode(&target_alloc_key, claims)?,
+            encode(&target_alloc_key, target_alloc)?,
             Op::delete(keys::assign(from, before.id)),
             encode(&keys::assign(to, before.id), &assignment_of(&after))?,
             encode(&keys::evicted(from, before.id), &evicted)?,
@@ -373,24 +386,31 @@ impl Store {
         if let Some(item) = &superseded {
             writes.push(item.put()?);
         }
-        if let Some(mut alloc) = alloc {
-            alloc.value.alloc.release(before.id);
-            for id in copies {
-                alloc.value.alloc.release_volume(id);
+
+        // The lost node gets back the resources of the VM and of the volumes that the replica replaces.
+        if let Some(stored) = source_alloc {
+            let mut record = stored.value;
+            record.alloc.release(before.id);
+            for id in replicated_volumes {
+                record.alloc.release_volume(id);
             }
-            writes.push(alloc_op(&source_alloc_key, &alloc.value)?);
+            writes.push(alloc_op(&source_alloc_key, &record)?);
         }
 
-        let group_writes = group_membership_writes(before, &inputs, to)?;
-        let write_set = WriteSet { guards, writes }
-            .and(group_writes)
-            .and(volume_writes)
-            .and(promotion_writes);
+        let group_writes = group_membership_writes(before, &placement_inputs, to)?;
+        let write_set = WriteSet {
+            guards: conditions,
+            writes,
+        }
+        .and(group_writes)
+        .and(volume_writes)
+        .and(promotion_writes);
         Ok(Some((after, write_set)))
     }
 
-    /// Returns the local volumes that the replica contains, and the writes that detach the others, which stay
-    /// on the lost node. Those are also removed from `after`.
+    /// Splits the VM's local volumes by whether the replica contains them. Returns the IDs of the replicated
+    /// volumes, and the writes that detach the rest. The detached volumes stay on the lost node, and are
+    /// removed from `after`.
     async fn split_local_volumes(
         &self,
         before: &VmRecord,
@@ -431,11 +451,13 @@ impl Store {
     pub async fn all_evicted(&self, node: &Name) -> Result<Vec<(VmId, EvictedRecord)>, StoreError> {
         let listing = self.client().list(keys::evicted_from(node)).await;
         let listing = listing.map_err(while_doing("listing evicted VMs"))?;
-        let records = listing.kvs.iter().filter_map(|kv| {
-            let vm = keys::parse_last_segment(&kv.key)?;
-            Some(decode::<EvictedRecord>(kv).map(|record| (vm, record.value)))
-        });
-        records.collect()
+        let mut evictions = Vec::new();
+        for kv in &listing.kvs {
+            if let Some(vm) = keys::parse_last_segment::<VmId>(&kv.key) {
+                evictions.push((vm, decode::<EvictedRecord>(kv)?.value));
+            }
+        }
+        Ok(evictions)
     }
 
     /// Deletes an eviction record after the node's agent has removed its copy of the VM.
@@ -443,6 +465,19 @@ impl Store {
         let txn = Txn::new().then([Op::delete(keys::evicted(node, vm))]);
         self.txn("forgetting an evicted VM", txn).await.map(drop)
     }
+}
+
+/// Parses a guard's record, or returns `None` if it is damaged or in a newer format.
+///
+/// Such a record may contain a fence. Callers treat it as absent, so it is neither overwritten nor used to
+/// justify a move.
+fn parse_guard_record(json: &[u8], revision: i64) -> Option<ObservedGuardRecord> {
+    GUARD_FORMAT.check_json("", "version", json).ok()?;
+    let record: GuardRecord = serde_json::from_slice(json).ok()?;
+    Some(ObservedGuardRecord {
+        revision,
+        fenced: record.fenced_at_ms.is_some(),
+    })
 }
 
 /// Returns the conditions that `node` has neither a guard lease nor an agent session.

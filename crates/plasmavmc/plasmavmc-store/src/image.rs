@@ -1,4 +1,7 @@
 //! Image records. The image contents are managed by `plasmavmc_hub::images`.
+//!
+//! An image is either private to a project or public, in which case its `project` is `None`. A second key
+//! claims the image's name among the images of the same owner.
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{ImageId, Name, ProjectId};
@@ -60,7 +63,10 @@ impl Store {
             .iter()
             .map(decode::<ImageRecord>)
             .collect::<Result<Vec<_>, StoreError>>()?;
-        images.sort_by_cached_key(|image| (image.value.name.clone(), image.value.project.is_none()));
+        images.sort_by_cached_key(|image| {
+            let is_public = image.value.project.is_none();
+            (image.value.name.clone(), is_public)
+        });
         Ok(images)
     }
 
@@ -99,9 +105,11 @@ impl Store {
         }
     }
 
-    /// Replaces `image` with `moved`, which has another owner. Concurrent creations that read the old record
-    /// fail their guard. Returns false if the image changed since it was read or the new owner already uses
-    /// the name.
+    /// Replaces `image` with `moved`, which has another owner. Returns false if the image changed since it
+    /// was read or the new owner already uses the name.
+    ///
+    /// The creation of a VM is guarded on the image's record, so a concurrent creation that read the old
+    /// record fails.
     pub async fn move_image(
         &self,
         image: &Stored<ImageRecord>,
@@ -195,7 +203,8 @@ impl Store {
         image: ImageId,
     ) -> Result<Option<VolumeRecord>, StoreError> {
         let listing = self.client().list(keys::VOLUMES).await;
-        for kv in &listing.map_err(while_doing("listing volumes"))?.kvs {
+        let listing = listing.map_err(while_doing("listing volumes"))?;
+        for kv in &listing.kvs {
             let record: Stored<VolumeRecord> = decode(kv)?;
             let uses_image = record
                 .value

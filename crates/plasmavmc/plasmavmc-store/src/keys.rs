@@ -1,4 +1,7 @@
 //! The key layout in Chainfire. The keys are private to PlasmaVMC, except for the published DNS names.
+//!
+//! A *claim* is a key that reserves a name, number or address. A project's networks and the bridged networks
+//! have cluster-wide numbers; `None` in place of a number stands for the networks that all projects share.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -7,17 +10,23 @@ use plasmavmc_core::nic::MacAddress;
 use uuid::Uuid;
 
 pub const VMS: &str = "/plasmavmc/v1/vms/";
+/// The state of each VM as its node last reported it.
 pub const OBSERVED: &str = "/plasmavmc/v1/observed/";
+/// The VMs that each node is to run.
 pub(crate) const ASSIGN: &str = "/plasmavmc/v1/assign/";
 pub const NODES: &str = "/plasmavmc/v1/nodes/";
 pub const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
+/// One leased key for each node whose agent is connected.
 pub const SESSIONS: &str = plasmavmc_client::startup::SESSIONS;
+/// Claims of addresses in the shared networks.
 pub const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
 /// Claims of chosen MAC addresses, by network number.
 pub const MACS: &str = "/plasmavmc/v1/macs/";
 pub const STATIC_IPV6: &str = "/plasmavmc/v1/staticipv6/";
 pub(crate) const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
+/// The idempotency keys of VM creations, each kept for as long as its VM.
 pub(crate) const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
+/// The idempotency records of other requests.
 pub const REQUESTS: &str = "/plasmavmc/v1/requests/";
 pub(crate) const OPERATIONS: &str = "/plasmavmc/v1/operations/";
 /// The resource usage of VMs, including deleted ones.
@@ -33,6 +42,7 @@ pub(crate) const PROJECT_IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames-by-projec
 /// Covers [`IMAGES`] and [`PROJECT_IMAGES`], so that one read or watch sees an image that moves between them.
 pub const ALL_IMAGES: &str = "/plasmavmc/v1/images";
 pub(crate) const QUOTAS: &str = "/plasmavmc/v1/quotas/";
+/// Placement groups.
 pub(crate) const GROUPS: &str = "/plasmavmc/v1/groups/";
 pub const NETWORKS: &str = "/plasmavmc/v1/networks/";
 /// Claims of network numbers.
@@ -40,6 +50,7 @@ pub(crate) const NETWORK_NUMBERS: &str = "/plasmavmc/v1/networknumbers/";
 /// Claims of addresses in project networks, by network number.
 pub const NETWORK_ADDRESSES: &str = "/plasmavmc/v1/networkaddresses/";
 pub const SECURITY_GROUPS: &str = "/plasmavmc/v1/securitygroups/";
+/// VMs that have left a node which has not removed its copy yet.
 pub(crate) const EVICTED: &str = "/plasmavmc/v1/evicted/";
 pub const VOLUMES: &str = "/plasmavmc/v1/volumes/";
 pub(crate) const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
@@ -48,8 +59,9 @@ pub(crate) const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
 /// The running servers, each under its own lease.
 pub(crate) const SERVERS: &str = "/plasmavmc/v1/servers/";
 
-/// Placeholder owner of what belongs to no project: the number of a bridged network, and an orphaned VM or
-/// volume whose project is unknown or that is being deleted.
+/// Placeholder owner of what belongs to no project. It owns the numbers of bridged networks. It also owns
+/// *orphans*, the VMs and volumes that a node has but the database does not, if their project is unknown or
+/// they are being deleted.
 pub const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
 /// Key that is written to make the nodes sync their trash. Every session watches it.
 pub const TRASH_SYNC_SIGNAL: &str = "/plasmavmc/v1/cluster/trashsync";
@@ -187,6 +199,7 @@ pub fn security_group(project: ProjectId, name: &Name) -> String {
     format!("{SECURITY_GROUPS}{project}/{name}")
 }
 
+/// Key of an image that is private to `project` or, for `None`, public.
 pub fn image(project: Option<ProjectId>, image: ImageId) -> String {
     match project {
         Some(project) => format!("{PROJECT_IMAGES}{project}/{image}"),
@@ -226,13 +239,10 @@ pub fn parse_last_segment<T: std::str::FromStr>(key: &[u8]) -> Option<T> {
     std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }
 
-/// Returns the project ID that follows one of `prefixes` in `key`.
+/// Returns the project ID that follows one of `prefixes` in `key`, unless it is [`NO_PROJECT`].
 pub(crate) fn owning_project(key: &[u8], prefixes: &[&str]) -> Option<ProjectId> {
     let key = std::str::from_utf8(key).ok()?;
     let rest = prefixes.iter().find_map(|prefix| key.strip_prefix(prefix))?;
-    rest.split('/')
-        .next()?
-        .parse()
-        .ok()
-        .filter(|id| *id != NO_PROJECT)
+    let project: ProjectId = rest.split('/').next()?.parse().ok()?;
+    (project != NO_PROJECT).then_some(project)
 }

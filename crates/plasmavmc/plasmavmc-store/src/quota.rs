@@ -1,8 +1,10 @@
 //! Project quotas and placement groups: the constraints on a placement other than node capacity.
 //!
-//! Every transaction that creates or releases a VM also writes its project's quota. A count of the VMs is
-//! therefore exact if it is taken after reading the quota and is written with a guard on the quota's
-//! revision.
+//! Every transaction that creates or releases a VM also writes its project's quota record. To store an exact
+//! count of the VMs, read the quota first, then count, and guard the write on the quota's revision.
+//!
+//! Limits come from two places. Those in PlasmaVMC's quota record take precedence. The rest come from Aegis,
+//! the IAM service, which stores a default quota and a quota for each project.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,7 @@ use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, revision_
 #[derive(Clone, Debug)]
 pub struct PlacementInputs {
     pub quota: Stored<QuotaRecord>,
-    /// The project's own limits, with unset ones filled in from the default quota.
+    /// The limits in effect: those of `quota`, with unset ones filled in from Aegis.
     pub limits: Quota,
     /// The requested groups. `None` marks a group that does not exist.
     pub groups: Vec<(Name, Option<Stored<GroupRecord>>)>,
@@ -49,24 +51,25 @@ impl Store {
             .txn("reading quota and groups", Txn::new().then(reads))
             .await?;
 
-        let [quota, aegis_default, aegis_project] = listings(&outcome).map(<[_]>::first);
-        let quota = quota.map(decode).transpose()?.unwrap_or_else(no_quota);
-        let parse_quota = |entry: Option<&KeyValue>| {
-            projects::QuotaRecord::parse(entry.map(|kv| &kv.value[..])).map_err(|error| StoreError::Damaged {
-                key: entry.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
-                reason: error.message,
-            })
+        let [quota, aegis_default, aegis_project] = listings(&outcome);
+        let quota: Stored<QuotaRecord> = match quota.first() {
+            Some(kv) => decode(kv)?,
+            None => no_quota(),
         };
-        let aegis_limits = Limits::new(parse_quota(aegis_default)?, parse_quota(aegis_project)?);
-        let limits = effective_limits(quota.value.limits, &aegis_limits);
-        let groups = names.into_iter().enumerate().map(|(index, name)| {
-            let group = outcome.get(first_group_index + index).map(decode).transpose()?;
-            Ok((name, group))
-        });
+        let aegis_default = parse_aegis_quota(aegis_default.first())?;
+        let aegis_project = parse_aegis_quota(aegis_project.first())?;
+        let limits = effective_limits(quota.value.limits, &Limits::new(aegis_default, aegis_project));
+
+        let mut groups = Vec::new();
+        for (index, name) in names.into_iter().enumerate() {
+            let kv = outcome.get(first_group_index + index);
+            let group = kv.map(decode::<GroupRecord>).transpose()?;
+            groups.push((name, group));
+        }
         Ok(PlacementInputs {
             quota,
             limits,
-            groups: groups.collect::<Result<_, StoreError>>()?,
+            groups,
         })
     }
 
@@ -76,7 +79,8 @@ impl Store {
     }
 
     /// Serializes quota checks for resource kinds that are counted by listing their keys. Hold the lock from
-    /// counting until the new resource is written. Each server can then exceed the quota by at most one.
+    /// counting until the new resource is written. The lock is local to this server, so each server can
+    /// still exceed the quota by one.
     pub async fn lock_counts(&self, project: ProjectId) -> Result<ProjectLock, ApiError> {
         self.counting_locks
             .acquire(project)
@@ -189,8 +193,7 @@ impl Store {
         self.get(&keys::group(project, name)).await
     }
 
-    /// Creates a placement group. Returns false if the name is in use or the request has already been
-    /// executed.
+    /// Creates a placement group. Returns false if the name is in use or a guard of `write_set` fails.
     pub async fn create_group(
         &self,
         project: ProjectId,
@@ -223,10 +226,21 @@ impl Store {
     }
 }
 
+/// Parses a quota in Aegis's format. `entry` is `None` if the key does not exist.
+fn parse_aegis_quota(entry: Option<&KeyValue>) -> Result<projects::QuotaRecord, StoreError> {
+    let bytes = entry.map(|kv| &kv.value[..]);
+    projects::QuotaRecord::parse(bytes).map_err(|error| StoreError::Damaged {
+        key: entry.map(|kv| kv.key_text().into_owned()).unwrap_or_default(),
+        reason: error.message,
+    })
+}
+
 /// Fills in the limits that `own` leaves unset from those stored by Aegis.
-fn effective_limits(own: Quota, limits: &Limits) -> Quota {
-    let size = |own: Option<u64>, kind| own.or_else(|| limits.get(kind));
-    let count = |own: Option<u32>, kind| own.or_else(|| limits.get(kind)?.try_into().ok());
+fn effective_limits(own: Quota, aegis: &Limits) -> Quota {
+    let size = |own: Option<u64>, kind| own.or_else(|| aegis.get(kind));
+    // A count that is too large for `u32` is treated as no limit.
+    let count =
+        |own: Option<u32>, kind| own.or_else(|| aegis.get(kind).and_then(|limit| u32::try_from(limit).ok()));
     Quota {
         vms: count(own.vms, ResourceKind::Vms),
         vcpus: count(own.vcpus, ResourceKind::Vcpus),

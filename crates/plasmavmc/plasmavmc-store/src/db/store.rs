@@ -1,4 +1,6 @@
-//! The handle to Chainfire, through which every read and transaction passes.
+//! The handle to Chainfire, the replicated key-value store, through which every read and transaction passes.
+//!
+//! A *guard* is a condition that must hold for a transaction to commit.
 
 use std::sync::Arc;
 
@@ -16,7 +18,8 @@ use super::reads::ReadBatcher;
 use super::write_set::WriteSet;
 use crate::keys::{self, owning_project};
 
-/// Key prefixes of the name claims. Every creation of a VM, volume or image writes one.
+/// Key prefixes of the name claims, which keep names unique in a project. Every creation of a VM, volume or
+/// image writes such a claim.
 const NAME_CLAIM_PREFIXES: [&str; 3] = [keys::VM_NAMES, keys::VOLUME_NAMES, keys::PROJECT_IMAGE_NAMES];
 
 /// Handle to PlasmaVMC's data in Chainfire. Clones share the connection.
@@ -25,7 +28,8 @@ pub struct Store {
     pub(crate) client: Client,
     /// Batches concurrent single-key reads.
     reads: Arc<ReadBatcher>,
-    /// Serializes the freeing of VMs in a project, whose transactions would conflict on its quota record.
+    /// Serializes the transactions that release deleted VMs of one project. They all write the project's
+    /// quota record, and would otherwise conflict.
     pub(crate) freeing_locks: Arc<ProjectLocks>,
     /// Held from counting a project's resources for a quota check until the new resource is written.
     pub(crate) counting_locks: Arc<ProjectLocks>,
@@ -102,12 +106,15 @@ impl Store {
         let Some(project) = creates_in(&txn) else {
             return self.client.txn(txn).await.map_err(while_doing(action));
         };
+
+        // If the transaction fails, its failure branch also reads the key that marks the project as closed.
+        // That read tells a closed project from any other failed guard.
         let txn = txn
             .when([is_open(project)])
             .otherwise([Op::get(closed_key(project))]);
         let outcome = self.client.txn(txn).await.map_err(while_doing(action))?;
-        // The read of the project's closed marker is the last operation of the failure branch.
-        if !outcome.succeeded && outcome.get(outcome.responses.len().saturating_sub(1)).is_some() {
+        let closed_marker_index = outcome.responses.len().saturating_sub(1);
+        if !outcome.succeeded && outcome.get(closed_marker_index).is_some() {
             return Err(StoreError::ProjectClosed);
         }
         Ok(outcome)

@@ -34,7 +34,7 @@ pub fn unchanged(key: &str, revision: i64) -> Compare {
     Compare::mod_revision(key).equal(revision)
 }
 
-/// Returns the write that deletes an orphan's record, guarded by `revision`.
+/// Returns the write that deletes a record, guarded by `revision`.
 pub fn delete_record_writes(key: &str, revision: i64) -> WriteSet {
     WriteSet {
         guards: vec![unchanged(key, revision)],

@@ -12,9 +12,11 @@ use crate::vm::identity::Identity;
 pub struct BackupTask {
     pub description: String,
     pub full: bool,
+    /// The schedule that started the backup, if any.
     pub schedule: Option<Name>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub excluded_volumes: BTreeSet<Name>,
+    /// Set if the job backs up a database instead of a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<SavedDatabase>,
 }
@@ -46,8 +48,14 @@ pub struct RestoreTask {
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
     NewVm,
-    InPlace { was_running: bool },
-    BootTest { timeout_s: u32 },
+    /// Replaces the disks of an existing VM.
+    InPlace {
+        was_running: bool,
+    },
+    /// Restores into a temporary VM to check that the backup boots.
+    BootTest {
+        timeout_s: u32,
+    },
 }
 
 /// How far a restore has got in replacing the VM's disks.

@@ -1,4 +1,5 @@
-//! Records of unfinished jobs. Each job has an operation with the same ID, which remains after the job has
+//! Records of unfinished jobs. A job is long-running work of a server, such as a backup or an image download.
+//! Users follow a job through its *operation*, a record with the same ID that remains after the job has
 //! ended.
 //!
 //! VM backups, verifications and restores are stored under [`BACKUP_JOBS`], in a format that older servers
@@ -27,7 +28,8 @@ use crate::{Store, StoreError, Stored, WriteSet, decode, encode, keys, unchanged
 
 pub const BACKUP_JOBS: &str = "/plasmavmc/v1/backups/jobs/";
 pub const JOBS: &str = "/plasmavmc/v1/jobs/";
-/// Holds an empty, leased key for each transfer whose HTTP request is still running.
+/// Holds an empty, leased key for each transfer whose HTTP request is still running. That request is the
+/// transfer's *owner*.
 pub const OWNERS: &str = "/plasmavmc/v1/jobowners/";
 
 /// Placeholder project ID for cluster-wide jobs and operations.
@@ -79,7 +81,7 @@ pub enum Task {
         permission: String,
         request: serde_json::Value,
     },
-    /// The created image is stored as the response for the idempotency key `key`.
+    /// Creates an image. `key` is the request's idempotency key, under which the job stores its response.
     CreateImage {
         request: ImageCreate,
         key: String,
@@ -93,10 +95,12 @@ pub enum Task {
     Drain {
         node: Name,
     },
-    /// Executes the run that has the job's ID in the cluster backup record.
+    /// Creates or verifies a backup of the whole cluster. The details are in the cluster backup's own record,
+    /// which lists this run under the job's ID.
     ClusterBackup {
         verify_only: bool,
     },
+    /// Restores the data of one VM or volume, `item`, from a cluster backup.
     ClusterRestore {
         item: Uuid,
     },
@@ -108,24 +112,28 @@ pub enum TransferKind {
     UploadImage,
     UploadVolume,
     DownloadVolume,
-    /// `hearth vm backup`.
+    /// The download that `hearth vm backup` makes.
     DownloadDisk,
     ImportVm,
     ExportVm,
 }
 
 impl Task {
-    /// Returns the operation kind of a task that older servers can run, and `None` for all other tasks.
+    /// Returns the operation kind of a task that is stored under [`BACKUP_JOBS`], and `None` for all other
+    /// tasks.
     pub const fn backup_kind(&self) -> Option<OperationKind> {
+        // Older servers know neither database backups nor restores from a cluster backup (`from_vm`).
         match self {
-            Self::Restore(RestoreTask { from_vm: Some(_), .. }) => None,
             Self::Backup(BackupTask { database: None, .. }) => Some(OperationKind::Backup),
-            Self::Verify
-            | Self::Restore(RestoreTask {
-                purpose: Purpose::BootTest { .. },
+            Self::Verify => Some(OperationKind::VerifyBackup),
+            Self::Restore(RestoreTask {
+                from_vm: None,
+                purpose,
                 ..
-            }) => Some(OperationKind::VerifyBackup),
-            Self::Restore(_) => Some(OperationKind::Restore),
+            }) => match purpose {
+                Purpose::BootTest { .. } => Some(OperationKind::VerifyBackup),
+                Purpose::NewVm | Purpose::InPlace { .. } => Some(OperationKind::Restore),
+            },
             _ => None,
         }
     }
@@ -240,7 +248,8 @@ impl JobRecord {
     /// or backup target.
     pub fn operation(&self, subject: &Name) -> OperationRecord {
         let (kind_name, _) = self.kind_and_permission();
-        // An older server cannot parse a new kind, so such a job is stored as a `Create` with another name.
+        // An older server cannot parse an operation kind that it does not know. Such a job is therefore
+        // stored with the kind `Create`, and `display_kind` holds the kind that users see.
         let (kind, display_kind) = match self.task.backup_kind() {
             Some(kind) => (kind, None),
             None => (OperationKind::Create, Some(kind_name.to_owned())),
@@ -251,10 +260,12 @@ impl JobRecord {
             kind,
             display_kind,
             project_id: self.project_id,
+            // The field is required, so a job without a VM stores the nil ID.
             vm: self.vm.unwrap_or_else(|| VmId::from_uuid(Uuid::nil())),
             vm_name: subject.clone(),
             requested_by: self.requested_by.clone(),
-            // No VM reaches this goal, so an older server never reports the operation as done.
+            // An older server ends an operation once its VM reaches the goal. No VM reaches this generation,
+            // so only the job ends the operation.
             goal: Goal {
                 desired: Desired::Stopped,
                 paused: false,
@@ -293,7 +304,9 @@ impl JobRecord {
 /// Returns the writes that stop a job with `outcome`. An existing outcome is kept.
 pub fn stop_job_writes(job: &Stored<JobRecord>, outcome: Outcome) -> Result<WriteSet, StoreError> {
     let mut after = job.value.clone();
-    after.outcome.get_or_insert(outcome);
+    if after.outcome.is_none() {
+        after.outcome = Some(outcome);
+    }
     Ok(WriteSet {
         guards: vec![unchanged(&after.key(), job.revision)],
         writes: vec![encode(&after.key(), &after)?],
@@ -321,10 +334,8 @@ impl Jobs {
 
     /// Whether `job` already existed at `revision`.
     pub fn existed_at(&self, job: &JobRecord, revision: i64) -> bool {
-        let count = self
-            .accepted_revisions
-            .partition_point(|accepted| *accepted <= revision);
-        self.records().take(count).any(|other| other.id == job.id)
+        let mut jobs = self.records().zip(&self.accepted_revisions);
+        jobs.any(|(other, accepted_at)| other.id == job.id && *accepted_at <= revision)
     }
 
     /// Returns the jobs of the same project that were accepted before `job`.
@@ -348,6 +359,7 @@ impl Store {
 
         let mut records: Vec<_> = backup_jobs.iter().chain(other_jobs).collect();
         records.sort_by_key(|kv| kv.create_revision);
+        // This guard holds while every key under the prefix was created no later than this read.
         let none_added = |prefix| {
             Compare::create_revision(prefix)
                 .with_prefix()

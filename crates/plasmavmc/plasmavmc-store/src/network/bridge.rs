@@ -1,10 +1,10 @@
-//! Records of bridged networks. All networks are stored in one record, and a transaction that adds a port is
-//! guarded on that record's revision.
+//! Records of bridged networks, which connect VMs directly to a LAN of the nodes. A *port* is one NIC of a
+//! VM. All networks are stored in one record, and a transaction that adds a port is guarded on that record's
+//! revision.
 //!
-//! Like a private network, a bridged network has a number. Every port on it claims a MAC address under that
-//! number, so the MAC claims also serve as the list of its ports.
-//!
-//! A bridged network connects VMs directly to a LAN of the nodes. A port is one NIC of a VM.
+//! Like a private network, a bridged network has a number. Every port reserves its MAC address with a key
+//! under that number, called a *claim*. The MAC claims therefore also serve as the list of the network's
+//! ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -52,12 +52,14 @@ pub struct BridgeRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeSettings {
     pub interface: InterfaceName,
-    /// Whether `interface` is an uplink rather than a bridge.
+    /// Whether each node adds `interface` to a bridge of its own. Otherwise `interface` already is a bridge.
     pub uplink: bool,
+    /// Replaces `interface` on the nodes where its name differs.
     pub node_interfaces: BTreeMap<Name, InterfaceName>,
     pub vlan: Option<u16>,
     /// The projects that may use the network; `None` means all.
     pub projects: Option<BTreeSet<ProjectId>>,
+    /// How ports get their IP and MAC addresses.
     pub ports: VmBridge,
     #[serde(default)]
     pub grants: Grants,
@@ -125,8 +127,9 @@ impl Store {
     /// Records the address that the LAN's DHCP server leased to a port, together with its address claim and
     /// DNS record.
     ///
-    /// Returns false if the lease must be reported again: the VM is not on `node`, it changed concurrently,
-    /// or another VM still has the address.
+    /// Returns true if the lease needs no further report, because it is recorded or does not apply. Returns
+    /// false if the node must report it again: the VM is not on `node`, the VM changed concurrently, or
+    /// another VM still has the address.
     pub async fn record_dhcp_lease(
         &self,
         node: &Name,
@@ -138,13 +141,12 @@ impl Store {
             return Ok(false);
         };
         let key = keys::vm(owner.value.project_id, owner.value.vm);
-        let Some(vm) = self
-            .get::<VmRecord>(&key)
-            .await?
-            .filter(|vm| vm.value.placement.node == *node)
-        else {
+        let Some(vm) = self.get::<VmRecord>(&key).await? else {
             return Ok(false);
         };
+        if vm.value.placement.node != *node {
+            return Ok(false);
+        }
 
         let before = &vm.value;
         let port = before
@@ -162,10 +164,10 @@ impl Store {
         let mut after = before.clone();
         port.address = address;
         after.set_port(port);
-        let claims = self
+        let claim_change = self
             .claim_changes(before.id, &before.port_claims(), &after.port_claims())
             .await?;
-        let Ok(mut change) = claims else {
+        let Ok(mut change) = claim_change else {
             tracing::warn!(
                 vm = %before.id,
                 %address,
@@ -174,7 +176,8 @@ impl Store {
             return Ok(false);
         };
 
-        // Only a running VM has a DNS record. The guard on its observation excludes a concurrent stop.
+        // Only a running VM has a DNS record. The transaction is guarded on the node's last report, so it
+        // cannot publish the record after the VM has stopped.
         let observed_key = keys::observed(before.id);
         let observed = self.get::<ObservedRecord>(&observed_key).await?;
         let is_running = observed.as_ref().is_some_and(|report| {

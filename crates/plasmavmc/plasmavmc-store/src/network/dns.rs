@@ -23,7 +23,8 @@ impl VmRecord {
 /// Returns the operation that publishes the VM's DNS records, or deletes them if there is nothing to publish.
 pub(crate) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
     let name = vm.published_name();
-    // A bridged NIC has no address until the LAN's DHCP server assigns one. A deleted project has no names.
+    // A bridged NIC has no address until the LAN's DHCP server assigns one. A VM whose project was deleted
+    // has only a placeholder for a project name.
     if name.addresses.is_empty() || iam_client::projects::is_placeholder(&name.project) {
         return Ok(Op::delete(name.key()));
     }

@@ -1,8 +1,10 @@
 //! Storage of projects' private networks.
 //!
-//! All networks of a project share one record, so concurrent requests cannot create overlapping networks, and
-//! creating a VM can guard on that record's revision. Every VM creation writes the project's quota. A network
-//! that had no VMs at some revision of the quota therefore stays empty while that revision is current.
+//! All networks of a project share one record. Concurrent requests therefore cannot create overlapping
+//! networks, and the creation of a VM can be guarded on that record's revision.
+//!
+//! Every VM creation also writes the project's quota record. A caller that has found a network empty can
+//! therefore guard on the quota's revision to be sure that no VM has joined since.
 
 pub mod bridge;
 pub(crate) mod dns;

@@ -3,6 +3,7 @@
 //! The overlay carries guest traffic between nodes through tunnels. The shared network, which VMs join by
 //! default, needs no tunnel while all nodes are in one subnet.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -39,20 +40,26 @@ fn network_bits(subnet: (IpAddr, u8)) -> (u128, u8) {
         IpAddr::V4(address) => u128::from(address.to_bits()) << (u128::BITS - u32::BITS),
         IpAddr::V6(address) => address.to_bits(),
     };
+    // The shift overflows for a prefix of 128, which leaves no host bits.
     let host_mask = u128::MAX.checked_shr(prefix.into()).unwrap_or(0);
     (bits & !host_mask, prefix)
 }
 
 impl OverlayRecord {
-    /// Whether the shared network is tunneled, given the reports of all routed nodes.
+    /// Whether the shared network is tunneled. `nodes` has the report of each node that routes guest traffic,
+    /// or `None` for a node whose agent is too old to send a report.
     pub fn tunnels_shared<'a>(self, nodes: impl Iterator<Item = Option<&'a NodeNetwork>>) -> bool {
-        // An older agent reaches the shared network on the link only.
+        // An older agent cannot tunnel the shared network. While there is such an agent, the network is
+        // tunneled only if encryption requires it.
         let Some(nodes) = nodes.collect::<Option<Vec<_>>>() else {
             return self.encrypted;
         };
-        let mut subnets = nodes.iter().filter_map(|node| node.address).map(network_bits);
-        let first = subnets.next();
-        self.encrypted || self.always_tunnel || subnets.any(|subnet| Some(subnet) != first)
+        let subnets: BTreeSet<_> = nodes
+            .iter()
+            .filter_map(|node| node.address)
+            .map(network_bits)
+            .collect();
+        self.encrypted || self.always_tunnel || subnets.len() > 1
     }
 }
 
@@ -69,21 +76,26 @@ impl Store {
 mod tests {
     use super::*;
 
+    const OLDER_AGENT: Option<NodeNetwork> = None;
+
+    /// Returns the report of a node that has `address` in a /24 subnet.
+    fn node_at(address: &str) -> NodeNetwork {
+        NodeNetwork {
+            address: Some((address.parse().unwrap(), 24)),
+            ..NodeNetwork::default()
+        }
+    }
+
     #[test]
     fn the_shared_network_is_tunneled_across_subnets_unless_an_agent_is_older() {
-        // A text that is not an address stands for an older agent, which reports no network.
-        let tunnels = |addresses: &[&str]| {
-            let node = |address: &&str| {
-                Some(NodeNetwork {
-                    address: Some((address.parse().ok()?, 24)),
-                    ..NodeNetwork::default()
-                })
-            };
-            let nodes: Vec<Option<NodeNetwork>> = addresses.iter().map(node).collect();
+        let tunnels = |nodes: &[Option<NodeNetwork>]| {
             OverlayRecord::default().tunnels_shared(nodes.iter().map(Option::as_ref))
         };
-        assert!(!tunnels(&["192.0.2.1", "192.0.2.200"]));
-        assert!(tunnels(&["192.0.2.1", "192.0.2.200", "192.0.3.1"]));
-        assert!(!tunnels(&["192.0.2.1", "192.0.3.1", "older"]));
+        let node = Some(node_at("192.0.2.1"));
+        let same_subnet = Some(node_at("192.0.2.200"));
+        let other_subnet = Some(node_at("192.0.3.1"));
+        assert!(!tunnels(&[node.clone(), same_subnet.clone()]));
+        assert!(tunnels(&[node.clone(), same_subnet, other_subnet.clone()]));
+        assert!(!tunnels(&[node, other_subnet, OLDER_AGENT]));
     }
 }

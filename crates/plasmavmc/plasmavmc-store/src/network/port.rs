@@ -35,7 +35,8 @@ impl Port {
         if self.options.ipv6.is_some() {
             features.insert("ipv6".to_owned());
         }
-        if has_network_options || self.options_request().is_some() {
+        let is_secondary_or_has_options = self.options_request().is_some();
+        if has_network_options || is_secondary_or_has_options {
             features.insert(nics::FEATURE.to_owned());
         }
         features
@@ -63,14 +64,15 @@ impl VmRecord {
         self.ports().into_iter().find(|port| port.index == index)
     }
 
-    /// Whether the VM has an address in the given private network, including one still claimed by a retired
-    /// port.
+    /// Whether the VM has an address in the given private network. This includes *retired* ports, which were
+    /// changed or removed but keep their address until the node has applied the change.
     pub fn is_in_network(&self, number: u16) -> bool {
         let mut others = self.nics.secondary.iter().chain(&self.nics.retired);
         self.network_number() == Some(number) || others.any(|port| port.network_number() == Some(number))
     }
 
-    /// Returns the `nics` field of a request that would create this VM.
+    /// Returns the `nics` field of a request that would create this VM. NIC 0 is left out if its options are
+    /// the defaults.
     pub(crate) fn nic_requests(&self) -> Vec<NicCreate> {
         let secondary = self.nics.secondary.iter().filter_map(|port| {
             let mut request = port.options_request()?;
@@ -84,7 +86,8 @@ impl VmRecord {
 
     /// Adds a port, or replaces the one with its index.
     pub fn set_port(&mut self, mut port: Port) {
-        // A restored NIC may have lost its bridged network, or its static address to another VM.
+        // A NIC that is restored from a backup may no longer be in its bridged network, or another VM may
+        // have taken its static address. Clear the options that no longer apply.
         if port.bridge().is_none() {
             port.options.bridged = BridgedOptions::default();
         } else if port.address.is_unspecified() {

@@ -1,11 +1,11 @@
 //! The claims that a VM's ports hold: addresses, virtual IPs and chosen MAC addresses.
 //!
-//! A claim is taken and released in the transaction that changes the VM's record, and only a VM that holds a
-//! claim can release it. A virtual IP uses the same key as an ordinary address, so an address cannot be both
-//! at once. VMs of the same project may share a virtual IP.
+//! A *port* is one NIC, and a *claim* is a key that reserves an address. A claim is taken and released in the
+//! transaction that changes the VM's record, and only a VM that holds a claim can release it. A port that was
+//! changed or removed is *retired*: it keeps its claims until the node has applied the change.
 //!
-//! A port is one NIC, and a claim is a key that reserves an address. A port that was changed or removed is
-//! *retired*: it keeps its claims until the node has applied the change.
+//! A *virtual IP* is an additional address that VMs of the same project may share. Its claim lists those VMs
+//! in `holders`. It uses the same key as an ordinary address, so an address cannot be both at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -59,7 +59,9 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
                 address_claim(project, vm, port),
             );
         }
-        if let Some((network, address)) = network.zip(port.options.bridged.static_ipv6) {
+        if let Some(network) = network
+            && let Some(address) = port.options.bridged.static_ipv6
+        {
             claims.insert(
                 format!("{}{network}/{address}", keys::STATIC_IPV6),
                 plain_claim(project, vm),
@@ -69,10 +71,13 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
             claims.insert(keys::mac(network, mac), plain_claim(project, vm));
         }
 
-        // A virtual IP is in the groups of all its holders, so the default group must be named explicitly.
+        // An empty set of security groups means the default group. A virtual IP is in the union of its
+        // holders' groups, where an empty set would be lost, so the default group is named explicitly.
         let mut groups: BTreeSet<Name> = port.security_groups.clone();
-        if groups.is_empty() {
-            groups.extend(DEFAULT_GROUP.parse::<Name>());
+        if groups.is_empty()
+            && let Ok(default_group) = DEFAULT_GROUP.parse::<Name>()
+        {
+            groups.insert(default_group);
         }
         for address in port.virtual_ips() {
             let claim = ClaimRecord {
@@ -102,18 +107,23 @@ impl VmRecord {
     }
 }
 
-/// Recomputes a virtual IP's owner and security groups from its holders. Returns `None` if it has no holders.
+/// Recomputes a virtual IP's claim from its holders: `vm` is the first holder, and the security groups are
+/// the union of all holders' groups. Returns `None` if there are no holders.
 fn summarize_holders(mut claim: ClaimRecord) -> Option<ClaimRecord> {
     claim.vm = *claim.holders.keys().next()?;
     claim.security_groups = claim.holders.values().flatten().cloned().collect();
     Some(claim)
 }
 
+/// Whether `claim` is for a virtual IP. Any other claim has no holders, and belongs to `claim.vm` alone.
+fn is_virtual_ip(claim: &ClaimRecord) -> bool {
+    !claim.holders.is_empty()
+}
+
 /// Removes `vm` from a claim. Returns `None` if no holder remains. Another VM's claim is returned unchanged.
 fn remove_holder(mut claim: ClaimRecord, vm: VmId) -> Option<ClaimRecord> {
-    // Only a virtual IP lists holders. Any other claim belongs to `claim.vm` alone.
-    if claim.holders.is_empty() {
-        return (claim.vm != vm).then_some(claim);
+    if !is_virtual_ip(&claim) {
+        return if claim.vm == vm { None } else { Some(claim) };
     }
     claim.holders.remove(&vm);
     summarize_holders(claim)
@@ -125,7 +135,9 @@ fn merge_claim(others: Option<ClaimRecord>, requested: &ClaimRecord) -> Option<C
     let Some(mut claim) = others else {
         return Some(requested.clone());
     };
-    if claim.holders.is_empty() || requested.holders.is_empty() || claim.project_id != requested.project_id {
+    let can_share =
+        is_virtual_ip(&claim) && is_virtual_ip(requested) && claim.project_id == requested.project_id;
+    if !can_share {
         return None;
     }
     claim.holders.extend(requested.holders.clone());
@@ -153,15 +165,19 @@ impl Store {
             write_set
                 .guards
                 .push(unchanged(key, revision_of(stored.as_ref())));
-            let mut claim = stored.and_then(|stored| remove_holder(stored.value, vm));
-            if let Some(requested) = after.get(key) {
-                claim = merge_claim(claim, requested);
-                if claim.is_none() {
-                    return Ok(Err(AddressInUse(
-                        keys::parse_last_segment(key.as_bytes()).unwrap_or_default(),
-                    )));
+
+            // Take `vm` out of the stored claim, then add what it requests now.
+            let held_by_others = stored.and_then(|stored| remove_holder(stored.value, vm));
+            let claim = match after.get(key) {
+                Some(requested) => {
+                    let Some(merged) = merge_claim(held_by_others, requested) else {
+                        let address: String = keys::parse_last_segment(key.as_bytes()).unwrap_or_default();
+                        return Ok(Err(AddressInUse(address)));
+                    };
+                    Some(merged)
                 }
-            }
+                None => held_by_others,
+            };
             write_set.writes.push(match &claim {
                 Some(claim) => encode(key, claim)?,
                 None => Op::delete(key),
@@ -170,7 +186,8 @@ impl Store {
         Ok(Ok(write_set))
     }
 
-    /// [`Self::claim_changes`] for a change that takes no new claim.
+    /// Like [`Self::claim_changes`], for a change that takes no new claim. A conflict then means that the
+    /// stored data is damaged.
     pub async fn claim_updates(
         &self,
         vm: VmId,
@@ -193,13 +210,13 @@ impl Store {
         observation: &ObservedRecord,
     ) -> Result<bool, StoreError> {
         let before = &vm.value;
-        let applied = match &observation.running {
+        let is_applied = match &observation.running {
             Some(running) => observation.phase == Phase::Running && running.error.is_empty(),
             None => observation.phase == Phase::Stopped,
         };
         // A node that is migrating the guest away sends reports without applying changes.
         let is_current = observation.generation >= before.generation && before.migration.is_none();
-        if before.nics.retired.is_empty() || !applied || !is_current {
+        if before.nics.retired.is_empty() || !is_applied || !is_current {
             return Ok(false);
         }
 
@@ -247,6 +264,7 @@ mod tests {
     use super::*;
 
     /// Returns the claim of a virtual IP in the security group `group`, or of a plain address for `None`.
+    /// `project` and `vm` are small numbers that stand for IDs.
     fn claim(project: u128, vm: u128, group: Option<&str>) -> ClaimRecord {
         let vm = VmId::from_uuid(Uuid::from_u128(vm));
         let mut claim = plain_claim(ProjectId::from_uuid(Uuid::from_u128(project)), vm);
@@ -282,6 +300,8 @@ mod tests {
         assert_eq!(shared.security_groups.len(), 2);
         assert_eq!(remove_holder(shared, virtual_ip.vm), Some(peer.clone()));
         assert_eq!(remove_holder(peer.clone(), peer.vm), None);
+
+        // A VM cannot release another VM's address.
         assert_eq!(remove_holder(address.clone(), peer.vm), Some(address));
     }
 }

@@ -1,9 +1,10 @@
 //! Storage of security groups.
 //!
-//! A VM's groups are stored in its record and in the claim of its address. `plasmavmc_hub::firewall` derives
-//! group membership from the claims. Every transaction that adds a VM to a group also writes the project's
-//! quota. A group that had no members at some revision of the quota therefore stays empty while that revision
-//! is current.
+//! A VM's groups are stored in its record and in its address *claim*, the key that reserves its IP address.
+//! `plasmavmc_hub::firewall` derives group membership from the claims.
+//!
+//! Every transaction that adds a VM to a group also writes the project's quota record. A caller that has
+//! found a group empty can therefore guard on the quota's revision to be sure that no VM has joined since.
 
 use std::collections::BTreeSet;
 
@@ -76,10 +77,10 @@ impl Store {
         name: &Name,
     ) -> Result<Option<Stored<SecurityGroupRecord>>, StoreError> {
         let stored = self.get(&keys::security_group(project, name)).await?;
-        if stored.is_some() || name.as_str() != DEFAULT_GROUP {
-            return Ok(stored);
+        if stored.is_none() && name.as_str() == DEFAULT_GROUP {
+            return Ok(initial_default_group().map(Stored::absent));
         }
-        Ok(initial_default_group().map(Stored::absent))
+        Ok(stored)
     }
 
     /// Writes a security group. Returns false if it changed since it was read or a guard of `write_set`

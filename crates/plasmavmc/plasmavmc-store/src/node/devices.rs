@@ -1,8 +1,15 @@
 //! Passthrough device mappings, and the claims that VMs hold on their devices.
 //!
-//! A claim is stored in its VM's record and is only valid on the nodes that the VM is on, so it never needs
-//! an explicit release. Every transaction that adds a claim also rewrites the mappings record. That record's
-//! revision therefore guards all claims and the quota, and two VMs cannot claim the same device concurrently.
+//! A *mapping* is a named set of host devices. A VM requests a mapping by name, and *claims* one of its
+//! devices.
+//!
+//! A claim is stored in its VM's record. It is valid only on the VM's node and on the target of its
+//! migration, so nothing has to remove it when the VM leaves a node or is deleted. When the VM no longer
+//! requests the device, the claim is marked as *released*, but stays in force while the guest may still use
+//! the device.
+//!
+//! Every transaction that adds a claim also rewrites the mappings record. That record's revision therefore
+//! guards all claims and the device quota, and two VMs cannot claim the same device concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::db::codec::{Record, VERSION};
 use crate::records::{Device, DeviceClaim, VmRecord};
-use crate::{Store, StoreError, WriteSet, encode, keys, unchanged};
+use crate::{ABSENT_REVISION, Store, StoreError, WriteSet, encode, keys, unchanged};
 
 const MAPPINGS: &str = "/plasmavmc/v1/devicemappings";
 
@@ -39,6 +46,10 @@ impl Mapping {
             .as_ref()
             .is_none_or(|projects| projects.contains(&project))
     }
+}
+
+fn overlaps_any(claims: &[DeviceClaim], device: &Device) -> bool {
+    claims.iter().any(|claim| claim.device.overlaps(device))
 }
 
 /// Reconstructs a VM's claims from the spec that is assigned to `node`.
@@ -87,14 +98,12 @@ impl Store {
     pub async fn device_inventory(&self) -> Result<Inventory, StoreError> {
         // Read the mappings first. A claim that is added during the later reads then changes their revision,
         // which fails the guard in `Inventory::write_set`.
-        let (mappings, revision) = self
-            .get::<MappingsRecord>(MAPPINGS)
-            .await?
-            .map(|stored| (stored.value.mappings, stored.revision))
-            .unwrap_or_default();
-        let hosts = self
-            .nodes()
-            .await?
+        let (mappings, revision) = match self.get::<MappingsRecord>(MAPPINGS).await? {
+            Some(stored) => (stored.value.mappings, stored.revision),
+            None => (BTreeMap::new(), ABSENT_REVISION),
+        };
+        let nodes = self.nodes().await?;
+        let hosts = nodes
             .into_iter()
             .map(|node| (node.name, node.info.value.host.unwrap_or_default().devices))
             .collect();
@@ -110,8 +119,10 @@ impl Store {
 
         for stored in self.list_all::<VmRecord>(keys::VMS).await? {
             let mut vm = stored.value;
+            // Keep only the claims that are still in force.
             for claim in std::mem::take(&mut vm.device_claims) {
-                if vm.side_of(&claim.device.node).is_some() && self.is_claim_in_force(&vm, &claim).await? {
+                let is_on_vms_node = vm.side_of(&claim.device.node).is_some();
+                if is_on_vms_node && self.is_claim_in_force(&vm, &claim).await? {
                     vm.device_claims.push(claim);
                 }
             }
@@ -143,29 +154,32 @@ impl Store {
         let is_unconfirmed = view
             .current_observation()
             .is_none_or(|observed| observed.generation <= generation);
-        // A VM can have several devices of one mapping, so compare their numbers.
+        if is_unconfirmed {
+            return Ok(true);
+        }
+
+        // A VM can have several devices of one mapping, so compare the counts.
         let count = |names: &[String]| names.iter().filter(|name| **name == claim.mapping).count();
-        Ok(is_unconfirmed || count(&view.effective_settings().devices) > count(&vm.settings.devices))
+        let in_use = count(&view.effective_settings().devices);
+        let requested = count(&vm.settings.devices);
+        Ok(in_use > requested)
     }
 }
 
 impl Inventory {
     /// Returns the VM whose claim overlaps `device`, if any.
     pub fn holder(&self, device: &Device) -> Option<&VmRecord> {
-        self.vms
-            .iter()
-            .find(|vm| vm.device_claims.iter().any(|claim| claim.device.overlaps(device)))
+        self.vms.iter().find(|vm| overlaps_any(&vm.device_claims, device))
     }
 
     /// Checks that the device's node can currently pass it through. The error is the reason why it cannot.
     pub fn verify(&self, device: &Device) -> Result<(), String> {
-        device::verify(
-            self.hosts.get(&device.node).ok_or("its node is gone")?,
-            &device.functions,
-        )
+        let host_devices = self.hosts.get(&device.node).ok_or("its node is gone")?;
+        device::verify(host_devices, &device.functions)
     }
 
     /// Chooses one device on `node` for each mapping name, preferring those that the VM has already claimed.
+    /// The error says which device the node lacks.
     fn choose(
         &self,
         names: &[String],
@@ -183,18 +197,14 @@ impl Inventory {
                 .get(name)
                 .into_iter()
                 .flat_map(|mapping| &mapping.devices);
-            let free = offered.filter(|device| {
-                device.node == *node && self.holder(device).is_none() && self.verify(device).is_ok()
-            });
-            let device = claimed.chain(free).find(|device| {
-                device.node == *node && chosen.iter().all(|claim| !claim.device.overlaps(device))
-            });
-            let device = device
-                .ok_or_else(|| format!("it has no free device `{name}`"))?
-                .clone();
+            let free = offered.filter(|device| self.holder(device).is_none() && self.verify(device).is_ok());
+            let mut candidates = claimed.chain(free).filter(|device| device.node == *node);
+            let Some(device) = candidates.find(|device| !overlaps_any(&chosen, device)) else {
+                return Err(format!("it has no free device `{name}`"));
+            };
             chosen.push(DeviceClaim {
                 mapping: name.clone(),
-                device,
+                device: device.clone(),
                 released_after: None,
             });
         }
@@ -220,20 +230,19 @@ impl Inventory {
             .map(|stored_vm| stored_vm.device_claims.clone())
             .unwrap_or_default();
         vm.device_claims = self.choose(&vm.settings.devices, node, &existing_claims)?;
+
         // Keep the claims that were not chosen again, because the guest may still be using those devices.
-        // Those on `node` are marked as released.
         for mut claim in existing_claims {
-            if vm
-                .device_claims
-                .iter()
-                .all(|chosen| !chosen.device.overlaps(&claim.device))
-            {
-                if claim.device.node == *node {
-                    claim.released_after.get_or_insert(vm.generation);
-                }
-                vm.device_claims.push(claim);
+            if overlaps_any(&vm.device_claims, &claim.device) {
+                continue;
             }
+            // A claim on `node` that was not chosen is no longer requested.
+            if claim.device.node == *node && claim.released_after.is_none() {
+                claim.released_after = Some(vm.generation);
+            }
+            vm.device_claims.push(claim);
         }
+
         if vm.settings.devices.is_empty() {
             return Ok(WriteSet::default());
         }

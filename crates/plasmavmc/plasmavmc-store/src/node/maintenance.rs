@@ -42,10 +42,13 @@ impl Store {
     pub async fn maintenances(&self) -> Result<Vec<(Name, Stored<MaintenanceRecord>)>, StoreError> {
         let txn = Txn::new().then([Op::list(keys::MAINTENANCE)]);
         let outcome = self.txn("listing nodes in maintenance", txn).await?;
-        let entries = response_kvs(&outcome, 0)
-            .iter()
-            .filter_map(|kv| Some((keys::parse_last_segment(&kv.key)?, kv)));
-        entries.map(|(node, kv)| Ok((node, decode(kv)?))).collect()
+        let mut maintenances = Vec::new();
+        for kv in response_kvs(&outcome, 0) {
+            if let Some(node) = keys::parse_last_segment::<Name>(&kv.key) {
+                maintenances.push((node, decode::<MaintenanceRecord>(kv)?));
+            }
+        }
+        Ok(maintenances)
     }
 
     /// Commits a change from [`maintenance_write`] as the leader. Has no effect if the record or the leader

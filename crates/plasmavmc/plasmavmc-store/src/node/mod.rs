@@ -1,7 +1,7 @@
 //! Reading, registering, updating and deleting node records.
 //!
-//! A node is alive while its agent has a session, which is a key under a lease. Its `alloc` record lists the
-//! capacity that VMs and volumes have claimed.
+//! A node has two records: `info` describes it, and `alloc` lists its *claims*, the capacity that VMs and
+//! volumes have reserved. A node is alive while its agent has a *session*, which is a key under a lease.
 
 pub mod devices;
 mod hubs;
@@ -32,7 +32,7 @@ pub struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// Whether the node can be assigned work. An unsupported agent keeps its lease, but gets no session.
+    /// Whether the node can be assigned work. An unsupported agent counts as alive, but gets no work.
     pub fn takes_work(&self) -> bool {
         self.alive && is_supported_agent(&self.info.value.features)
     }
@@ -58,6 +58,7 @@ impl NodeSnapshot {
             labels: info.all_labels(),
             network_mode: info.network_mode,
             architecture: info.architecture.clone(),
+            // An agent that reports no hypervisors predates support for any but KVM.
             hypervisors: if info.hypervisors.is_empty() {
                 BTreeSet::from([Hypervisor::KVM])
             } else {
@@ -73,22 +74,22 @@ impl NodeSnapshot {
     /// and `bridge:NETWORK`.
     fn features(&self) -> BTreeSet<String> {
         let info = &self.info.value;
-        let classes = info.storage_classes.iter();
-        let bridges = info.network.iter().flat_map(|network| &network.bridges);
-        let bridges = bridges.filter(|bridge| bridge.error.is_none());
-        classes
-            .map(|class| volume_feature(*class))
-            .chain(info.features.iter().cloned())
-            .chain(bridges.map(|bridge| bridge::node_feature(&bridge.name)))
-            .chain([info.accelerator.clone()])
-            .collect()
+        let mut features = BTreeSet::from([info.accelerator.clone()]);
+        features.extend(info.features.iter().cloned());
+        features.extend(info.storage_classes.iter().copied().map(volume_feature));
+        if let Some(network) = &info.network {
+            let ready_bridges = network.bridges.iter().filter(|bridge| bridge.error.is_none());
+            features.extend(ready_bridges.map(|ready| bridge::node_feature(&ready.name)));
+        }
+        features
     }
 }
 
-/// Whether an agent with these features is of release 42771329 or later.
+/// Whether an agent with these features is of the oldest supported release or later. That release is named
+/// by its commit, 42771329.
 ///
-/// Every agent since that release reports the trash feature, and no earlier one does. Servers assume that
-/// such an agent also has all other features that do not depend on the host.
+/// Agents are recognized by the trash feature, which that release introduced. Servers assume that an agent
+/// with this feature also has all other features that do not depend on the host.
 pub fn is_supported_agent<'a>(features: impl IntoIterator<Item = &'a String>) -> bool {
     features
         .into_iter()
@@ -125,12 +126,7 @@ impl Store {
             let Some(name) = node_name_from_key(&kv.key, "/info") else {
                 continue;
             };
-            let alloc_key = keys::node_alloc(&name);
-            // Chainfire returns the pairs sorted by key.
-            let index = node_kvs.binary_search_by(|kv| kv.key.as_ref().cmp(alloc_key.as_bytes()));
-            let alloc = index
-                .ok()
-                .and_then(|index| node_kvs.get(index))
+            let alloc = find_kv(node_kvs, &keys::node_alloc(&name))
                 .map(decode)
                 .transpose()?;
             nodes.push(NodeSnapshot {
@@ -173,14 +169,14 @@ impl Store {
             Op::get(keys::session(name)),
         ];
         let outcome = self.txn("reading a node", Txn::new().then(reads)).await?;
-        let [info, alloc, session] = listings(&outcome).map(<[_]>::first);
-        let Some(info) = info else {
+        let [info, alloc, session] = listings(&outcome);
+        let Some(info) = info.first() else {
             return Ok(None);
         };
-        let alloc = alloc.map(decode).transpose()?;
+        let alloc = alloc.first().map(decode).transpose()?;
         Ok(Some(NodeSnapshot {
             name: name.clone(),
-            alive: session.is_some(),
+            alive: !session.is_empty(),
             info: decode(info)?,
             alloc: alloc.unwrap_or(Stored::absent(empty_alloc_record())),
         }))
@@ -227,6 +223,7 @@ impl Store {
     /// administrators are preserved.
     pub async fn register_node(&self, name: &Name, reported: &NodeRecord) -> Result<(), StoreError> {
         let key = keys::node_info(name);
+        // An attempt returns `None` if it lost a conflict and must be repeated.
         retry("registering a node", || async {
             let stored = self.get::<NodeRecord>(&key).await?;
             let mut merged = reported.clone();
@@ -274,6 +271,14 @@ pub fn empty_alloc_record() -> AllocRecord {
         version: VERSION,
         ..AllocRecord::default()
     }
+}
+
+/// Looks `key` up in a listing, which Chainfire returns sorted by key.
+fn find_kv<'a>(listing: &'a [KeyValue], key: &str) -> Option<&'a KeyValue> {
+    let index = listing
+        .binary_search_by(|kv| kv.key.as_ref().cmp(key.as_bytes()))
+        .ok()?;
+    listing.get(index)
 }
 
 /// Extracts `NAME` from a key of the form `/plasmavmc/v1/nodes/NAME` followed by `suffix`.

@@ -1,5 +1,5 @@
-//! Marks for planned node shutdowns. The VMs of a marked node wait for it to return, if restarting them on
-//! another node would lose local data.
+//! Marks for planned node shutdowns. If restarting a VM on another node would lose local data, and its node
+//! is marked, the VM waits for the node to return.
 //!
 //! When a whole cluster is shut down, the last nodes have no quorum with which to announce their shutdown. A
 //! stopping node therefore also marks all other live nodes as bystanders. A bystander's mark is removed if
@@ -17,11 +17,11 @@ use crate::db::codec::{Record, VERSION};
 use crate::{Store, StoreError, WriteSet, encode, retry, unchanged};
 
 const KEY: &str = "/plasmavmc/v1/cluster/shutdowns";
-/// How long a connected bystander stays marked. A cluster that still has a quorum this long after a node
-/// stopped can record further shutdowns.
+/// How long a connected bystander stays marked. If the cluster still has a quorum after this time, it is not
+/// being shut down as a whole, and a node that stops later can announce that itself.
 const BYSTANDER_GRACE_MS: i64 = 30_000;
 /// A bystander that reports within this time of being marked cannot have rebooted in between. Agents report
-/// every 10 s.
+/// every 10 s, so the window includes the first report after the grace period.
 const NO_REBOOT_WINDOW_MS: i64 = BYSTANDER_GRACE_MS + 12_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,9 @@ impl Store {
             .is_some_and(|stored| stored.value.nodes.contains_key(node)))
     }
 
-    /// Marks `node` as shutting down. If `whole_node` is set, the other live nodes are marked as bystanders.
+    /// Marks `node` as shutting down. `whole_node` says that not only the agent stops, but also the node's
+    /// other services. The cluster may then lose its quorum, so the other live nodes are marked as
+    /// bystanders.
     pub async fn announce_shutdown(
         &self,
         node: &Name,
@@ -63,12 +65,14 @@ impl Store {
         self.change_marks(&|marks| {
             // Drop the marks of deleted nodes.
             marks.retain(|name, _| nodes.iter().any(|existing| existing.name == *name));
+
             for other in &nodes {
                 let has_announced = matches!(marks.get(&other.name), Some(Mark::Announced { .. }));
                 if whole_node && other.alive && !has_announced {
                     marks.insert(other.name.clone(), Mark::Bystander { at_ms: now_ms });
                 }
             }
+
             marks.insert(
                 node.clone(),
                 Mark::Announced {
@@ -87,31 +91,41 @@ impl Store {
         now_ms: i64,
     ) -> Result<(), StoreError> {
         self.change_marks(&|marks| {
-            let is_obsolete = marks.get(node).is_some_and(|mark| match mark {
-                // A new agent process means that the announced shutdown is over.
-                Mark::Announced { incarnation } => incarnation != agent_incarnation,
-                Mark::Bystander { at_ms } => {
-                    let is_any_announced = marks.values().any(|mark| matches!(mark, Mark::Announced { .. }));
-                    now_ms - at_ms > BYSTANDER_GRACE_MS || !is_any_announced
+            let is_any_announced = marks.values().any(|mark| matches!(mark, Mark::Announced { .. }));
+            match marks.get(node).cloned() {
+                None => {}
+                Some(Mark::Announced { incarnation }) => {
+                    // A new agent process means that the announced shutdown is over.
+                    if incarnation != agent_incarnation {
+                        marks.remove(node);
+                    }
                 }
-            });
-            if !is_obsolete {
-                return;
-            }
-            let removed = marks.remove(node);
-            if let Some(Mark::Bystander { at_ms }) = removed
-                && (BYSTANDER_GRACE_MS..NO_REBOOT_WINDOW_MS).contains(&(now_ms - at_ms))
-            {
-                // The cluster has stayed up, so a bystander that stopped reporting in the meantime has
-                // failed.
-                marks.retain(|_, mark| *mark != Mark::Bystander { at_ms });
+                Some(Mark::Bystander { at_ms }) => {
+                    let marked_for_ms = now_ms - at_ms;
+                    let may_still_follow = is_any_announced && marked_for_ms <= BYSTANDER_GRACE_MS;
+                    if may_still_follow {
+                        return;
+                    }
+                    marks.remove(node);
+
+                    // If this node outlasted the grace period without a reboot, the cluster has stayed up.
+                    // A node that was marked at the same time and has gone silent has then failed, and was
+                    // not shut down, so its mark is removed too.
+                    let has_cluster_stayed_up =
+                        (BYSTANDER_GRACE_MS..NO_REBOOT_WINDOW_MS).contains(&marked_for_ms);
+                    if has_cluster_stayed_up {
+                        marks.retain(|_, mark| *mark != Mark::Bystander { at_ms });
+                    }
+                }
             }
         })
         .await
     }
 
+    /// Applies `change` to the stored marks.
     async fn change_marks(&self, change: &(dyn Fn(&mut Marks) + Sync)) -> Result<(), StoreError> {
         const ACTION: &str = "recording a planned shutdown";
+        // An attempt returns `None` if it lost a conflict and must be repeated.
         retry(ACTION, || async {
             let stored = self.get::<Shutdowns>(KEY).await?;
             let (before, revision) = stored

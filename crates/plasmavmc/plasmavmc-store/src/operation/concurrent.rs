@@ -23,14 +23,20 @@ impl OperationRecord {
     /// Returns the activity of this open operation, or `None` if the activity is derived from the VM's or
     /// volume's record instead.
     pub fn activity(&self) -> Option<Activity> {
-        // Newer requests are stored under an older kind with a display name: an update as a `Start`, and a
-        // reboot as a `Reset`.
+        // Older servers know neither updates nor reboots. An update is therefore stored as a `Start` and a
+        // reboot as a `Reset`, each with its real name in `display_kind`.
         match (self.kind, self.display_kind.as_deref()) {
             (OperationKind::Start, Some("update")) => Some(Activity::Update),
-            (OperationKind::Start | OperationKind::Rescue | OperationKind::Unrescue, None)
-            | (OperationKind::Reset, Some(_)) => Some(Activity::Start),
+            (OperationKind::Start | OperationKind::Rescue | OperationKind::Unrescue, None) => {
+                Some(Activity::Start)
+            }
+            // A reboot.
+            (OperationKind::Reset, Some(_)) => Some(Activity::Start),
             (OperationKind::Stop, _) => Some(Activity::Stop),
-            (OperationKind::Pause | OperationKind::Resume | OperationKind::Reset, _) => Some(Activity::Pause),
+            // A plain reset is admitted by the same rules as a pause.
+            (OperationKind::Pause | OperationKind::Resume, _) | (OperationKind::Reset, None) => {
+                Some(Activity::Pause)
+            }
             (OperationKind::AttachVolume, _) => Some(Activity::Attach),
             (OperationKind::DetachVolume, _) => Some(Activity::Detach),
             (OperationKind::ResizeVolume, _) => Some(Activity::Resize),
@@ -56,6 +62,7 @@ impl OperationRecord {
         )
     }
 
+    /// Lists `earlier` as still open beside this operation, unless the list is full.
     pub fn add_concurrent(&mut self, earlier: &Self) {
         if self.concurrent.len() < MAX_CONCURRENT {
             self.concurrent.push(earlier.id);
@@ -64,40 +71,52 @@ impl OperationRecord {
 
     /// Returns the state that this operation should have once `next` has begun on `vm`.
     ///
-    /// An operation that takes effect regardless of `next` is never reported as failed. It adopts the goal of
-    /// `next`, and ends when the VM reaches the new power state.
+    /// The operation fails if `next` undoes or interrupts it. If it takes effect regardless of `next`, it is
+    /// never reported as failed.
     fn followed_by(&self, next: &Self, vm: &VmRecord) -> Self {
-        let end = |error| self.clone().end(error, now_ms());
+        let fail = |message: String| self.clone().end(Some(message), now_ms());
         let next_deletes_vm = next.goal.desired == Desired::Deleted;
-        let is_rescue =
-            |operation: &Self| matches!(operation.kind, OperationKind::Rescue | OperationKind::Unrescue);
-        let interrupts_rollback =
-            vm.is_rolling_back(self.id) && (next_deletes_vm || next.kind_name() == self.kind_name());
-        let replaces_rescue = is_rescue(self) && is_rescue(next) && next.goal.generation > vm.generation;
-        let has_same_goal = self.goal.desired == next.goal.desired && self.goal.paused == next.goal.paused;
-        // A deleted VM never finishes its creation, and never retries a failing change.
-        let is_lost_by_deletion =
-            next_deletes_vm && (self.kind == OperationKind::Create || self.error.is_some());
 
-        if interrupts_rollback {
-            end(Some(format!(
+        // A rollback to a snapshot is interrupted by a deletion and by another rollback.
+        let is_same_kind = next.kind_name() == self.kind_name();
+        if vm.is_rolling_back(self.id) && (next_deletes_vm || is_same_kind) {
+            return fail(format!(
                 "{}; some disks may have been rolled back",
                 next.superseded_message()
-            )))
-        } else if replaces_rescue {
-            end(Some(next.superseded_message()))
-        } else if has_same_goal {
-            self.clone()
-        } else if self.is_power_change() || is_lost_by_deletion {
-            end(Some(next.superseded_message()))
-        } else if next_deletes_vm {
-            // The change is stored, and the deletion leaves nothing to wait for.
-            end(None)
-        } else {
-            Self {
-                goal: next.goal,
-                ..self.clone()
+            ));
+        }
+
+        // Entering or leaving rescue mode is superseded by another such request, if that changes the VM.
+        let is_rescue =
+            |operation: &Self| matches!(operation.kind, OperationKind::Rescue | OperationKind::Unrescue);
+        let next_changes_vm = next.goal.generation > vm.generation;
+        if is_rescue(self) && is_rescue(next) && next_changes_vm {
+            return fail(next.superseded_message());
+        }
+
+        let wants_same_power_state =
+            self.goal.desired == next.goal.desired && self.goal.paused == next.goal.paused;
+        if wants_same_power_state {
+            return self.clone();
+        }
+        if self.is_power_change() {
+            return fail(next.superseded_message());
+        }
+
+        if next_deletes_vm {
+            // A deleted VM never finishes its creation, and never retries a failing change.
+            if self.kind == OperationKind::Create || self.error.is_some() {
+                return fail(next.superseded_message());
             }
+            // Any other change is already stored, and the deletion leaves nothing to wait for.
+            let failure = None;
+            return self.clone().end(failure, now_ms());
+        }
+
+        // The change still takes effect. The operation now ends when the VM reaches the new power state.
+        Self {
+            goal: next.goal,
+            ..self.clone()
         }
     }
 }
@@ -111,22 +130,22 @@ impl VmRecord {
 }
 
 impl Store {
-    /// Returns the open operations of a VM or volume, oldest first. `last` is the operation that its record
+    /// Returns the open operations of a VM or volume, oldest first. `latest` is the operation that its record
     /// refers to.
     #[hearth_service::boxed]
     pub async fn open_operations(
         &self,
         project: ProjectId,
-        last: Option<OperationRef>,
+        latest: Option<OperationRef>,
     ) -> Result<Vec<Stored<OperationRecord>>, StoreError> {
         let mut operations = Vec::new();
-        if let Some(last) = last
-            && let Some(last) = self.operation(project, last.id).await?
+        if let Some(reference) = latest
+            && let Some(stored) = self.operation(project, reference.id).await?
         {
-            for id in &last.value.concurrent {
+            for id in &stored.value.concurrent {
                 operations.extend(self.operation(project, *id).await?);
             }
-            operations.push(last);
+            operations.push(stored);
         }
         operations.retain(|operation| operation.value.is_open());
         Ok(operations)
@@ -136,12 +155,13 @@ impl Store {
     pub(crate) async fn open_operation_updates(
         &self,
         project: ProjectId,
-        last: Option<OperationRef>,
+        latest: Option<OperationRef>,
         mut change: impl FnMut(&OperationRecord) -> OperationRecord,
     ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
-        for operation in self.open_operations(project, last).await? {
-            write_set = write_set.and(replace_operation_writes(&operation, &change(&operation.value))?);
+        for operation in self.open_operations(project, latest).await? {
+            let updated = change(&operation.value);
+            write_set = write_set.and(replace_operation_writes(&operation, &updated)?);
         }
         Ok(write_set)
     }

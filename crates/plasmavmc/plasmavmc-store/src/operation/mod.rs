@@ -1,8 +1,8 @@
 //! Records of long-running operations.
 //!
 //! An operation is created in the transaction of the request that starts it, and advanced in the transactions
-//! that change the state it is waiting for. The reconciler completes or times out the operations that no such
-//! transaction has ended.
+//! that change the state it is waiting for, such as the one that stores an *observation*, a node's report on
+//! a VM. A background task completes or times out the operations that no such transaction has ended.
 
 mod concurrent;
 pub mod idempotency;
@@ -43,8 +43,11 @@ impl Store {
         vm: &VmRecord,
         now_ms: i64,
     ) -> Result<WriteSet, StoreError> {
-        self.open_operation_updates(vm.project_id, vm.operation, |open| open.clone().end(None, now_ms))
-            .await
+        let failure = None;
+        self.open_operation_updates(vm.project_id, vm.operation, |open| {
+            open.clone().end(failure.clone(), now_ms)
+        })
+        .await
     }
 
     /// Returns a page of operations, oldest first, and the cursor for the next page if there is one.
@@ -73,12 +76,14 @@ impl Store {
         limit: u32,
     ) -> Result<(Vec<Stored<OperationRecord>>, Option<Uuid>), StoreError> {
         use chainfire_client::wire::etcdserverpb::{RangeRequest, range_request::SortOrder};
+        // The end of a range is exclusive, so the page starts just below the cursor.
+        let range_end = match before {
+            Some(id) => format!("{prefix}{id}").into(),
+            None => chainfire_client::prefix_end(prefix.as_bytes()),
+        };
         let range = RangeRequest {
             key: prefix.to_owned().into(),
-            range_end: before.map_or_else(
-                || chainfire_client::prefix_end(prefix.as_bytes()),
-                |id| format!("{prefix}{id}").into(),
-            ),
+            range_end,
             limit: limit.into(),
             sort_order: SortOrder::Descend.into(),
             ..RangeRequest::default()

@@ -1,6 +1,7 @@
 //! Derives the next state of an operation from the state of its VM or volume.
 //!
-//! An *observation* is a node's status report on a VM. The VM's *epoch* rises whenever it gets another node.
+//! An *observation* is a node's status report on a VM. The VM's *epoch* rises whenever the VM is placed on
+//! another node. `end(None, ..)` completes an operation, and `end(Some(reason), ..)` fails it.
 
 use plasmavmc_core::{
     Desired, OperationState, Phase, Progress, VmObservation, Volume, VolumeGoal, progress, volume_progress,
@@ -32,14 +33,13 @@ impl VolumeProgress {
 impl OperationRecord {
     /// Returns the operation as updated by an observation from the VM's current epoch.
     pub fn after_observation(&self, vm: &VmRecord, observation: &ObservedRecord, now_ms: i64) -> Self {
-        if self
-            .migration
-            .as_ref()
-            .is_some_and(|target| observation.epoch < target.epoch)
+        if let Some(migration) = &self.migration
+            && observation.epoch < migration.epoch
         {
             // The observation comes from the source node, so it says nothing about the migration's goal.
             return self.clone();
         }
+
         let vm_state = VmObservation {
             generation: observation.generation,
             phase: observation.phase,
@@ -50,7 +50,8 @@ impl OperationRecord {
         let mut next = self.clone();
         match progress(&self.goal, &vm_state) {
             Progress::Pending => {}
-            // Only the report on the disks tells whether a rollback has happened.
+            // A rollback to a snapshot is not ended by the VM's phase, but by the node's separate report on
+            // the disks.
             Progress::Done | Progress::Failed(_) if vm.is_rolling_back(self.id) => {}
             Progress::Running(phase, error) => {
                 next.state = OperationState::Running;
@@ -58,8 +59,9 @@ impl OperationRecord {
                 next.error = error;
             }
             Progress::Done => {
-                if let Some(target) = &self.migration {
-                    next.detail = Some(target.completion_detail(self.goal.desired, observation.downtime_ms));
+                if let Some(migration) = &self.migration {
+                    next.detail =
+                        Some(migration.completion_detail(self.goal.desired, observation.downtime_ms));
                 }
                 next = next.end(None, now_ms);
             }
@@ -73,20 +75,19 @@ impl OperationRecord {
         let Some(target) = &self.volume else {
             return self.clone();
         };
-        // A move updates its operation itself until the copy is complete.
+        // While a volume is being copied to another place, the code that moves it updates the operation.
         if volume.moving.is_some() {
             return self.clone();
         }
 
+        let is_attach = matches!(target.goal, VolumeGoal::Attached(_));
+        let has_error = self.error.is_some() || volume.last_error.is_some();
         let mut next = self.clone();
         match VolumeProgress::towards(target.goal, volume) {
             VolumeProgress::Done => next = next.end(None, now_ms),
-            // A detach overtook an attach that had no error. The attach does not count as failed.
-            VolumeProgress::Unreachable(_)
-                if matches!(target.goal, VolumeGoal::Attached(_))
-                    && self.error.is_none()
-                    && volume.last_error.is_none() =>
-            {
+            // An attach without errors misses its goal only because a detach has overtaken it. It does not
+            // count as failed.
+            VolumeProgress::Unreachable(_) if is_attach && !has_error => {
                 next.detail = Some("a later request is detaching it again".to_owned());
                 next = next.end(None, now_ms);
             }

@@ -1,4 +1,6 @@
 //! Counts a project's resources, and purges the records that an empty deleted project leaves behind.
+//!
+//! A project's *edge* record holds its floating IPs and load balancers, and its limits for them.
 
 mod names;
 pub mod watch;
@@ -29,11 +31,13 @@ const RESOURCE_PREFIXES: [&str; 7] = [
     keys::NETWORKS,
     edge::PROJECTS,
     backups::SCHEDULES,
+    // Snapshot and database schedules.
     backups::OTHER_SCHEDULES,
 ];
 /// Key prefixes of the records that an empty project may still have.
 const LEFTOVER_PREFIXES: [&str; 11] = [
     keys::QUOTAS,
+    // Placement groups.
     keys::GROUPS,
     keys::SECURITY_GROUPS,
     keys::OPERATIONS,
@@ -42,6 +46,7 @@ const LEFTOVER_PREFIXES: [&str; 11] = [
     keys::IDEMPOTENCY,
     keys::USAGE,
     keys::CHANGES,
+    // An edge record without addresses still exists if it sets limits.
     edge::PROJECTS,
     snapshot::PREFIX,
 ];
@@ -78,25 +83,25 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn inventory(&self, project: ProjectId) -> Result<(Limits, BTreeMap<Kind, u64>), ApiError> {
         let mut limits = self.limits(project).await?;
-        let project_limits = self.quota(project).await?.limits;
+        let compute_limits = self.quota(project).await?.limits;
         let used = self.count_usage(project).await?;
-        let edge = self.get::<EdgeRecord>(&edge::project_key(project)).await?;
-        let (edge_limits, ips, balancers) = match edge {
-            Some(Stored { value: edge, .. }) => (edge.limits, edge.floating_ips, edge.load_balancers),
+        let edge_record = self.get::<EdgeRecord>(&edge::project_key(project)).await?;
+        let (address_limits, floating_ips, load_balancers) = match edge_record {
+            Some(Stored { value, .. }) => (value.limits, value.floating_ips, value.load_balancers),
             None => Default::default(),
         };
         let images = self.images_of(project).await?;
 
-        // These limits are in PlasmaVMC's own records. Aegis stores the others.
-        limits.set_override(Kind::Vms, project_limits.vms.map(u64::from));
-        limits.set_override(Kind::Vcpus, project_limits.vcpus.map(u64::from));
-        limits.set_override(Kind::MemoryBytes, project_limits.memory_bytes);
-        limits.set_override(Kind::DiskBytes, project_limits.disk_bytes);
-        limits.set_override(Kind::Volumes, project_limits.volumes.map(u64::from));
-        limits.set_override(Kind::VolumeBytes, project_limits.volume_bytes);
-        limits.set_override(Kind::FloatingIps, edge_limits.floating_ips.map(u64::from));
-        limits.set_override(Kind::LoadBalancers, edge_limits.load_balancers.map(u64::from));
-        limits.set_override(Kind::ImageBytes, None);
+        // `limits` comes from Aegis, the IAM service. The limits that are set in PlasmaVMC's own quota and
+        // edge records take precedence.
+        limits.set_override(Kind::Vms, compute_limits.vms.map(u64::from));
+        limits.set_override(Kind::Vcpus, compute_limits.vcpus.map(u64::from));
+        limits.set_override(Kind::MemoryBytes, compute_limits.memory_bytes);
+        limits.set_override(Kind::DiskBytes, compute_limits.disk_bytes);
+        limits.set_override(Kind::Volumes, compute_limits.volumes.map(u64::from));
+        limits.set_override(Kind::VolumeBytes, compute_limits.volume_bytes);
+        limits.set_override(Kind::FloatingIps, address_limits.floating_ips.map(u64::from));
+        limits.set_override(Kind::LoadBalancers, address_limits.load_balancers.map(u64::from));
 
         let mut usage = BTreeMap::from([
             (Kind::Vms, u64::from(used.vms)),
@@ -111,6 +116,8 @@ impl Store {
             ),
         ]);
 
+        // The remaining kinds are counted. The default security group and trash items that are no longer
+        // retained do not count.
         let mut security_groups = self.security_groups(project).await?;
         security_groups.retain(|group| group.name.as_str() != DEFAULT_GROUP);
         let mut trash = self.trash(Some(project)).await?;
@@ -118,11 +125,14 @@ impl Store {
         let (_, vms) = self.vms_of(project).await?;
         let device_count = vms.iter().map(|vm| vm.settings.devices.len()).sum();
         let counts = [
-            (Kind::FloatingIps, ips.len()),
-            (Kind::LoadBalancers, balancers.len()),
+            (Kind::FloatingIps, floating_ips.len()),
+            (Kind::LoadBalancers, load_balancers.len()),
             (Kind::Images, images.len()),
             (Kind::Devices, device_count),
-            (Kind::PortForwards, ips.values().map(|ip| ip.forwards.len()).sum()),
+            (
+                Kind::PortForwards,
+                floating_ips.values().map(|ip| ip.forwards.len()).sum(),
+            ),
             (Kind::Networks, self.networks(project).await?.value.networks.len()),
             (Kind::SecurityGroups, security_groups.len()),
             (Kind::PlacementGroups, self.groups(project).await?.len()),
@@ -142,6 +152,7 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn purge_project(&self, project: ProjectId) -> Result<(), StoreError> {
         const ACTION: &str = "purging a project";
+        // An attempt returns `None` if it lost a conflict and must be repeated.
         retry(ACTION, || async {
             for item in self.trash(Some(project)).await? {
                 if item.value.state != TrashItemState::Retained {
@@ -154,6 +165,7 @@ impl Store {
                     return Ok(None);
                 }
             }
+
             let mut change = self.revoke_access_writes(project).await?;
             change
                 .writes
@@ -167,33 +179,36 @@ impl Store {
     /// Returns the writes that remove a project from the IP pools, bridged networks and backup targets that
     /// list it.
     async fn revoke_access_writes(&self, project: ProjectId) -> Result<WriteSet, StoreError> {
-        let remove = |projects: &mut Option<BTreeSet<ProjectId>>| {
-            projects
-                .as_mut()
-                .is_some_and(|projects| projects.remove(&project))
-        };
+        let mut change = WriteSet::default();
+
         let mut pools = self.edge(Some(project)).await?.pools;
         let mut bridges = self.bridges().await?;
+
         let old_pools = pools.value.clone();
-        let old_bridges = bridges.value.clone();
         for pool in pools.value.pools.values_mut() {
             pool.projects.remove(&project);
         }
-        for network in bridges.value.networks.values_mut() {
-            remove(&mut network.settings.projects);
+        if pools.value != old_pools {
+            change = change.and(edge::pools_write(&pools)?);
         }
 
-        let mut change = if pools.value == old_pools {
-            WriteSet::default()
-        } else {
-            edge::pools_write(&pools)?
-        };
+        let old_bridges = bridges.value.clone();
+        for network in bridges.value.networks.values_mut() {
+            if let Some(projects) = &mut network.settings.projects {
+                projects.remove(&project);
+            }
+        }
         if bridges.value != old_bridges {
             change.guards.push(unchanged(bridge::BRIDGES, bridges.revision));
             change.writes.push(encode(bridge::BRIDGES, &bridges.value)?);
         }
+
         for mut target in self.backup_targets().await? {
-            if remove(&mut target.value.projects) {
+            let was_listed = match &mut target.value.projects {
+                Some(projects) => projects.remove(&project),
+                None => false,
+            };
+            if was_listed {
                 let key = backups::target_key(&target.value.name);
                 change.guards.push(unchanged(&key, target.revision));
                 change.writes.push(encode(&key, &target.value)?);

@@ -1,12 +1,16 @@
 //! Keeps the project name stored in records, and the DNS records published under that name, in sync with the
 //! current name of the owning project.
 //!
-//! Older releases let a deleted project and a new project of the same name (its successor) publish the same
-//! DNS name. A DNS record is therefore withdrawn only by the resource that it points to, and the successor's
-//! record is published again.
+//! A project's name changes when the project is deleted, which replaces the name with a placeholder, and when
+//! it is restored. A record is *stale* if it still stores the former name. `current_name` returns the name
+//! and guards that fail if it changes again.
 //!
-//! A record is *stale* if it stores another name than its project has now. A deleted project's name is a
-//! placeholder. `current_name` also returns guards that fail if the project is deleted or restored.
+//! A new project may take the name of a deleted one, and is then its *successor*. Older releases let both
+//! publish the same DNS name, so either may have overwritten the other's DNS record. A DNS record is
+//! therefore withdrawn only by the resource that it points to, and the successor's record is published again.
+//!
+//! `sync_vm`, `sync_volumes` and `sync_addresses` each make one attempt for [`retry`]. They return `None` if
+//! a transaction lost a conflict and the attempt must be repeated.
 
 use std::collections::BTreeMap;
 
@@ -47,41 +51,47 @@ impl Store {
             .map(|vm| vm.value)
             .collect();
         vms.retain(|vm| vm.project_id != NO_PROJECT);
-        let (stale, current): (Vec<_>, Vec<_>) = vms.iter().partition(|vm| {
+
+        let (stale, up_to_date): (Vec<_>, Vec<_>) = vms.iter().partition(|vm| {
             let (project, _) = current_name(authorizer, vm.project_id);
             vm.project != project
         });
-        let current: BTreeMap<(&Name, &Name), &VmRecord> = current
+        let up_to_date_by_name: BTreeMap<(&Name, &Name), &VmRecord> = up_to_date
             .into_iter()
             .map(|vm| ((&vm.project, &vm.name), vm))
             .collect();
         for vm in stale {
-            // The successor goes first, so that an interruption cannot leave it unpublished.
-            if let Some(successor) = current.get(&(&vm.project, &vm.name)) {
+            // A VM in the successor project may have the same DNS name. That VM is published first, because
+            // nothing would publish it after an interruption once the stale VM is up to date.
+            if let Some(successor) = up_to_date_by_name.get(&(&vm.project, &vm.name)) {
                 retry(ACTION, || self.sync_vm(authorizer, successor)).await?;
             }
             retry(ACTION, || self.sync_vm(authorizer, vm)).await?;
         }
+
         retry(ACTION, || self.sync_volumes(authorizer)).await?;
         retry(ACTION, || self.sync_addresses(authorizer)).await
     }
 
-    /// Like the other `sync_` functions, this is one attempt for [`retry`]: `None` means a conflict.
+    /// Stores the current project name in the VM's record, and publishes the VM under that name if it runs.
     async fn sync_vm(&self, authorizer: &Authorizer, vm: &VmRecord) -> Result<Option<()>, StoreError> {
         let Some(view) = self.vm(vm.project_id, vm.id).await? else {
             return Ok(Some(()));
         };
         let old = &view.record.value;
         let (project, guards) = current_name(authorizer, vm.project_id);
-        // A new generation gives the guest its new DNS view. A migrating VM gets one when the migration ends.
-        let mut new = if old.migration.is_some() || old.project == project {
-            old.clone()
-        } else {
+        let is_stale = old.project != project;
+        // The guest's view of DNS depends on the project's name, and its node applies the new name only with
+        // a new generation of the VM. A migrating VM gets its next generation when the migration ends.
+        let mut new = if is_stale && old.migration.is_none() {
             old.next_generation()
+        } else {
+            old.clone()
         };
         new.project = project;
         let mut change = vm_rewrite(&view.record, &new)?;
         change.guards.extend(guards);
+        // The node's last report decides below whether the VM is published, so it must not change.
         change.guards.push(unchanged(
             &keys::observed(vm.id),
             revision_of(view.observed.as_ref()),
@@ -89,8 +99,9 @@ impl Store {
 
         // Withdraw the old DNS name, but only if it points to this VM.
         let key = old.published_name().key();
-        if let Some(kv) = self.client().get(&key).await.map_err(while_doing(ACTION))?
-            && old.project != new.project
+        let published = self.client().get(&key).await.map_err(while_doing(ACTION))?;
+        if is_stale
+            && let Some(kv) = published
             && names::parse(&kv.key, &kv.value).is_ok_and(|name| name.vm == vm.id)
         {
             change.writes.push(delete_if_equal(&key, kv.value.to_vec()));
@@ -103,7 +114,7 @@ impl Store {
     }
 
     async fn sync_volumes(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
-        let mut is_done = true;
+        let mut all_committed = true;
         for mut stored in self.list_all::<VolumeRecord>(keys::VOLUMES).await? {
             let volume = &mut stored.value;
             let (project, mut guards) = current_name(authorizer, volume.project_id);
@@ -112,24 +123,31 @@ impl Store {
                 let key = keys::volume(volume.project_id, volume.id);
                 guards.push(unchanged(&key, stored.revision));
                 let writes = vec![encode(&key, volume)?];
-                is_done &= self.commit(ACTION, WriteSet { guards, writes }).await?;
+                if !self.commit(ACTION, WriteSet { guards, writes }).await? {
+                    all_committed = false;
+                }
             }
         }
-        Ok(is_done.then_some(()))
+        Ok(all_committed.then_some(()))
     }
 
     /// Updates the project names of floating IPs, load balancers and IP pools.
     async fn sync_addresses(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
-        let mut snapshot = self.edge(None).await?;
+        let all_projects = None;
+        let mut snapshot = self.edge(all_projects).await?;
+
+        // Each project has one record with its floating IPs and load balancers.
         let mut successor_changes = Vec::new();
         let mut stale_changes = Vec::new();
         for (id, old) in &snapshot.projects {
-            let mut new = old.value.clone();
             let key = edge::project_key(*id);
             let (project, mut guards) = current_name(authorizer, *id);
             guards.push(unchanged(&key, old.revision));
+            let mut new = old.value.clone();
             new.project = project;
+
             let is_stale = new.project != old.value.project;
+            let is_deleted = is_placeholder(&new.project);
             let is_name_shared = || {
                 snapshot
                     .projects
@@ -140,7 +158,7 @@ impl Store {
             let mut writes = Vec::new();
             // Publish under the current name if it is new, or if another project may have overwritten its
             // records.
-            if !is_placeholder(&new.project) && (is_stale || is_name_shared()) {
+            if !is_deleted && (is_stale || is_name_shared()) {
                 for (name, allocation) in new.allocations() {
                     writes.push(Op::put(name.key(), published_value(allocation.address)));
                 }
@@ -152,6 +170,8 @@ impl Store {
                 // The record is written last, because its new name marks the project as synchronized.
                 writes.push(encode(&key, &new)?);
             }
+
+            // A project that is not stale has writes only if it is a successor.
             let changes = if is_stale {
                 &mut stale_changes
             } else {

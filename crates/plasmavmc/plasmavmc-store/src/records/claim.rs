@@ -10,6 +10,7 @@ use crate::db::codec::{Record, base_version, newest_version};
 /// The holder of an address, a name or (on older servers) an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRecord {
+    /// Always stored as the newest version, and not read back: earlier versions only lack fields.
     #[serde(
         skip_deserializing,
         default = "base_version",

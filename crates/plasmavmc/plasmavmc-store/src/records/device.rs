@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     pub node: Name,
+    /// The host addresses that make up the device, each with its vendor and product ID.
     pub functions: Functions,
     /// For a USB device, the address of its controller. Passing that controller through to a guest also takes
     /// this device.
@@ -31,6 +32,7 @@ impl Device {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceClaim {
+    /// The name of the set of devices from which the VM requested one.
     pub mapping: String,
     pub device: Device,
     /// The last VM generation that requested the device, or `None` if it is still requested. A released claim

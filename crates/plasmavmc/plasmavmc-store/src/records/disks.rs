@@ -37,8 +37,10 @@ pub struct DiskState {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "moved")]
     pub last_move_id: Option<String>,
+    /// Set if the VM's local disks are replicated to another node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<Box<Replication>>,
+    /// The last failover to a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "promoted")]
     pub promotion: Option<Box<Promotion>>,
@@ -89,8 +91,8 @@ impl DisksSeen {
         if !self.missing_disks.is_empty() {
             return self.missing_disks.clone();
         }
-        // Agents up to release 42771329 send only messages, and servers of that release store only those.
-        // Each message about a volume contains the volume's ID.
+        // Older agents send only messages, and older servers store only those. (The last such release is
+        // commit 42771329.) Each message about a volume contains the volume's ID.
         let classify = |message: &String| {
             let volume_id = volumes.iter().find(|id| message.contains(&id.to_string()));
             volume_id.map_or(Disk::VmFile, |id| Disk::Volume(*id))
@@ -105,8 +107,8 @@ fn parse_missing_disks(missing: &MissingDisks) -> Vec<Disk> {
         disks.push(Disk::VmFile);
     }
     for id in missing.volume_ids.iter().take(MAX_REPORTED_ITEMS) {
-        // An unparsable ID is treated as a missing VM file. That is the safe choice: every replica holds the
-        // VM's files, so the replica stays protected.
+        // An unparsable ID is treated as a missing VM file. That is the safe choice: a replica is protected
+        // from deletion while it holds a missing disk, and every replica holds the VM's files.
         disks.push(id.parse().map_or(Disk::VmFile, Disk::Volume));
     }
     disks
@@ -131,7 +133,8 @@ impl From<&DiskReport> for DisksSeen {
 pub struct DiskMove {
     pub id: String,
     pub to: VolumeCopy,
-    /// See `MoveDisk` in the agent protocol.
+    /// The number of the node's last request to finish the move. Sending the number back shows the node that
+    /// the control plane is there to commit the move.
     pub request: u64,
 }
 
@@ -150,6 +153,8 @@ mod tests {
             };
             DisksSeen::from(&report).resolve_missing(&[volume])
         };
+
+        // The list of missing disks decides, whatever the message mentions.
         let root_missing = MissingDisks {
             own_files: true,
             volume_ids: vec![],
@@ -166,12 +171,15 @@ mod tests {
             missing("gone".to_owned(), Some(volume_missing)),
             [Disk::Volume(volume)]
         );
+
+        // An older agent sends no list, so the message is searched for the volume's ID.
         assert_eq!(
             missing(format!("volume {volume}: gone"), None),
             [Disk::Volume(volume)]
         );
         assert_eq!(missing("gone".to_owned(), None), [Disk::VmFile]);
 
+        // An unparsable ID in the list counts as a VM file.
         let invalid = MissingDisks {
             own_files: false,
             volume_ids: vec![volume.to_string(), "no id".to_owned()],

@@ -15,6 +15,7 @@ pub struct NodeRecord {
     pub version: u32,
     pub capacity: Resources,
     pub network_mode: NetworkMode,
+    /// The accelerator that the node's guests run with, and why it was chosen.
     pub accelerator: String,
     pub accelerator_reason: String,
     pub labels: Labels,
@@ -37,6 +38,7 @@ pub struct NodeRecord {
     /// Empty for an agent that predates support for several hypervisors. Such an agent runs QEMU.
     #[serde(default)]
     pub hypervisors: BTreeSet<Hypervisor>,
+    /// The node's NUMA cells.
     #[serde(default)]
     pub cells: Vec<Cell>,
     /// SHA-256 of the images in the node's cache.
@@ -73,7 +75,7 @@ impl NodeRecord {
 
 impl Record for NodeRecord {}
 
-/// The claims on a node.
+/// The capacity that VMs and volumes have claimed on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocRecord {
     pub version: u32,
@@ -88,7 +90,9 @@ impl Record for AllocRecord {}
 pub struct NodeNetwork {
     /// The node's cluster address and prefix length.
     pub address: Option<(IpAddr, u8)>,
+    /// The node's WireGuard key.
     pub public_key: Option<String>,
+    /// Why the node cannot encrypt, if it cannot.
     pub wireguard_missing: Option<String>,
     pub encrypted: bool,
     pub overlay_error: Option<String>,

@@ -11,11 +11,13 @@ use crate::db::codec::Record;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedRecord {
     pub version: u32,
+    /// The placement that the report is about. A VM's epoch rises whenever it is placed on another node.
     pub epoch: u64,
+    /// The version of the VM's desired state that the report is about.
     pub generation: u64,
     pub phase: Phase,
     pub reason: String,
-    /// Read it with [`Self::state_cause`].
+    /// `None` from an older agent. [`Self::state_cause`] then infers the cause from `reason`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<StateCause>,
     /// Identifies the agent process that sent the report.
@@ -59,8 +61,11 @@ pub struct RunningRecord {
     pub settings_json: String,
     pub name: String,
     pub guest_data_revision: u32,
+    /// Whether the node stops the guest when it loses its lease, so that another node can restart it.
     pub movable: bool,
+    /// Whether the guest has room for more vCPUs or memory.
     pub hotplug: bool,
+    /// Why a change to the running guest failed, or empty.
     pub error: String,
 }
 
@@ -82,11 +87,13 @@ impl From<&agent::RunningConfig> for RunningRecord {
     }
 }
 
-/// See `StateCause` in the agent protocol.
+/// The machine-readable form of an observation's `reason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StateCause {
+    /// The VM waits for its turn in the start order.
     StartOrder,
+    /// The guest crashed, and its restart policy leaves it stopped.
     Crashed,
     #[serde(other)]
     Other,
@@ -103,8 +110,8 @@ impl StateCause {
         }
     }
 
-    /// Infers the cause from the reason text. Agents up to release 42771329 send only that text, and servers
-    /// up to that release store nothing else.
+    /// Infers the cause from the reason text. Older agents send only that text, and older servers store
+    /// nothing else. The last such release is commit 42771329.
     fn from_reason(reason: &str) -> Self {
         if reason.starts_with(startup::WAITING_REASON_PREFIX) {
             Self::StartOrder

@@ -11,6 +11,8 @@ use crate::db::codec::Record;
 /// retained.
 const MAX_STEPS: usize = 32;
 const RETAINED_FIRST_STEPS: usize = 2;
+/// The steps that end the copying of data: the first in a disk move, the second in a migration.
+const STEPS_AFTER_COPY: [&str; 2] = ["switching", "handed over"];
 
 /// A reference from a VM's or volume's record to its latest operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,7 @@ pub struct OperationRecord {
     /// The principal that requested the operation.
     #[serde(rename = "who")]
     pub requested_by: String,
+    /// The state of the VM at which the operation is done.
     pub goal: Goal,
     /// Set for an operation on a volume. `vm` is then the VM that the volume is attached to or detached from,
     /// if there is one.
@@ -73,9 +76,9 @@ pub struct VolumeTarget {
 pub struct MigrationGoal {
     pub from: Name,
     pub to: Name,
-    /// The VM's epoch on the destination node.
+    /// The VM's epoch on the destination node. The epoch rises with each new placement.
     pub epoch: u64,
-    /// How long the guest had been paused on the source node at the handover.
+    /// How long the guest had been paused on the source node when the destination took it over.
     #[serde(default)]
     #[serde(rename = "stood_ms")]
     pub source_downtime_ms: u64,
@@ -107,7 +110,7 @@ impl OperationRecord {
         if let Some(after_copy) = self
             .steps
             .iter()
-            .find(|step| ["switching", "handed over"].contains(&step.name.as_str()))
+            .find(|step| STEPS_AFTER_COPY.contains(&step.name.as_str()))
         {
             return after_copy.at_ms;
         }
@@ -127,6 +130,7 @@ impl OperationRecord {
             return;
         }
         if self.steps.len() >= MAX_STEPS {
+            // Drop the oldest step that is not among the retained first ones.
             self.steps.remove(RETAINED_FIRST_STEPS);
         }
         self.steps.push(StepRecord {
@@ -137,11 +141,12 @@ impl OperationRecord {
 
     /// Ends the operation: as failed if an error message is given, otherwise as done.
     pub fn end(mut self, failure: Option<String>, now_ms: i64) -> Self {
-        self.state = match failure {
-            None => OperationState::Done,
-            Some(_) => OperationState::Failed,
+        let (state, step) = match failure {
+            None => (OperationState::Done, "done"),
+            Some(_) => (OperationState::Failed, "failed"),
         };
-        self.record_step(if failure.is_none() { "done" } else { "failed" }, now_ms);
+        self.state = state;
+        self.record_step(step, now_ms);
         self.error = failure;
         self.ended_at_ms = Some(now_ms);
         self

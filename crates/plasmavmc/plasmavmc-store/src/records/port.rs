@@ -18,7 +18,7 @@ pub struct Port {
     /// `None`: the shared network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<VmNetwork>,
-    /// Unspecified if Hearth assigns none; then no address is claimed.
+    /// `0.0.0.0` while the NIC has no address, as before the LAN's DHCP server has leased one.
     pub address: Ipv4Addr,
     /// Empty: the project's default group.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -41,6 +41,7 @@ pub struct PortOptions {
     pub fixed_address: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<Ipv6Addr>,
+    /// The addresses that the NIC may use in addition to its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allowed: Vec<AllowedAddress>,
     /// `None`: the network's MTU.
@@ -54,7 +55,8 @@ pub struct PortOptions {
     pub bridged: BridgedOptions,
 }
 
-/// The NIC data of a VM record that the first release's fields cannot hold.
+/// A VM's NICs. The network, address and security groups of NIC 0 are not here: they are fields of the VM's
+/// record, where older releases expect them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Nics {
@@ -63,7 +65,7 @@ pub struct Nics {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secondary: Vec<Port>,
     /// Ports as they were before a change or removal. Their addresses stay claimed until the node has applied
-    /// it.
+    /// that change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub retired: Vec<Port>,
 }
@@ -98,8 +100,10 @@ impl Port {
     /// Returns the number of the network in which the port's DNS records are visible, or 0 if they are
     /// visible everywhere.
     pub(crate) fn dns_network(&self) -> u16 {
+        let is_bridged = self.bridge().is_some();
         match self.network_number() {
-            Some(number) if self.bridge().is_none() => number,
+            // Only a private network hides its names.
+            Some(number) if !is_bridged => number,
             _ => 0,
         }
     }
@@ -107,10 +111,10 @@ impl Port {
     /// Derives the port's IPv6 address from its IPv4 address and its network. `shared` is the IPv6 subnet of
     /// the shared network.
     pub fn derive_ipv6(&mut self, shared: Option<plasmavmc_core::Subnet6>) {
-        let subnet = self
-            .network
-            .as_ref()
-            .map_or(shared, |network| network.options.ipv6);
+        let subnet = match &self.network {
+            Some(network) => network.options.ipv6,
+            None => shared,
+        };
         self.options.ipv6 = subnet.map(|subnet| subnet.address_for(self.address));
     }
 
@@ -145,7 +149,7 @@ impl Port {
         addresses
     }
 
-    /// Returns the port's allowed addresses that are single addresses rather than ranges.
+    /// Returns the port's *virtual IPs*: its allowed addresses that are single addresses rather than ranges.
     pub fn virtual_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.options
             .allowed

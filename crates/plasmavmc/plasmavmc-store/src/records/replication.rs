@@ -15,6 +15,7 @@ const LAG_MARGIN_MS: i64 = 60_000;
 /// Maximum number of disks, and of state files, accepted from a report.
 const MAX_REPORTED_ENTRIES: usize = 16;
 
+/// The replication of a VM to `node`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
     /// Identifies the replica. A new replica gets a new ID.
@@ -27,6 +28,7 @@ pub struct Replication {
     pub request: u64,
     pub created_at_ms: i64,
     pub error: Option<String>,
+    /// `None` until the first run has completed.
     pub last: Option<Replica>,
 }
 
@@ -34,7 +36,9 @@ pub struct Replication {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
     pub taken_at_ms: i64,
+    /// The VM's generation, the version of its desired state, at the time of the run.
     generation: u64,
+    /// The value of [`Replication::request`] that the run answers.
     pub request: u64,
     /// The pool of each disk, by volume ID or root file name. The default pool has an empty name.
     pub(crate) disks: BTreeMap<String, String>,
@@ -46,6 +50,7 @@ pub struct Replica {
 /// A failover to a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
+    /// The ID of the replica that became the VM's disks.
     pub replica: String,
     pub volumes: Vec<VolumeCopy>,
     pub from: Name,

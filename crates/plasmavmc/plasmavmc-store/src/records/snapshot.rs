@@ -25,6 +25,7 @@ pub struct SnapshotEntry {
     pub name: Name,
     pub state: State,
     pub reason: Option<String>,
+    /// Whether the guest was stopped or its file systems were frozen.
     pub consistent: bool,
     /// The volumes included in addition to the boot disk.
     pub volumes: Vec<VolumeId>,

@@ -1,7 +1,7 @@
 //! The record of a VM: its desired state, its placement and its unfinished changes.
 //!
-//! The *generation* counts changes of the desired state. The *epoch* rises whenever the VM gets another node,
-//! so that the reports of an earlier node can be rejected.
+//! The *generation* counts changes of the desired state. The *epoch* rises whenever the VM is placed on
+//! another node, so that the reports of an earlier node can be rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -36,6 +36,7 @@ pub struct VmPlacement {
 /// The desired state and placement of a VM. Only the API server writes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmRecord {
+    /// Always stored as the newest version, and not read back: earlier versions only lack fields.
     #[serde(
         skip_deserializing,
         default = "base_version",
@@ -68,7 +69,7 @@ pub struct VmRecord {
     /// Number of resets requested since the VM was created.
     #[serde(default)]
     pub resets: u64,
-    /// Generation of the last power request. 0 means the same as `generation`.
+    /// Generation of the last start or stop request. 0 means the same as `generation`.
     #[serde(default)]
     pub power_generation: u64,
     #[serde(rename = "placed")]
@@ -88,7 +89,8 @@ pub struct VmRecord {
     /// The network of NIC 0. `None`: the network shared by all projects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<VmNetwork>,
-    /// The security groups of NIC 0. Empty: the project's default group. The address's claim holds a copy.
+    /// The security groups of NIC 0. Empty: the project's default group. The key that reserves the NIC's
+    /// address holds a copy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub security_groups: BTreeSet<Name>,
     /// The options of NIC 0, and the other NICs; see [`Self::ports`].
@@ -117,7 +119,7 @@ pub struct VmRecord {
     /// Set while the VM is migrating to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationRecord>,
-    /// Epoch of the last aborted migration, or 0 if there was none.
+    /// Epoch of the last aborted migration, or 0 if there was none. That epoch is never used again.
     #[serde(default)]
     #[serde(rename = "spent_epoch")]
     pub aborted_epoch: u64,
@@ -224,7 +226,8 @@ pub struct StartHold {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdateState {
-    /// The resources that the VM is charged for, while they exceed its `resources`.
+    /// The resources that the VM is charged for, if they exceed its `resources`. After the VM was shrunk, its
+    /// running guest still uses the old amount.
     #[serde(rename = "held")]
     pub charged: Option<Resources>,
     /// `ha` was turned on, and the node has not confirmed it yet.
@@ -263,7 +266,8 @@ impl From<&VmSpec> for InheritedIdentity {
     }
 }
 
-/// Returns the nodes on which a VM holds a claim: its own and any migration target.
+/// Returns the nodes on which a VM has capacity reserved: its own and any migration target.
 pub(crate) fn claimed_nodes(vm: &VmRecord) -> impl Iterator<Item = &Name> {
-    std::iter::once(&vm.placement.node).chain(vm.migration.as_ref().map(|migration| &migration.to))
+    let migration_target = vm.migration.as_ref().map(|migration| &migration.to);
+    std::iter::once(&vm.placement.node).chain(migration_target)
 }

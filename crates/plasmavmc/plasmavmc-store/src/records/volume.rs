@@ -35,6 +35,7 @@ pub struct VmVolume {
     /// The volume has been created. A node that cannot find it must not create it again.
     #[serde(default, skip_serializing_if = "is_false")]
     pub exists: bool,
+    /// Set if the volume's data is to be restored from the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<plasmavmc_core::TrashSource>>,
     /// The volume is being detached.
@@ -44,7 +45,8 @@ pub struct VmVolume {
     /// The VM boots from this volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub boot: bool,
-    /// The volume is deleted with the VM. This is set for a root disk or data disk that was created with it.
+    /// The volume is deleted with the VM. Despite the name, this is set for every disk that was created with
+    /// the VM, including data disks.
     #[serde(default, skip_serializing_if = "is_false")]
     #[serde(rename = "own")]
     pub is_root_disk: bool,
@@ -95,6 +97,7 @@ impl VolumeRecord {
 
     /// Returns the entry for this volume in a VM's record.
     pub fn to_vm_volume(&self, since_generation: u64, detaching: bool) -> VmVolume {
+        // The origin of the contents is needed only until the volume's file exists.
         let (image, source) = if self.volume.provisioned {
             (None, None)
         } else {
@@ -133,7 +136,7 @@ pub struct VolumeWorkRecord {
 
 impl Record for VolumeWorkRecord {}
 
-/// See `VolumeCopy` in the agent protocol.
+/// One copy of a volume's data. A volume has several while it is moved or its VM migrates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeCopy {
     pub volume: VolumeId,

@@ -1,8 +1,9 @@
-//! Blocks the allocation of addresses and network numbers until every node has reported since the last
-//! restore.
+//! Blocks the allocation of addresses and network numbers after the database, Chainfire, was restored from a
+//! backup. VMs that were created after the backup have no records, so their addresses look free until every
+//! node has reported what it runs.
 //!
 //! A restore is detected by a change of Chainfire's cluster ID. Older releases did not store that ID, so
-//! their state may or may not come from a backup. In that case only nodes with a session are awaited, so that
+//! their state may or may not come from a backup. In that case only the connected nodes are awaited, so that
 //! a dead node cannot block an upgrade.
 
 use std::collections::BTreeSet;
@@ -44,7 +45,8 @@ impl Store {
     /// Returns the record for the current Chainfire cluster, and creates it on the first call after a
     /// restore.
     pub async fn cluster_record(&self) -> Result<ClusterRecord, StoreError> {
-        self.update_cluster_record(None).await
+        let connected_node = None;
+        self.update_cluster_record(connected_node).await
     }
 
     /// Stops waiting for `node` to report after a restore.
@@ -53,12 +55,15 @@ impl Store {
         Ok(())
     }
 
+    /// Brings the record up to date with the current cluster, and stops waiting for `connected_node`.
     async fn update_cluster_record(
         &self,
         connected_node: Option<&Name>,
     ) -> Result<ClusterRecord, StoreError> {
         const ACTION: &str = "looking for a restore";
+        // An attempt returns `None` if it lost a conflict and must be repeated.
         retry(ACTION, || async {
+            // Only the raw reply has a header with the cluster ID.
             let request = RangeRequest {
                 key: KEY.into(),
                 ..RangeRequest::default()
@@ -81,7 +86,8 @@ impl Store {
                     unreported_nodes: self.nodes().await?.into_iter().map(|node| node.name).collect(),
                     restored_at_ms: Some(now_ms()),
                 },
-                // The cluster is new or, if it has nodes, was set up by an older release.
+                // Without nodes, the cluster is new. With nodes, an older release set it up, and its state
+                // must be assumed to come from a backup.
                 None => {
                     let nodes = self.nodes().await?;
                     let live_nodes = nodes.iter().filter(|node| node.alive);
@@ -95,9 +101,9 @@ impl Store {
                     }
                 }
             };
-            record
-                .unreported_nodes
-                .retain(|node| Some(node) != connected_node);
+            if let Some(node) = connected_node {
+                record.unreported_nodes.remove(node);
+            }
 
             if stored.as_ref().is_some_and(|stored| stored.value == record) {
                 return Ok(Some(record));
@@ -123,11 +129,8 @@ impl Store {
     pub async fn awaited_nodes(&self) -> Result<Vec<Name>, StoreError> {
         let mut awaited = Vec::new();
         for name in self.cluster_record().await?.unreported_nodes {
-            if self
-                .node(&name)
-                .await?
-                .is_some_and(|node| node.info.value.schedulable)
-            {
+            let node = self.node(&name).await?;
+            if node.is_some_and(|node| node.info.value.schedulable) {
                 awaited.push(name);
             }
         }
@@ -147,8 +150,10 @@ impl Store {
         ))
     }
 
-    /// Returns an unused network number. After a restore the search starts at a random number, because a node
-    /// that joined after the backup is unknown and cannot be awaited.
+    /// Returns an unused network number, or `None` if all are taken.
+    ///
+    /// After a restore the search starts at a random number. A node that joined after the backup is unknown
+    /// and cannot be awaited, and its VMs would most likely use the lowest numbers that look free.
     pub async fn free_network_number(&self) -> Result<Option<u16>, StoreError> {
         let restored = self.cluster_record().await?.restored;
         let first = if restored {
@@ -157,6 +162,7 @@ impl Store {
             1
         };
         let mut used = self.network_numbers().await?;
+        // Orphans, the VMs that a node has but no project, keep their networks' numbers too.
         let orphans = self.orphan_vms().await?;
         used.extend(
             orphans

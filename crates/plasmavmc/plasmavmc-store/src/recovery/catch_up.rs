@@ -1,17 +1,19 @@
-//! Advances restored VM and volume records past the epochs and generations that their nodes have seen.
+//! Catches VM and volume records up with their nodes after the database, Chainfire, was restored from a
+//! backup.
+//!
+//! Records have two counters. The *generation* counts changes of the desired state. The *epoch* rises
+//! whenever another node may run the VM or open the volume. Only a restore can make them go backwards. Each
+//! node reports its volume files and each VM's last *assignment*, the desired state that the node last
+//! received. This module advances the records past the counters in those reports.
 //!
 //! The desired state stays as it was in the backup, but the location of the data does not: a VM that has
 //! moved since the backup stays on its new node. A pending deletion is cancelled if the VM or volume has
 //! since been restored from the trash.
 //!
-//! Only a restore can make the counters in a record go backwards, so none of this happens in a cluster that
-//! was never restored.
-//!
-//! The *generation* counts changes of the desired state. The *epoch* rises whenever another node may run the
-//! VM or open the volume. In the `retry` closures, `Ok(None)` starts over with fresh records.
+//! A `retry` closure returns `Ok(Some(()))` when it is done, and `Ok(None)` to start over with fresh records.
 
 use chainfire_client::Op;
-use hearth_types::{Name, ProjectId};
+use hearth_types::{Name, ProjectId, VolumeId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
@@ -30,11 +32,13 @@ const INTERRUPTED: &str = "interrupted by a restore of Chainfire";
 
 /// Returns the updated record of a VM if `node`'s last assignment is newer than the record.
 fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> Option<VmRecord> {
-    let same_place = reported.epoch == record.placement.epoch && record.placement.node == *node;
+    let is_same_placement = reported.epoch == record.placement.epoch && record.placement.node == *node;
+    // `spent_epoch` is the protocol's name for `aborted_epoch`.
     let is_node_ahead = reported.generation > record.generation
         || reported.resets > record.resets
         || reported.spent_epoch > record.aborted_epoch;
-    let is_outdated = reported.epoch > record.placement.epoch || (same_place && is_node_ahead);
+    let has_moved = reported.epoch > record.placement.epoch;
+    let is_outdated = has_moved || (is_same_placement && is_node_ahead);
     if !is_outdated {
         return None;
     }
@@ -44,20 +48,21 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     after.resets = record.resets.max(reported.resets);
     catch_up_disks(&mut after, record, reported);
 
-    // Place the VM on the reporting node. The epoch of an unfinished migration must never be used again.
     after.placement.node = node.clone();
     after.placement.epoch = reported.epoch;
-    let migration_epoch = after.migration.take().map(|migration| migration.state.epoch);
-    let abandoned_epoch = migration_epoch
-        .filter(|epoch| *epoch > reported.epoch)
-        .unwrap_or(0);
-    after.aborted_epoch = record
-        .aborted_epoch
-        .max(aborted_epoch(reported))
-        .max(abandoned_epoch);
+
+    // Drop the migration in the backup. If it did not finish, its epoch must never be used again.
+    after.migration = None;
+    after.aborted_epoch = record.aborted_epoch.max(aborted_epoch(reported));
+    if let Some(migration) = &record.migration
+        && migration.state.epoch > reported.epoch
+    {
+        after.aborted_epoch = after.aborted_epoch.max(migration.state.epoch);
+    }
 
     // The VM was on its way to the trash, and has been restored from there since.
-    if record.desired == Desired::Deleted && after.disks.trash_item.take().is_some() {
+    if record.desired == Desired::Deleted && after.disks.trash_item.is_some() {
+        after.disks.trash_item = None;
         after.desired = if reported.power() == Power::On {
             Desired::Running
         } else {
@@ -69,22 +74,31 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     catch_up_power(&mut after, record, reported);
 
     if let Some(spec) = &reported.spec {
-        // A disk cannot shrink, and a different instance ID would make cloud-init run again.
+        // A disk cannot shrink.
         after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
+        // These two make up cloud-init's instance ID. A different ID would make cloud-init run again.
         after.updates.guest_data_revision = spec.guest_data_revision;
         after.inherited = spec.into();
-        after.updates.ha_unconfirmed |= record.ha && !spec.movable;
+        // The record wants HA, but the node does not run the VM as an HA guest.
+        if record.ha && !spec.movable {
+            after.updates.ha_unconfirmed = true;
+        }
         // The guest may have grown since the backup, and is charged for what it uses.
-        after.keep_charged(record.claim().each_max(Resources {
+        let in_use = Resources {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory_bytes,
             disk_bytes: 0,
-        }));
+        };
+        after.keep_charged(record.claim().each_max(in_use));
     }
     Some(after)
 }
 
-/// Makes the node start or restart the guest only if the desired state in the backup differs from its own.
+/// Makes the node start, stop or reboot the guest only if the desired state in the backup differs from the
+/// node's.
+///
+/// A new `power_generation` is a new power request to the node, and a new `boot_generation` is a request to
+/// reboot. Where the states agree, the record takes over the node's value, so that nothing happens.
 fn catch_up_power(after: &mut VmRecord, record: &VmRecord, reported: &Assignment) {
     let same_power = (after.desired == Desired::Running) == (reported.power() == Power::On);
     after.power_generation = if same_power {
@@ -92,6 +106,7 @@ fn catch_up_power(after: &mut VmRecord, record: &VmRecord, reported: &Assignment
     } else {
         after.generation
     };
+
     let rescue = reported.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
     let same_boot = rescue.map(|image| &image.sha256) == record.rescue.as_ref().map(|image| &image.sha256);
     after.boot_generation = if same_boot {
@@ -106,25 +121,23 @@ fn catch_up_disks(after: &mut VmRecord, record: &VmRecord, reported: &Assignment
     after.snapshots = record.snapshots.recover_from_plan(reported.snapshots.as_ref());
     if let Some(plan) = &reported.disks {
         after.disks.files = Some(plan.files.iter().cloned().collect());
-        after.disks.last_move_id = Some(plan.moved.clone()).filter(|id| !id.is_empty());
+        after.disks.last_move_id = (!plan.moved.is_empty()).then(|| plan.moved.clone());
     }
-    // The root disk has been moved into a volume since the backup, and must not be created again.
-    if record.boot_volume().is_none()
-        && reported
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.boot_volume.is_some())
-    {
-        after
-            .disks
-            .files
-            .get_or_insert_default()
-            .insert(ROOT_FILE.to_owned());
+
+    // The root disk has been moved into a volume since the backup. Listing its file as already created keeps
+    // the node from creating it again.
+    let boots_from_volume = reported
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.boot_volume.is_some());
+    if record.boot_volume().is_none() && boots_from_volume {
+        let files = after.disks.files.get_or_insert_default();
+        files.insert(ROOT_FILE.to_owned());
     }
 }
 
 /// Parses a location that `node` reported. An empty `pool` is the default pool.
-fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
+fn parse_location(node: &Name, class: &str, pool: &str) -> Option<Location> {
     let class: StorageClass = class.parse().ok()?;
     Some(Location {
         class,
@@ -135,7 +148,7 @@ fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
 
 /// Returns the updated state of a volume if its file on `node` is newer than the record.
 fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option<Volume> {
-    let reported_location = location(node, &reported.class, &reported.pool)?;
+    let reported_location = parse_location(node, &reported.class, &reported.pool)?;
 
     // The volume was on its way to the trash, and has been restored from there since.
     if volume.deleting && volume.trash_item.is_some() && reported.epoch > volume.highest_epoch() {
@@ -150,10 +163,11 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
         return volume_after_move(volume, node, reported, reported_location);
     }
 
-    // A root disk may have become this volume after the backup. It must not be deleted as an
-    // unfinished copy.
-    if volume.deleting && !volume.provisioned && volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch)
-    {
+    // The backup shows an unfinished copy that is being deleted. If the file was opened in a later epoch than
+    // the copy's, a VM's root disk has become this volume after the backup, and the volume must stay.
+    let is_unfinished_copy = volume.deleting && !volume.provisioned;
+    let was_opened_after_copy = volume.copy_epoch.is_some_and(|epoch| reported.epoch > epoch);
+    if is_unfinished_copy && was_opened_after_copy {
         let retained = Volume {
             deleting: false,
             epoch: reported.epoch,
@@ -163,12 +177,12 @@ fn updated_volume(volume: &Volume, node: &Name, reported: &HeldVolume) -> Option
         return Some(relocated);
     }
 
-    let opener = match &volume.holder {
-        Holder::Nobody => None,
-        Holder::Keeper { node } | Holder::Vm { node, .. } => Some(node),
+    // The volume is where the record says, so only its epoch and size can be behind. Two nodes must never
+    // open a file in the same epoch. If another node opened it last, the record's holder needs the next one.
+    let was_opened_elsewhere = match &volume.holder {
+        Holder::Nobody => false,
+        Holder::Keeper { node } | Holder::Vm { node, .. } => *node != reported.opened_by,
     };
-    // Two nodes must never open a file in the same epoch.
-    let was_opened_elsewhere = opener.is_some_and(|opener| *opener != reported.opened_by);
     let epoch = if was_opened_elsewhere {
         reported.epoch + 1
     } else {
@@ -198,7 +212,8 @@ fn volume_after_move(
     if reported.epoch <= volume.highest_epoch() {
         return None;
     }
-    let is_reachable_by_vm = location.node.is_none() || location.node.as_deref() == volume.holder_node();
+    let is_shared = location.node.is_none();
+    let is_reachable_by_vm = is_shared || location.node.as_deref() == volume.holder_node();
     let stays_attached = volume.vm().is_some() && is_reachable_by_vm;
     let mut updated = if stays_attached {
         volume.clone()
@@ -212,6 +227,26 @@ fn volume_after_move(
         _ => node.as_str(),
     };
     let (relocated, _) = updated.relocated(location, holder);
+    Some(relocated)
+}
+
+/// Returns the state of a local volume that has moved to `node` together with its VM. Returns `None` if the
+/// node's assignment of the VM does not list the volume.
+fn local_volume_after_vm_move(
+    id: VolumeId,
+    volume: &Volume,
+    node: &Name,
+    reported: &Assignment,
+) -> Option<Volume> {
+    let spec = reported.spec.as_ref()?;
+    let mut attached = spec.boot_volume.iter().chain(&spec.volumes);
+    let reported_volume = attached.find(|entry| entry.volume_id == id.to_string())?;
+    let location = parse_location(node, &reported_volume.class, &reported_volume.pool)?;
+    let caught_up = Volume {
+        epoch: reported_volume.epoch.max(volume.epoch),
+        ..volume.clone()
+    };
+    let (relocated, _) = caught_up.relocated(location, node.as_str());
     Some(relocated)
 }
 
@@ -275,14 +310,16 @@ impl Store {
         operation: Option<OperationRef>,
     ) -> Result<bool, StoreError> {
         let reason = "withdrawn, because the data was restored from the trash after Chainfire's backup";
-        let change = self.open_operation_updates(project, operation, |open| {
-            open.clone().end(Some(reason.to_owned()), now_ms())
-        });
-        self.commit(ACTION, change.await?).await
+        let change = self
+            .open_operation_updates(project, operation, |open| {
+                open.clone().end(Some(reason.to_owned()), now_ms())
+            })
+            .await?;
+        self.commit(ACTION, change).await
     }
 
-    /// Returns the writes that move a VM's records to the node that reported it. The sweep releases its claim
-    /// on the old node.
+    /// Returns the writes that move a VM's records to the node that reported it. A periodic cleanup, the
+    /// *sweep*, later releases the capacity that the VM has claimed on the old node.
     async fn relocate_vm_writes(
         &self,
         before: &VmRecord,
@@ -292,61 +329,43 @@ impl Store {
         let from = &before.placement.node;
         let to = after.placement.node.clone();
         let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
-        let mut write_set = group_membership_writes(before, &inputs, &to)?;
-        write_set = write_set.and(
-            self.update_claims_writes(&to, |alloc| alloc.restore(before.id, after.claim()))
-                .await?,
-        );
+        let group_writes = group_membership_writes(before, &inputs, &to)?;
+        let claim_writes = self
+            .update_claims_writes(&to, |alloc| alloc.restore(before.id, after.claim()))
+            .await?;
+        let mut write_set = group_writes.and(claim_writes);
+
+        // The eviction record tells the old node to remove its copy of the VM.
+        let eviction = EvictedRecord {
+            migrated: false,
+            ..migration_eviction_record(before, before.placement.epoch)
+        };
         write_set.writes.extend([
             Op::delete(keys::assign(from, before.id)),
-            encode(
-                &keys::evicted(from, before.id),
-                &EvictedRecord {
-                    migrated: false,
-                    ..migration_eviction_record(before, before.placement.epoch)
-                },
-            )?,
+            encode(&keys::evicted(from, before.id), &eviction)?,
             Op::delete(keys::evicted(&to, before.id)),
         ]);
         write_set.writes.extend(after.redirect_replication(from)?);
 
-        // Move the volumes too, and detach those that cannot follow.
-        let attached: Vec<_> = reported
-            .spec
-            .iter()
-            .flat_map(|spec| spec.boot_volume.iter().chain(&spec.volumes))
-            .collect();
+        // A shared volume follows the VM. A local one follows if the node reported it, or else is detached.
         for id in before.volumes.iter().map(|volume| volume.id) {
             let Some(stored) = self.volume(before.project_id, id).await? else {
                 continue;
             };
             let volume = &stored.value.volume;
-            // A local volume moved together with the VM, unless it was detached first.
-            let moved_with_vm = || {
-                let reported_volume = attached
-                    .iter()
-                    .find(|reported_volume| reported_volume.volume_id == id.to_string())?;
-                let caught_up = Volume {
-                    epoch: reported_volume.epoch.max(volume.epoch),
-                    ..volume.clone()
-                };
-                let new_location = location(&to, &reported_volume.class, &reported_volume.pool)?;
-                let (relocated, _) = caught_up.relocated(new_location, to.as_str());
-                Some(relocated)
+            let followed = match volume.moved(to.as_str()) {
+                Some(shared) => Some(shared),
+                None => local_volume_after_vm_move(id, volume, &to, reported),
             };
-            // A shared volume follows the VM. A local one follows if the node reported it, or else is
-            // detached.
             let next = VolumeRecord {
-                volume: volume
-                    .moved(to.as_str())
-                    .or_else(moved_with_vm)
-                    .unwrap_or_else(|| volume.freed()),
+                volume: followed.unwrap_or_else(|| volume.freed()),
                 ..stored.value.clone()
             };
             after.refresh_volume(&next);
-            after
-                .volumes
-                .retain(|attachment| attachment.id != id || next.volume.vm().is_some());
+            let is_detached = next.volume.vm().is_none();
+            if is_detached {
+                after.volumes.retain(|attachment| attachment.id != id);
+            }
             let key = keys::volume(before.project_id, id);
             write_set.guards.push(unchanged(&key, stored.revision));
             write_set.writes.push(encode(&key, &next)?);
@@ -373,8 +392,9 @@ impl Store {
                 return Ok(Some(()));
             };
             if stored.value.volume.moving.is_some() {
-                // The move was committed after the backup. Aborting it is safe: the copy's epoch is higher
-                // than the one in which the abort discards it.
+                // The backup shows a move in progress that has been committed since. Abort it, then catch up
+                // in the next attempt. The abort discards only a copy up to the move's epoch, and the file's
+                // epoch is higher, so no data is lost.
                 self.abort_move(&stored, INTERRUPTED).await?;
                 return Ok(None);
             }
@@ -397,9 +417,11 @@ impl Store {
                 let mut vm = vm.value.clone();
                 vm.generation += 1;
                 vm.refresh_volume(&after);
-                vm.volumes.retain(|attachment| {
-                    attachment.id != after.id || attachment.boot || after.volume.vm().is_some()
-                });
+                // A detached volume leaves the VM's list, unless the VM boots from it.
+                if after.volume.vm().is_none() {
+                    vm.volumes
+                        .retain(|attachment| attachment.id != after.id || attachment.boot);
+                }
                 vm
             });
             let change = VolumeChange {
@@ -433,6 +455,7 @@ mod tests {
         }
     }
 
+    /// Returns a node's report of the volume's file, which `own` last opened in `epoch`.
     fn file(epoch: u64) -> HeldVolume {
         HeldVolume {
             class: "local".to_owned(),
@@ -443,13 +466,14 @@ mod tests {
         }
     }
 
+    /// Returns the volume after `node` has reported its file.
     fn catch_up(volume: &Volume, node: &str, reported: &HeldVolume) -> Volume {
         updated_volume(volume, &node.parse().unwrap(), reported).unwrap_or_else(|| volume.clone())
     }
 
     #[test]
     fn a_copy_elsewhere_becomes_the_volume_only_if_it_is_newer_than_every_known_copy() {
-        for (copy_epoch, epoch, node) in [
+        for (copy_epoch, file_epoch, expected_node) in [
             (None, 5, "own"),
             (None, 6, "other"),
             // Epoch 6 was reserved for a copy, so a file in that epoch may be incomplete.
@@ -460,8 +484,12 @@ mod tests {
                 copy_epoch,
                 ..volume()
             };
-            let updated = catch_up(&before, "other", &file(epoch));
-            assert_eq!(updated.node.as_deref(), Some(node), "{copy_epoch:?}, {epoch}");
+            let updated = catch_up(&before, "other", &file(file_epoch));
+            assert_eq!(
+                updated.node.as_deref(),
+                Some(expected_node),
+                "{copy_epoch:?}, {file_epoch}"
+            );
         }
     }
 

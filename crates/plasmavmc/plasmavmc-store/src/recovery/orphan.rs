@@ -1,5 +1,6 @@
-//! Records of orphans: VMs and volumes that a node reports but no project has a record of. An orphan claims
-//! its capacity, and an orphaned VM also claims its addresses.
+//! Records of orphans: VMs and volumes that a node reports but no project has a record of, as after a restore
+//! of the database. An orphan *claims* (reserves) its capacity on the node, and an orphaned VM also claims
+//! its addresses.
 
 use std::collections::BTreeSet;
 
@@ -100,9 +101,10 @@ impl TrashRecord {
             vm: self.vm.as_deref()?.clone(),
             conflict: false,
         };
+        let current_project = None;
         Some(Orphan {
             id: self.id.to_string(),
-            ..orphan.to_api(None)
+            ..orphan.to_api(current_project)
         })
     }
 }
@@ -131,7 +133,7 @@ impl OrphanVolume {
 pub enum OrphanEntry {
     Vm(Box<Stored<OrphanVm>>),
     Volume(Stored<OrphanVolume>),
-    /// The superseded disk of a deleted project.
+    /// A trash item of a deleted project, with the disk that a failover left on the VM's old node.
     Superseded(Stored<TrashRecord>),
 }
 
@@ -159,9 +161,11 @@ impl Store {
         vm: &VmRecord,
         revision: i64,
     ) -> Result<(WriteSet, bool), StoreError> {
+        // The VM's address may have been given to another VM since.
         let address_key = keys::address(vm.network_number(), vm.placement.address);
         let holder = self.get::<ClaimRecord>(&address_key).await?;
-        let mut conflict = holder.as_ref().is_some_and(|holder| holder.value.vm != vm.id);
+        let holder_vm = holder.as_ref().map(|holder| holder.value.vm);
+        let mut conflict = holder_vm.is_some_and(|id| id != vm.id);
         let mut change = self
             .update_claims_writes(&vm.placement.node, |alloc| alloc.restore(vm.id, vm.resources))
             .await?;
@@ -179,18 +183,23 @@ impl Store {
             };
             let key = keys::network_number(number);
             let owner = self.get::<NetworkNumberRecord>(&key).await?;
-            conflict |= owner
+            if owner
                 .as_ref()
-                .is_some_and(|owner| owner.value.project_id != project);
+                .is_some_and(|owner| owner.value.project_id != project)
+            {
+                conflict = true;
+            }
             change.guards.push(unchanged(&key, revision_of(owner.as_ref())));
         }
-        // Claim the VM's other addresses, either all of them or none.
-        match self
+
+        // Claim the VM's other addresses. After any conflict, none of them is claimed.
+        let other_claims = self
             .claim_changes(vm.id, &Claims::new(), &vm.additional_claims())
-            .await?
-        {
-            Ok(claims) if !conflict => change = change.and(claims),
-            _ => conflict = true,
+            .await?;
+        match other_claims {
+            Ok(claim_writes) if !conflict => change = change.and(claim_writes),
+            Ok(_) => {}
+            Err(_) => conflict = true,
         }
 
         // An orphan with a conflict is recorded too, but without the claim on its address.
@@ -206,7 +215,8 @@ impl Store {
         change.writes.push(encode(&vm_key(vm.id), &orphan)?);
         if !conflict {
             change.writes.extend(claim_address(vm)?);
-        } else if holder.is_some_and(|holder| holder.value.vm == vm.id) {
+        } else if holder_vm == Some(vm.id) {
+            // The orphan took this claim before the conflict arose.
             change.writes.push(Op::delete(&address_key));
         }
         Ok((change, conflict))
@@ -231,25 +241,31 @@ impl Store {
         Ok(record.and(self.update_claims_writes(&volume.node, claim).await?))
     }
 
-    /// Deletes the records of a node's orphans that it no longer reports. The sweep releases their claims.
+    /// Deletes the records of a node's orphans that it no longer reports. A periodic cleanup later releases
+    /// their claims.
     pub(crate) async fn delete_vanished_orphans(
         &self,
         node: &Name,
         reported_ids: &BTreeSet<&str>,
     ) -> Result<(), StoreError> {
-        let vms = self.orphan_vms().await?.into_iter().filter(|orphan| {
+        // The key and revision of each record to delete.
+        let mut vanished = Vec::new();
+        for orphan in self.orphan_vms().await? {
             let vm = &orphan.value.vm;
-            vm.placement.node == *node && !reported_ids.contains(vm.id.to_string().as_str())
-        });
-        // A shared volume that this node does not report may merely be unmounted there.
-        let volumes = self.orphan_volumes().await?.into_iter().filter(|orphan| {
+            if vm.placement.node == *node && !reported_ids.contains(vm.id.to_string().as_str()) {
+                vanished.push((vm_key(vm.id), orphan.revision));
+            }
+        }
+        for orphan in self.orphan_volumes().await? {
             let volume = &orphan.value;
+            // A shared volume that this node does not report may merely be unmounted there.
             let is_local_to_node = volume.class == StorageClass::Local && volume.node == *node;
-            is_local_to_node && !reported_ids.contains(volume.id.to_string().as_str())
-        });
-        let vms = vms.map(|orphan| (vm_key(orphan.value.vm.id), orphan.revision));
-        let volumes = volumes.map(|orphan| (volume_key(orphan.value.id), orphan.revision));
-        for (key, revision) in vms.chain(volumes).collect::<Vec<_>>() {
+            if is_local_to_node && !reported_ids.contains(volume.id.to_string().as_str()) {
+                vanished.push((volume_key(volume.id), orphan.revision));
+            }
+        }
+
+        for (key, revision) in vanished {
             self.commit("forgetting an orphan", delete_record_writes(&key, revision))
                 .await?;
         }

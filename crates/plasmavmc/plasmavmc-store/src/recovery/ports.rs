@@ -1,7 +1,8 @@
 //! Rebuilds an orphaned VM's NICs from its assignment, and adapts them to the project that adopts the VM.
 //!
 //! An *orphan* exists on a node but has no record. Its *assignment* is the desired state that the node last
-//! received, in which 0 or an empty string means "not set". A *port* is the stored form of a NIC.
+//! received, in which 0 or an empty string means "not set". A *port* is the stored form of a NIC. A *claim*
+//! is a key that reserves one of a port's addresses.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -14,85 +15,108 @@ use plasmavmc_core::nic::{AllowedAddress, MacAddress};
 
 use crate::network::port_claims::{Claims, claims_of};
 use crate::network::security::groups_exist_guards;
-use crate::records::{NetworkOptions, Port, PortOptions, VmNetwork, VmRecord};
+use crate::records::{NetworkOptions, Port, PortOptions, VmBridge, VmNetwork, VmRecord};
 use crate::{Store, StoreError, WriteSet, keys, unchanged};
 
+/// The network number with which an assignment denotes the network that all projects share.
+const SHARED_NETWORK: u32 = 0;
+
 /// Rebuilds a port from an assignment's NIC; the inverse of `plasmavmc_hub::ports::nic`. `groups` are the IDs
-/// of its security groups.
+/// of its security groups. Returns `None` if a field is malformed.
 pub fn port_from_nic(nic: &Nic, groups: &[String]) -> Option<Port> {
     let address: Ipv4Addr = nic.address.parse().ok()?;
-    let mac: MacAddress = nic.mac.parse().ok()?;
+    let network = if nic.network == SHARED_NETWORK {
+        None
+    } else {
+        Some(network_from_nic(nic, address)?)
+    };
+    Some(Port {
+        index: nic.index.try_into().ok()?,
+        network,
+        address,
+        security_groups: group_names(groups)?,
+        options: options_from_nic(nic)?,
+    })
+}
 
-    // A group ID is `PROJECT_ID/NAME`. A port that has only the default group stores an empty list.
-    let mut names: Vec<&str> = groups
+/// Extracts the names from security group IDs, which have the form `PROJECT_ID/NAME`.
+fn group_names(ids: &[String]) -> Option<BTreeSet<Name>> {
+    let names: Vec<&str> = ids
         .iter()
         .filter_map(|id| id.split_once('/'))
         .map(|(_, name)| name)
         .collect();
+    // A port that has only the default group stores an empty set.
     if names.iter().all(|name| *name == DEFAULT_GROUP) {
-        names.clear();
+        return Some(BTreeSet::new());
     }
-    let group_names = names.into_iter().map(|name| name.parse().ok());
+    names.into_iter().map(|name| name.parse::<Name>().ok()).collect()
+}
 
-    let allowed = nic.allowed_addresses.iter().map(|allowed| {
-        Some(AllowedAddress {
-            range: allowed.range.parse().ok()?,
-            mac: allowed.mac.parse().ok(),
-        })
-    });
-    Some(Port {
-        index: nic.index.try_into().ok()?,
-        network: match nic.network {
-            // The shared network has no number.
-            0 => None,
-            _ => Some(network(nic, address)?),
+fn options_from_nic(nic: &Nic) -> Option<PortOptions> {
+    let mac: MacAddress = nic.mac.parse().ok()?;
+    // A MAC address in the reserved range is derived from the IP address, and is not stored.
+    let chosen_mac = if mac.is_reserved() { None } else { Some(mac) };
+
+    let mut allowed = Vec::new();
+    for entry in &nic.allowed_addresses {
+        allowed.push(AllowedAddress {
+            range: entry.range.parse().ok()?,
+            mac: entry.mac.parse().ok(),
+        });
+    }
+    Some(PortOptions {
+        serial: nic.serial,
+        mac: chosen_mac,
+        fixed_address: nic.static_ipv4,
+        bridged: BridgedOptions {
+            static_ipv4: nic.static_ipv4,
+            static_ipv6: nic.static_ipv6.parse().ok(),
+            trunk_vlans: nic
+                .trunk_vlans
+                .iter()
+                .filter_map(|vlan| u16::try_from(*vlan).ok())
+                .collect(),
+            unfiltered: nic.unfiltered,
         },
-        address,
-        security_groups: group_names.collect::<Option<_>>()?,
-        options: PortOptions {
-            serial: nic.serial,
-            // A MAC address in the reserved range is derived from the IP address, and is not stored.
-            mac: Some(mac).filter(|mac| !mac.is_reserved()),
-            fixed_address: nic.static_ipv4,
-            bridged: BridgedOptions {
-                static_ipv4: nic.static_ipv4,
-                static_ipv6: nic.static_ipv6.parse().ok(),
-                trunk_vlans: nic
-                    .trunk_vlans
-                    .iter()
-                    .filter_map(|vlan| u16::try_from(*vlan).ok())
-                    .collect(),
-                unfiltered: nic.unfiltered,
-            },
-            ipv6: nic.ipv6_address.parse().ok(),
-            allowed: allowed.collect::<Option<_>>()?,
-            mtu: mtu(nic.mtu),
-            ingress_bits_per_second: Some(nic.ingress_bits_per_second).filter(|rate| *rate > 0),
-            egress_bits_per_second: Some(nic.egress_bits_per_second).filter(|rate| *rate > 0),
-        },
+        ipv6: nic.ipv6_address.parse().ok(),
+        allowed,
+        mtu: optional_mtu(nic.mtu),
+        ingress_bits_per_second: optional_rate(nic.ingress_bits_per_second),
+        egress_bits_per_second: optional_rate(nic.egress_bits_per_second),
     })
 }
 
-fn mtu(mtu: u32) -> Option<u16> {
+fn optional_mtu(mtu: u32) -> Option<u16> {
     u16::try_from(mtu).ok().filter(|mtu| *mtu > 0)
 }
 
-/// Rebuilds a NIC's network. An assignment does not name a private network, so that gets a generated name.
-fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
-    let mask = u32::MAX.checked_shl(u32::BITS.checked_sub(nic.prefix_length)?)?;
+fn optional_rate(bits_per_second: u64) -> Option<u64> {
+    (bits_per_second > 0).then_some(bits_per_second)
+}
+
+/// Rebuilds a NIC's network. An assignment does not name a private network, so such a network gets a
+/// generated name.
+fn network_from_nic(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
+    let is_bridged = !nic.bridged_network.is_empty();
+    let name: Name = if is_bridged {
+        nic.bridged_network.parse().ok()?
+    } else {
+        format!("network-{}", nic.network).parse().ok()?
+    };
+
+    let host_bits = u32::BITS.checked_sub(nic.prefix_length)?;
+    let mask = u32::MAX.checked_shl(host_bits)?;
     let base = Ipv4Addr::from_bits(address.to_bits() & mask);
     let ranges = nic.secondary_ranges.iter().map(|range| range.parse().ok());
     Some(VmNetwork {
-        name: match nic.bridged_network.as_str() {
-            "" => format!("network-{}", nic.network).parse().ok()?,
-            name => name.parse().ok()?,
-        },
+        name,
         number: nic.network.try_into().ok()?,
         subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
         options: NetworkOptions {
             ipv6: nic.ipv6_address.parse().ok().map(plasmavmc_core::Subnet6::of),
-            mtu: mtu(nic.network_mtu),
-            bridge: (!nic.bridged_network.is_empty()).then(Default::default),
+            mtu: optional_mtu(nic.network_mtu),
+            bridge: is_bridged.then(VmBridge::default),
             secondary_ranges: ranges.collect::<Option<_>>()?,
         },
     })
@@ -113,10 +137,10 @@ impl Store {
         let project = vm.project_id;
         let networks = self.networks(project).await?;
         self.adopt_primary_port(reported, vm, notes).await?;
-
         let groups = self.adopt_secondary_ports(vm, notes).await?;
 
-        // `released` leaves out the retained claims, so those are written again for the adopting project.
+        // `claim_updates` skips a claim that is the same in both of its arguments. The retained claims are
+        // left out of `released`, so that they are written again for the adopting project.
         let retained = vm.additional_claims();
         let mut released = reported.additional_claims();
         released.retain(|key, _| !retained.contains_key(key));
@@ -138,21 +162,27 @@ impl Store {
         let project = vm.project_id;
         let mut groups: BTreeSet<Name> = BTreeSet::new();
         for mut port in std::mem::take(&mut vm.nics.secondary) {
+            // The running guest keeps its NIC, so the network must still have the same number and subnet. The
+            // subnet of a bridged network is that of the LAN, and is not compared.
             let project_network = self
                 .network_of(project, &port)
                 .await?
                 .filter(|project_network| Some(project_network.number) == port.network_number());
             let has_same_network = match (&project_network, &port.network) {
                 (Some(current), Some(former)) => current.subnet == former.subnet || port.bridge().is_some(),
+                // The shared network always exists.
                 (None, None) => true,
                 _ => false,
             };
-            let mut is_usable = has_same_network
-                && port.network_number() != vm.network_number()
-                && self.can_claim_port(vm, &port).await?;
+            let is_in_primary_network = port.network_number() == vm.network_number();
+            let mut is_usable =
+                has_same_network && !is_in_primary_network && self.can_claim_port(vm, &port).await?;
             for name in &port.security_groups {
-                is_usable &= self.security_group(project, name).await?.is_some();
+                if self.security_group(project, name).await?.is_none() {
+                    is_usable = false;
+                }
             }
+
             if is_usable {
                 port.network = project_network;
                 groups.extend(port.security_groups.iter().cloned());
@@ -177,27 +207,32 @@ impl Store {
     ) -> Result<(), StoreError> {
         let has_same_address = vm.network_number() == reported.network_number()
             && vm.placement.address == reported.placement.address;
-        // A bridged port needs its MAC address even if its network has changed.
+        // A bridged port has no derived MAC address, so it keeps its own even if its network has changed.
         let is_bridged = vm.primary_port().bridge().is_some();
         let keeps_options =
             (has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?;
-        if !keeps_options {
-            let primary = &mut vm.nics.primary;
-            if let Some(address) = primary.bridged.static_ipv6.take() {
-                notes.push(format!("NIC 0 lost its address {address}"));
-            }
-            if primary.mac.is_some() || !primary.allowed.is_empty() {
-                primary.allowed.clear();
-                notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
-                // This restarts the guest with the changed NIC.
-                vm.boot_generation = vm.generation;
-            }
-            vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
+        if keeps_options {
+            return Ok(());
         }
+
+        let primary = &mut vm.nics.primary;
+        if let Some(address) = primary.bridged.static_ipv6.take() {
+            notes.push(format!("NIC 0 lost its address {address}"));
+        }
+        if primary.mac.is_some() || !primary.allowed.is_empty() {
+            primary.allowed.clear();
+            notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
+            // This restarts the guest with the changed NIC.
+            vm.boot_generation = vm.generation;
+        }
+        // A bridged port gets a random MAC address. Any other port derives one from its IP address.
+        vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
         Ok(())
     }
 
-    /// Looks up a port's network in the project's current networks: by number and subnet, or else by name.
+    /// Looks up a port's network among those that the project may use now. A bridged network is found by
+    /// name, and a private one by number and subnet, or else by name. Returns `None` if there is no such
+    /// network, and for a port in the shared network.
     pub async fn network_of(
         &self,
         project: hearth_types::ProjectId,

@@ -1,11 +1,12 @@
 //! Reconciles the records with the VMs and volumes that a node reports (its holdings).
 //!
-//! An orphan is a VM or volume that exists on a node but has no record in any project.
+//! An *orphan* is a VM or volume that exists on a node but has no record in any project. A node reports each
+//! VM by its *assignment*, the desired state that the node last received. A VM's *epoch* rises whenever the
+//! VM is placed on another node, and the copy that it leaves behind is then *superseded*.
 //!
-//! A VM's *epoch* rises whenever it gets another node. In the `retry` closures, `Ok(None)` means that the
-//! commit conflicted and is tried again.
+//! In the `retry` closures, `Ok(None)` means that the commit conflicted and is tried again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::Compare;
 use hearth_types::{Name, VmId, VolumeId};
@@ -33,14 +34,17 @@ impl Store {
         node: &Name,
         holdings: &Holdings,
     ) -> Result<HoldingsReply, StoreError> {
-        let ids = holdings.vms.iter().map(|vm| vm.vm_id.as_str());
-        let ids = ids.chain(holdings.volumes.iter().map(|volume| volume.volume_id.as_str()));
-        self.delete_vanished_orphans(node, &ids.collect()).await?;
+        let vm_ids = holdings.vms.iter().map(|vm| vm.vm_id.as_str());
+        let volume_ids = holdings.volumes.iter().map(|volume| volume.volume_id.as_str());
+        let reported_ids: BTreeSet<&str> = vm_ids.chain(volume_ids).collect();
+        self.delete_vanished_orphans(node, &reported_ids).await?;
+
         let mut reply = HoldingsReply::default();
         // VMs go first, because a VM that has moved takes its volumes with it.
         self.reconcile_reported_vms(node, holdings, &mut reply).await?;
         self.reconcile_reported_volumes(node, holdings, &mut reply)
             .await?;
+        // Older releases did not record a VM's disk files, so they are filled in from the report.
         self.infer_disks(node, holdings).await?;
         Ok(reply)
     }
@@ -51,62 +55,77 @@ impl Store {
         holdings: &Holdings,
         reply: &mut HoldingsReply,
     ) -> Result<(), StoreError> {
-        let vms = holdings
-            .vms
-            .iter()
-            .filter(|vm| !vm.delete && vm.migrate_in.is_none());
-        let vms: Vec<(VmId, &Assignment)> = vms.filter_map(|vm| Some((vm.vm_id.parse().ok()?, vm))).collect();
+        // VMs that are being deleted, or that are still migrating to the node, are left alone.
+        let mut reported: Vec<(VmId, &Assignment)> = Vec::new();
+        for assignment in &holdings.vms {
+            if !assignment.delete
+                && assignment.migrate_in.is_none()
+                && let Ok(id) = assignment.vm_id.parse::<VmId>()
+            {
+                reported.push((id, assignment));
+            }
+        }
+
         // Read orphans before records, so that a concurrently adopted VM appears in both reads rather than in
         // neither.
         let orphans = self.orphan_vms().await?.into_iter();
-        let orphans: BTreeMap<_, _> = orphans
+        let orphan_revisions: BTreeMap<_, _> = orphans
             .map(|orphan| (orphan.value.vm.id, orphan.revision))
             .collect();
         let assigned = self.assignments(node).await?.vms.into_iter();
         let mut records: BTreeMap<VmId, VmRecord> = assigned.map(|vm| (vm.id, vm)).collect();
-        // Read all VMs of the cluster only if the node has one that is not assigned to it.
-        if vms.iter().any(|(id, _)| !records.contains_key(id)) {
+        // Read all VMs of the cluster only if the node has a VM that is not assigned to it.
+        if reported.iter().any(|(id, _)| !records.contains_key(id)) {
             let all_vms = self.list_all::<VmRecord>(keys::VMS).await?.into_iter();
             records = all_vms.map(|vm| (vm.value.id, vm.value)).collect();
         }
 
-        for (id, vm) in vms {
+        for (id, assignment) in reported {
             if let Some(record) = records.get(&id) {
-                self.catch_up_vm(node, record, vm).await?;
+                self.catch_up_vm(node, record, assignment).await?;
                 // The VM is neither placed on this node nor migrating to it.
                 if record.side_of(node).is_none() {
-                    self.supersede(node, record, vm.epoch).await?;
+                    self.supersede(node, record, assignment.epoch).await?;
                 }
-            } else if self
-                .evicted(node, id)
-                .await?
-                .is_some_and(|evicted| vm.epoch <= evicted.epoch)
-            {
-                // The VM was evicted from this node, and the session tells the agent to remove it.
-            } else if !holdings.confirmed.contains(&vm.vm_id) {
-                reply.unconfirmed.push(vm.vm_id.clone());
-            } else if let Some(record) = vm_record(vm, node) {
-                let revision = orphans.get(&id).copied().unwrap_or(ABSENT_REVISION);
-                let has_conflict = self.record_orphan_vm(&record, revision).await?;
-                if has_conflict {
-                    reply.stop.push(vm.vm_id.clone());
-                }
-            } else {
+                continue;
+            }
+
+            // The VM has no record. If it was evicted from this node, the node is already told to remove it.
+            let eviction = self.evicted(node, id).await?;
+            if eviction.is_some_and(|eviction| assignment.epoch <= eviction.epoch) {
+                continue;
+            }
+            if !holdings.confirmed.contains(&assignment.vm_id) {
+                reply.unconfirmed.push(assignment.vm_id.clone());
+                continue;
+            }
+
+            // The node has confirmed the VM, so it is an orphan.
+            let Some(record) = vm_record(assignment, node) else {
                 tracing::error!(
                     %node,
                     vm = %id,
                     "the node has an unknown VM whose assignment cannot be read"
                 );
+                continue;
+            };
+            let revision = orphan_revisions.get(&id).copied().unwrap_or(ABSENT_REVISION);
+            let has_conflict = self.record_orphan_vm(&record, revision).await?;
+            if has_conflict {
+                reply.stop.push(assignment.vm_id.clone());
             }
         }
         Ok(())
     }
 
-    /// Whether a copy of the VM in `epoch` on another node has been replaced. Equal epochs count after a
-    /// restore, because a failover can then reuse the epoch of a node that reports late.
+    /// Whether a copy of the VM in `epoch` on another node has been replaced.
     async fn is_superseded(&self, vm: &VmRecord, epoch: u64) -> Result<bool, StoreError> {
-        Ok(epoch < vm.placement.epoch
-            || (epoch == vm.placement.epoch && self.cluster_record().await?.restored))
+        if epoch == vm.placement.epoch {
+            // After a restore, a failover can reuse the epoch of a node that has not reported yet. The copy
+            // on that node is then superseded although its epoch is the current one.
+            return Ok(self.cluster_record().await?.restored);
+        }
+        Ok(epoch < vm.placement.epoch)
     }
 
     /// Tells a node to move its outdated copy of a VM to the trash. Such a copy remains if its directory was
@@ -124,12 +143,13 @@ impl Store {
         }
         let key = keys::evicted(node, vm.id);
         let stored = self.get::<EvictedRecord>(&key).await?;
-        if stored.as_ref().is_some_and(|stored| stored.value.epoch >= epoch) {
+        let is_already_evicted = stored.as_ref().is_some_and(|stored| stored.value.epoch >= epoch);
+        if is_already_evicted {
             return Ok(());
         }
 
+        // The eviction record names the trash item that receives the copy.
         let existing_item = self.trash_item_of_copy(vm, node, epoch).await?;
-
         let eviction = EvictedRecord {
             migrated: false,
             trash_item: Some(existing_item.unwrap_or_else(uuid::Uuid::now_v7)),
@@ -152,21 +172,21 @@ impl Store {
         node: &Name,
         epoch: u64,
     ) -> Result<Option<uuid::Uuid>, StoreError> {
-        let items = self
-            .trash(Some(vm.project_id))
-            .await?
-            .into_iter()
-            .map(|item| item.value);
-        // Epochs can repeat after a restore, so an item with this epoch may belong to another copy that the
-        // user has purged. Reuse only an item that is still retained.
-        let mut items = items
-            .filter(|item| item.reason == TrashReason::Superseded && item.state == TrashItemState::Retained);
-        let item = items.find(|item| {
-            item.vm.as_ref().is_some_and(|old| {
+        for stored in self.trash(Some(vm.project_id)).await? {
+            let item = stored.value;
+            let is_same_copy = item.vm.as_ref().is_some_and(|old| {
                 old.id == vm.id && old.placement.epoch == epoch && old.placement.node == *node
-            })
-        });
-        Ok(item.map(|item| item.id))
+            });
+            // Epochs can repeat after a restore, so an item with this epoch may belong to another copy that
+            // the user has purged. Reuse only an item that is still retained.
+            if is_same_copy
+                && item.reason == TrashReason::Superseded
+                && item.state == TrashItemState::Retained
+            {
+                return Ok(Some(item.id));
+            }
+        }
+        Ok(None)
     }
 
     /// Records an orphaned VM. Returns true if its address or network conflicts with another owner's.
@@ -174,10 +194,10 @@ impl Store {
     async fn record_orphan_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
         retry(ACTION, || async {
             let stored = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
-            // Skip the VM if it was adopted or deleted meanwhile, or if another node has it in a later epoch.
-            if revision_of(stored.as_ref()) != revision
-                || stored.is_some_and(|stored| stored.value.vm.placement.epoch > vm.placement.epoch)
-            {
+            let was_adopted_or_deleted = revision_of(stored.as_ref()) != revision;
+            let has_newer_copy_elsewhere =
+                stored.is_some_and(|stored| stored.value.vm.placement.epoch > vm.placement.epoch);
+            if was_adopted_or_deleted || has_newer_copy_elsewhere {
                 let conflict = false;
                 return Ok(Some(conflict));
             }
@@ -206,7 +226,8 @@ impl Store {
             return Ok(());
         }
         let orphans = self.orphan_volumes().await?.into_iter();
-        let orphans: BTreeMap<_, _> = orphans.map(|orphan| (orphan.value.id, orphan.revision)).collect();
+        let orphan_revisions: BTreeMap<_, _> =
+            orphans.map(|orphan| (orphan.value.id, orphan.revision)).collect();
         let records = self.list_all::<VolumeRecord>(keys::VOLUMES).await?.into_iter();
         let records: BTreeMap<_, _> = records.map(|volume| (volume.value.id, volume.value)).collect();
         for volume in &holdings.volumes {
@@ -216,7 +237,7 @@ impl Store {
             if let Some(record) = records.get(&id) {
                 self.catch_up_volume(node, record, volume).await?;
             } else if holdings.confirmed.contains(&volume.volume_id) {
-                let revision = orphans.get(&id).copied().unwrap_or(ABSENT_REVISION);
+                let revision = orphan_revisions.get(&id).copied().unwrap_or(ABSENT_REVISION);
                 self.record_orphan_volume(node, id, volume, revision).await?;
             } else {
                 reply.unconfirmed.push(volume.volume_id.clone());
@@ -225,6 +246,7 @@ impl Store {
         Ok(())
     }
 
+    /// Records an orphaned volume. `revision` is as for [`Self::record_orphan_vm`].
     async fn record_orphan_volume(
         &self,
         node: &Name,
@@ -239,7 +261,7 @@ impl Store {
             version: VERSION,
             id,
             class,
-            pool: Some(reported.pool.clone()).filter(|pool| !pool.is_empty()),
+            pool: (!reported.pool.is_empty()).then(|| reported.pool.clone()),
             node: node.clone(),
             size_bytes: reported.size_bytes,
             epoch: reported.epoch,

@@ -1,8 +1,11 @@
-//! Rebuilds a VM's record from the assignment in its node's journal; the inverse of
-//! `plasmavmc_hub::convert::assignment`.
+//! Rebuilds the record of a VM that a node has but the database does not. The source is the VM's
+//! *assignment*, the desired state that the node last received and keeps in its journal. This is the inverse
+//! of `plasmavmc_hub::convert::assignment`.
 
-use hearth_types::{Labels, Name};
-use plasmavmc_client::agent::{Assignment, ImageRef, Power, Restart, Volume};
+use std::collections::BTreeMap;
+
+use hearth_types::{Labels, Name, ProjectId};
+use plasmavmc_client::agent::{Assignment, ImageRef, Power, Restart, VmSpec, Volume};
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::{Desired, Hypervisor, NetworkMode, Resources};
 use uuid::Uuid;
@@ -34,33 +37,23 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
     let nic = spec.nic.as_ref()?;
     let id: hearth_types::VmId = assignment.vm_id.parse().ok()?;
     let primary = ports::port_from_nic(nic, &spec.security_groups)?;
-    let secondary = spec
-        .secondary_nics
-        .iter()
-        .map(|nic| ports::port_from_nic(nic, &nic.security_groups));
-    // Security group IDs have the form `PROJECT_ID/NAME`. They are the node's only source of the project ID.
-    let mut groups = spec
-        .security_groups
-        .iter()
-        .filter_map(|group| group.split_once('/'));
-    let project_id = groups.find_map(|(project, _)| project.parse().ok());
-    let boot = spec.boot_volume.iter().map(|entry| {
-        Some(VmVolume {
-            boot: true,
-            ..volume(entry)?
-        })
-    });
-    let others = spec.volumes.iter().map(volume);
+    let mut secondary = Vec::new();
+    for secondary_nic in &spec.secondary_nics {
+        secondary.push(ports::port_from_nic(
+            secondary_nic,
+            &secondary_nic.security_groups,
+        )?);
+    }
     Some(VmRecord {
         description: String::new(),
         version: VERSION,
         id,
-        project_id: project_id.unwrap_or(NO_PROJECT),
+        project_id: project_id(spec).unwrap_or(NO_PROJECT),
         project: spec.project.parse().ok()?,
         name: spec.name.parse().ok()?,
         image: match &spec.image {
             None => None,
-            Some(base) => Some(image(base)?),
+            Some(base) => Some(image_reference(base)?),
         },
         resources: Resources {
             vcpus: spec.vcpus,
@@ -71,6 +64,7 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         ssh_keys: spec.ssh_keys.clone(),
         user_data: spec.user_data.clone(),
         hypervisor: match spec.hypervisor.as_str() {
+            // An assignment from before the support for several hypervisors names none.
             "" => Hypervisor::KVM,
             name => name.parse().ok()?,
         },
@@ -89,6 +83,7 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         placement: VmPlacement {
             node: node.clone(),
             epoch: assignment.epoch,
+            // Only a routed NIC is given a gateway.
             network_mode: if nic.gateway.is_empty() {
                 NetworkMode::User
             } else {
@@ -105,7 +100,7 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         security_groups: primary.security_groups,
         nics: Nics {
             primary: primary.options,
-            secondary: secondary.collect::<Option<_>>()?,
+            secondary,
             retired: Vec::new(),
         },
         ha: spec.movable,
@@ -116,15 +111,11 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         },
         rescue: match &spec.rescue {
             None => None,
-            Some(rescue) => Some(image(rescue)?),
+            Some(rescue) => Some(image_reference(rescue)?),
         },
-        cdroms: spec
-            .cdroms
-            .iter()
-            .map(|(drive, cd)| Some((u8::try_from(*drive).ok()?, image(cd)?)))
-            .collect::<Option<_>>()?,
+        cdroms: cdroms(spec)?,
         boot_generation: assignment.boot_generation,
-        volumes: boot.chain(others).collect::<Option<_>>()?,
+        volumes: attached_volumes(spec)?,
         migration: None,
         aborted_epoch: aborted_epoch(assignment),
         snapshots: Snapshots::default().recover_from_plan(assignment.snapshots.as_ref()),
@@ -153,14 +144,47 @@ pub const fn power_generation(assignment: &Assignment) -> u64 {
     }
 }
 
-/// Returns the epoch of the last aborted migration. A migration that was still in progress counts as aborted,
-/// so that its epoch is never reused.
+/// Returns the epoch of the last aborted migration, which the protocol calls `spent_epoch`. Each placement of
+/// a VM has its own epoch. A migration that was still in progress counts as aborted, so that its epoch is
+/// never reused.
 pub fn aborted_epoch(assignment: &Assignment) -> u64 {
     let migration_epoch = assignment.migrate_out.as_ref().map_or(0, |out| out.epoch);
     assignment.spent_epoch.max(migration_epoch)
 }
 
-fn image(image: &ImageRef) -> Option<ImageReference> {
+/// Extracts the project's ID from the IDs of the security groups, which have the form `PROJECT_ID/NAME`. An
+/// assignment contains the ID nowhere else.
+fn project_id(spec: &VmSpec) -> Option<ProjectId> {
+    spec.security_groups
+        .iter()
+        .filter_map(|group| group.split_once('/'))
+        .find_map(|(project, _)| project.parse().ok())
+}
+
+fn cdroms(spec: &VmSpec) -> Option<BTreeMap<u8, ImageReference>> {
+    let mut images = BTreeMap::new();
+    for (drive, image) in &spec.cdroms {
+        let drive = u8::try_from(*drive).ok()?;
+        images.insert(drive, image_reference(image)?);
+    }
+    Some(images)
+}
+
+/// Returns the VM's volumes, with the boot volume first.
+fn attached_volumes(spec: &VmSpec) -> Option<Vec<VmVolume>> {
+    let mut volumes = Vec::new();
+    if let Some(entry) = &spec.boot_volume {
+        let mut volume = vm_volume(entry)?;
+        volume.boot = true;
+        volumes.push(volume);
+    }
+    for entry in &spec.volumes {
+        volumes.push(vm_volume(entry)?);
+    }
+    Some(volumes)
+}
+
+fn image_reference(image: &ImageRef) -> Option<ImageReference> {
     let id: hearth_types::ImageId = image.id.parse().ok()?;
     let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
     Some(ImageReference {
@@ -175,7 +199,7 @@ fn image(image: &ImageRef) -> Option<ImageReference> {
     })
 }
 
-fn volume(spec: &Volume) -> Option<VmVolume> {
+fn vm_volume(spec: &Volume) -> Option<VmVolume> {
     let id: hearth_types::VolumeId = spec.volume_id.parse().ok()?;
     Some(VmVolume {
         id,
@@ -184,7 +208,7 @@ fn volume(spec: &Volume) -> Option<VmVolume> {
         serial: spec.serial.clone(),
         since_generation: 0,
         class: spec.class.parse().ok()?,
-        pool: Some(spec.pool.clone()).filter(|pool| !pool.is_empty()),
+        pool: (!spec.pool.is_empty()).then(|| spec.pool.clone()),
         size_bytes: spec.size_bytes,
         image: None,
         source: None,

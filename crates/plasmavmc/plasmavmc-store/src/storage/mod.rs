@@ -30,7 +30,7 @@ fn key(node: &str, id: &str) -> String {
     format!("{TASKS}{node}/{id}")
 }
 
-/// Storage work that a node performs outside any VM's assignment.
+/// Storage work that a node performs on its own, not as part of running one of its VMs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
@@ -39,13 +39,16 @@ pub enum Task {
         copy: VolumeCopy,
         trash_item: Option<Uuid>,
     },
-    /// Copies a detached volume. The sending node gets `from`, and the receiving node `to`.
+    /// Copies a detached volume. `from` is set in the task of the sending node, and `to` in that of the
+    /// receiving node. A node that does both gets both.
     Move {
         project: ProjectId,
         volume: VolumeId,
         from: Option<VolumeCopy>,
         to: Option<VolumeCopy>,
+        /// The other node.
         peer: String,
+        /// Where the receiving node listens. Empty until that is known.
         address: String,
     },
     /// Accepts the replication runs of a VM from the node `source`.
@@ -102,7 +105,8 @@ impl VmRecord {
 }
 
 impl NodeSnapshot {
-    /// Returns a pool's claimable capacity in bytes, or `None` if the node has no such pool.
+    /// Returns the claimable capacity in bytes of the named pool or, for `None`, the default pool. Returns
+    /// `None` if the node has no such pool.
     pub fn pool_capacity(&self, policy: &Policy, pool: Option<&str>) -> Option<u64> {
         let info = &self.info.value;
         let size_bytes = match pool {
@@ -135,17 +139,19 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn apply_storage_report(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
         retry(ACTION, || async {
-            // A report on a task has an empty `vm_id`.
+            // A report on a task has an empty `vm_id`, which does not parse.
             let is_done = match report.vm_id.parse() {
                 Ok(vm) => self.apply_vm_storage_report(node, vm, report).await?,
                 Err(_) => self.apply_task_report(node, report).await?,
             };
+            // After a conflict, `None` makes `retry` start over.
             Ok(is_done.then_some(()))
         })
         .await
     }
 
-    /// Applies a report on a VM's disk move or replication. Returns false on a conflict.
+    /// Applies a report on a VM's disk move or replication. Returns true if the report was applied or can be
+    /// ignored, and false on a conflict.
     async fn apply_vm_storage_report(
         &self,
         node: &Name,
@@ -156,30 +162,35 @@ impl Store {
             return Ok(true);
         };
         let project = assign.value.project_id;
-        let vm = self.get::<VmRecord>(&keys::vm(project, vm)).await?;
-        let Some(vm) = vm.filter(|vm| vm.value.placement.node == *node) else {
+        let Some(vm) = self.get::<VmRecord>(&keys::vm(project, vm)).await? else {
             return Ok(true);
         };
-        match &vm.value.disks.current_move {
-            // Before the node suspends the guest's I/O, it checks that the control plane can commit the move.
-            // Echoing its request number confirms that.
-            Some(disk_move) if disk_move.id == report.id && report.request != 0 => {
-                let mut after = vm.value.clone();
-                after.disks.current_move = Some(Box::new(DiskMove {
-                    request: report.request,
-                    ..*disk_move.clone()
-                }));
-                self.commit(ACTION, vm_rewrite(&vm, &after)?).await
-            }
-            Some(disk_move) if disk_move.id == report.id => {
-                self.apply_move_report(node, project, disk_move.to.volume, report)
-                    .await
-            }
-            _ => self.apply_replication_report(node, &vm, report).await,
+        if vm.value.placement.node != *node {
+            return Ok(true);
         }
+
+        let current_move = vm.value.disks.current_move.as_deref();
+        let Some(disk_move) = current_move.filter(|disk_move| disk_move.id == report.id) else {
+            return self.apply_replication_report(node, &vm, report).await;
+        };
+
+        // Before the node suspends the guest's I/O, it checks that the control plane can commit the move. The
+        // node sends a request number, and waits until that number comes back in the VM's record.
+        let asks_for_confirmation = report.request != 0;
+        if asks_for_confirmation {
+            let mut after = vm.value.clone();
+            after.disks.current_move = Some(Box::new(DiskMove {
+                request: report.request,
+                ..disk_move.clone()
+            }));
+            return self.commit(ACTION, vm_rewrite(&vm, &after)?).await;
+        }
+        self.apply_move_report(node, project, disk_move.to.volume, report)
+            .await
     }
 
-    /// Applies a report on a [`Task`]. Returns false on a conflict.
+    /// Applies a report on a [`Task`]. Returns true if the report was applied or can be ignored, and false on
+    /// a conflict.
     async fn apply_task_report(&self, node: &Name, report: &StorageReport) -> Result<bool, StoreError> {
         let key = key(node.as_str(), &report.id);
         let Some(stored) = self.get::<TaskRecord>(&key).await? else {
@@ -209,9 +220,9 @@ impl Store {
         for task in tasks {
             // Keep replica tasks: a new host may join under the lost node's name and then receives the
             // replica.
-            if !matches!(task.value.task, Task::KeepReplica { .. })
-                && nodes.iter().all(|node| node.name.as_str() != task.value.node)
-            {
+            let is_replica_task = matches!(task.value.task, Task::KeepReplica { .. });
+            let node_exists = nodes.iter().any(|node| node.name.as_str() == task.value.node);
+            if !is_replica_task && !node_exists {
                 let mut change = delete_record_writes(&key(&task.value.node, &task.value.id), task.revision);
                 change.guards.push(leader.clone());
                 self.commit(ACTION, change).await?;

@@ -3,8 +3,8 @@
 //! When the node reports that the new copy is complete, one transaction switches the volume to it. The
 //! operation ends once the node has opened the volume at its new location.
 //!
-//! A root disk that is not a volume is copied into a new volume, which is attached to the VM only by that
-//! transaction.
+//! A root disk that is a file in the VM's directory is *converted*: it is copied into a new volume, which
+//! only that transaction attaches to the VM.
 //!
 //! A volume's *epoch* rises whenever another node may open it. Each copy has its own epoch, so a late order
 //! to discard an old copy cannot destroy a newer one.
@@ -38,10 +38,11 @@ impl VolumeRecord {
         }
     }
 
-    /// Returns the operation that gives `node` its task in the move of a detached volume. A remote sender
-    /// gets its task once the receiver's `address` is known.
+    /// Returns the write that gives `node` its task in the move of a detached volume. The node is the sender,
+    /// the receiver, or both. A remote sender gets its task once the receiver's `address` is known.
     pub fn move_task(&self, disk_move: &Move, node: &str, address: &str) -> Result<Op, StoreError> {
         let is_sender = node == disk_move.sender;
+        let is_receiver = node == disk_move.receiver();
         let peer = if is_sender {
             disk_move.receiver()
         } else {
@@ -51,7 +52,7 @@ impl VolumeRecord {
             project: self.project_id,
             volume: self.id,
             from: is_sender.then(|| self.copy_at(self.volume.location(), self.volume.epoch)),
-            to: (node == disk_move.receiver()).then(|| self.copy_at(disk_move.to.clone(), disk_move.epoch)),
+            to: is_receiver.then(|| self.copy_at(disk_move.to.clone(), disk_move.epoch)),
             peer: peer.to_owned(),
             address: address.to_owned(),
         };
@@ -77,8 +78,8 @@ impl VmRecord {
 }
 
 /// The records and writes that complete or abort a move, while they are being assembled.
-struct MoveCompletion {
-    volume: VolumeRecord,
+struct MoveEnd {
+    record: VolumeRecord,
     vm: Option<VmUpdate>,
     change: WriteSet,
 }
@@ -88,22 +89,23 @@ struct VmUpdate {
     after: VmRecord,
 }
 
-impl MoveCompletion {
-    /// Returns the VM if the move converts its root disk into the volume. Only in that case does the volume
-    /// name a VM that does not list it yet.
+impl MoveEnd {
+    /// Returns the VM if the move converts its root disk into the volume.
     fn converted_vm(&mut self) -> Option<&mut VmUpdate> {
-        self.vm.as_mut().filter(|vm| {
-            vm.after
-                .volumes
-                .iter()
-                .all(|attachment| attachment.id != self.volume.id)
-        })
+        // Only during a conversion does the volume name a VM that does not list the volume yet.
+        let vm = self.vm.as_mut()?;
+        let is_listed = vm
+            .after
+            .volumes
+            .iter()
+            .any(|attachment| attachment.id == self.record.id);
+        if is_listed { None } else { Some(vm) }
     }
 
     fn into_write_set(self, before: &Stored<VolumeRecord>, extra: WriteSet) -> Result<WriteSet, StoreError> {
         VolumeChange {
             before: Some(before),
-            after: Some(&self.volume),
+            after: Some(&self.record),
             vm: self.vm.as_ref().map(|vm| (&vm.before, &vm.after)),
             quota: None,
             alloc: None,
@@ -127,7 +129,7 @@ fn record_progress(operation: &mut OperationRecord, report: &StorageReport) {
 
 impl Store {
     /// Applies a node's report on a move: aborts it on an error, completes it, or records its progress.
-    /// Returns false if the transaction conflicted.
+    /// Returns true if the report was applied or is outdated, and false if the transaction conflicted.
     pub(super) async fn apply_move_report(
         &self,
         node: &Name,
@@ -138,15 +140,11 @@ impl Store {
         let Some(stored) = self.volume(project, id).await? else {
             return Ok(true);
         };
-        let Some(disk_move) = stored
-            .value
-            .volume
-            .moving
-            .as_deref()
-            .filter(|disk_move| disk_move.id == report.id)
-        else {
+        let current_move = stored.value.volume.moving.as_deref();
+        let Some(disk_move) = current_move.filter(|disk_move| disk_move.id == report.id) else {
             return Ok(true);
         };
+
         let is_receiver = node.as_str() == disk_move.receiver();
         if !report.error.is_empty() {
             return self
@@ -165,11 +163,10 @@ impl Store {
             .push(unchanged(&keys::volume(project, id), stored.revision));
         // The receiver is listening, so the sender can start.
         if is_receiver && !report.address.is_empty() {
-            change.writes.push(
-                stored
-                    .value
-                    .move_task(disk_move, &disk_move.sender, &report.address)?,
-            );
+            let sender_task = stored
+                .value
+                .move_task(disk_move, &disk_move.sender, &report.address)?;
+            change.writes.push(sender_task);
         }
         self.commit("recording the progress of a move", change).await
     }
@@ -181,9 +178,9 @@ impl Store {
         disk_move: &Move,
         change: impl FnOnce(&mut OperationRecord),
     ) -> Result<WriteSet, StoreError> {
-        let stored = self
-            .operation(project, disk_move.id.parse().unwrap_or_default())
-            .await?;
+        // A move has the ID of its operation. An unparsable ID becomes the nil ID, which finds no operation.
+        let operation_id = disk_move.id.parse().unwrap_or_default();
+        let stored = self.operation(project, operation_id).await?;
         let Some(open) = stored.filter(|stored| stored.value.is_open()) else {
             return Ok(WriteSet::default());
         };
@@ -193,42 +190,41 @@ impl Store {
     }
 
     /// Prepares the end of a move: clears it from the volume and its VM, and deletes the nodes' tasks.
-    async fn prepare_move_completion(
-        &self,
-        record: &VolumeRecord,
-        disk_move: &Move,
-    ) -> Result<MoveCompletion, StoreError> {
-        let mut completion = MoveCompletion {
-            volume: record.clone(),
-            vm: None,
-            change: WriteSet::default(),
-        };
-        completion.volume.volume.moving = None;
-        completion
-            .change
+    async fn prepare_move_end(&self, record: &VolumeRecord, disk_move: &Move) -> Result<MoveEnd, StoreError> {
+        let mut change = WriteSet::default();
+        change
             .writes
             .push(Op::delete(key(&disk_move.sender, &disk_move.id)));
         if disk_move.receiver() != disk_move.sender {
-            completion
-                .change
+            change
                 .writes
                 .push(Op::delete(key(disk_move.receiver(), &disk_move.id)));
         }
+
+        let mut move_end = MoveEnd {
+            record: record.clone(),
+            vm: None,
+            change,
+        };
+        move_end.record.volume.moving = None;
         if let Some(id) = record.volume.vm()
             && let Some(vm) = self.get::<VmRecord>(&keys::vm(record.project_id, id)).await?
         {
             let mut after = vm.value.next_generation();
             after.disks.current_move = None;
-            completion.vm = Some(VmUpdate { before: vm, after });
+            move_end.vm = Some(VmUpdate { before: vm, after });
         }
-        Ok(completion)
+        Ok(move_end)
     }
 
-    /// Returns the writes that discard a copy and release its claim.
+    /// Returns the writes that make `node` discard a copy, and that release the pool space which the copy has
+    /// claimed.
     async fn discard_copy_writes(&self, copy: VolumeCopy, node: &str) -> Result<WriteSet, StoreError> {
-        let mut change = match copy.location.node.as_ref().and_then(|node| node.parse().ok()) {
-            Some(node) => {
-                self.update_claims_writes(&node, |alloc| {
+        // A copy on shared storage is on no node, and claims no space.
+        let storing_node: Option<Name> = copy.location.node.as_ref().and_then(|name| name.parse().ok());
+        let mut change = match storing_node {
+            Some(storing_node) => {
+                self.update_claims_writes(&storing_node, |alloc| {
                     // A size of 0 releases the claim.
                     alloc.set_volume(copy.location.pool.as_deref(), copy.volume, 0)
                 })
@@ -249,39 +245,35 @@ impl Store {
         disk_move: &Move,
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
-        let mut completion = self.prepare_move_completion(record, disk_move).await?;
+        let mut move_end = self.prepare_move_end(record, disk_move).await?;
         let (volume, discard_epoch) = record
             .volume
             .relocated(disk_move.to.clone(), disk_move.receiver());
-        completion.volume.volume = volume;
-        // The operation waits for the volume's size, so it now stays open until the node reports the new
-        // file.
-        completion.volume.volume.observed_bytes = 0;
+        move_end.record.volume = volume;
+        // The operation is done once the node has reported the volume's full size. Resetting the reported
+        // size keeps the operation open until the node has opened the new file.
+        move_end.record.volume.observed_bytes = 0;
 
-        let release_writes = match completion.converted_vm() {
+        // Release the old place of the data: the root disk in the VM's directory, or the volume's old copy.
+        let release_writes = match move_end.converted_vm() {
             Some(VmUpdate { before, after: vm }) => {
-                vm.volumes.insert(
-                    0,
-                    VmVolume {
-                        boot: true,
-                        is_root_disk: true,
-                        ..record.new_attachment(vm.generation)
-                    },
-                );
+                let boot_volume = VmVolume {
+                    boot: true,
+                    is_root_disk: true,
+                    ..record.new_attachment(vm.generation)
+                };
+                vm.volumes.insert(0, boot_volume);
                 // The volume's own record has the serial number from now on.
                 vm.inherited.root_serial = None;
                 self.release_root_disk_writes(&before.value, vm).await?
             }
             None => {
-                self.discard_copy_writes(
-                    record.copy_at(record.volume.location(), discard_epoch),
-                    &disk_move.sender,
-                )
-                .await?
+                let old_copy = record.copy_at(record.volume.location(), discard_epoch);
+                self.discard_copy_writes(old_copy, &disk_move.sender).await?
             }
         };
-        if let Some(VmUpdate { after: vm, .. }) = &mut completion.vm {
-            vm.refresh_volume(&completion.volume);
+        if let Some(VmUpdate { after: vm, .. }) = &mut move_end.vm {
+            vm.refresh_volume(&move_end.record);
             vm.disks.last_move_id = Some(disk_move.id.clone());
         }
 
@@ -294,7 +286,7 @@ impl Store {
         self.commit_with_fail_points(
             ["move.copied", "move.committed"],
             "completing a move",
-            completion.into_write_set(stored, release_writes.and(operation_writes))?,
+            move_end.into_write_set(stored, release_writes.and(operation_writes))?,
         )
         .await
     }
@@ -306,16 +298,19 @@ impl Store {
         after: &mut VmRecord,
     ) -> Result<WriteSet, StoreError> {
         after.resources.disk_bytes = 0;
+        // The guest still uses its vCPUs and memory.
         after.keep_charged(before.claim());
+
+        // The VM is charged in its project's quota, on its nodes, and in the usage records.
         let mut charges = self.charges(before).await?;
         let used = &mut charges.quota.value.used;
         *used = used.resized(before.claim(), after.claim());
         for node in &mut charges.nodes {
             node.alloc.value.alloc.resize(before.id, after.claim());
         }
-        Ok(charges
-            .write_set(before)?
-            .and(self.meter_change(before, after, now_ms()).await?))
+        let charge_writes = charges.write_set(before)?;
+        let usage_writes = self.meter_change(before, after, now_ms()).await?;
+        Ok(charge_writes.and(usage_writes))
     }
 
     /// Aborts a move and leaves the disk where it was. Returns false if a record changed concurrently.
@@ -325,30 +320,27 @@ impl Store {
         let Some(disk_move) = record.volume.moving.as_deref() else {
             return Ok(true);
         };
-        let mut completion = self.prepare_move_completion(record, disk_move).await?;
+        let mut move_end = self.prepare_move_end(record, disk_move).await?;
         let mut change = self
             .update_move_operation(record.project_id, disk_move, |operation| {
                 *operation = operation.clone().end(Some(reason.to_owned()), now_ms());
                 operation.detail = Some("the disk stays where it was".to_owned());
             })
             .await?;
-        if completion.converted_vm().is_some() {
-            // Delete the volume in the copy's own epoch. If the move had been committed before a restore of
-            // Chainfire, the file has a later epoch and survives.
-            let volume = &mut completion.volume.volume;
+        if move_end.converted_vm().is_some() {
+            // The volume exists only for this conversion, so the receiver deletes it. The deletion applies to
+            // the copy's own epoch. If the database was restored from a backup and the move had in fact been
+            // committed, the file has a later epoch and survives.
+            let volume = &mut move_end.record.volume;
             *volume = volume.freed().assign_reconciler(disk_move.receiver());
             volume.epoch = disk_move.epoch;
             volume.deleting = true;
         } else {
-            change = change.and(
-                self.discard_copy_writes(
-                    record.copy_at(disk_move.to.clone(), disk_move.epoch),
-                    disk_move.receiver(),
-                )
-                .await?,
-            );
+            let new_copy = record.copy_at(disk_move.to.clone(), disk_move.epoch);
+            let discard_writes = self.discard_copy_writes(new_copy, disk_move.receiver()).await?;
+            change = change.and(discard_writes);
         }
-        self.commit("aborting a move", completion.into_write_set(stored, change)?)
+        self.commit("aborting a move", move_end.into_write_set(stored, change)?)
             .await
     }
 
@@ -366,7 +358,9 @@ impl Store {
         retry("aborting moves", || async {
             let mut is_done = true;
             for volume in self.list_all(keys::VOLUMES).await? {
-                is_done &= self.abort_move(&volume, reason).await?;
+                if !self.abort_move(&volume, reason).await? {
+                    is_done = false;
+                }
             }
             // After a conflict, `None` makes `retry` start over.
             Ok(is_done.then_some(()))

@@ -60,7 +60,9 @@ pub struct Pool {
     pub ranges: Vec<PoolRange>,
     pub projects: BTreeMap<ProjectId, Name>,
     pub all_projects: bool,
+    /// Whether the pool is used for requests that name no pool.
     pub default: bool,
+    /// The node interface on which the addresses are announced, or `None` for the one that routes them.
     pub interface: Option<String>,
     pub created_at_ms: i64,
     /// Set if the pool consists of this node's own address.
@@ -152,7 +154,7 @@ impl Forward {
 pub struct LoadBalancer {
     pub allocation: Allocation,
     pub settings: BalancerSettings,
-    /// The node that runs the load balancer. The reconciler writes this field and `relays`.
+    /// The node that runs the load balancer. A background task, not the user, sets this field and `relays`.
     pub node: Option<Name>,
     pub relays: Vec<Relay>,
 }
@@ -280,13 +282,15 @@ pub fn project_write(
     let key = project_key(project);
     let old = before.value.allocations();
     let new = after.allocations();
-    let mut writes = vec![
-        if new.is_empty() && after.limits == NetworkQuotaLimits::default() {
-            Op::delete(&key)
-        } else {
-            encode(&key, after)?
-        },
-    ];
+    let is_empty = new.is_empty() && after.limits == NetworkQuotaLimits::default();
+    let record_write = if is_empty {
+        Op::delete(&key)
+    } else {
+        encode(&key, after)?
+    };
+
+    // The key of an `AddressName` holds the address's DNS record.
+    let mut writes = vec![record_write];
     for name in old.keys() {
         if !new.contains_key(name) {
             writes.push(Op::delete(name.key()));
@@ -306,9 +310,13 @@ pub fn project_write(
 impl Store {
     /// Reads the pools, the nodes' reports, and the addresses of `project`, or of all projects for `None`.
     pub async fn edge(&self, project: Option<ProjectId>) -> Result<EdgeSnapshot, StoreError> {
+        let projects_read = match project {
+            Some(project) => Op::get(project_key(project)),
+            None => Op::list(PROJECTS),
+        };
         let reads = [
             Op::get(POOLS),
-            project.map_or_else(|| Op::list(PROJECTS), |project| Op::get(project_key(project))),
+            projects_read,
             Op::list(STATUSES),
             Op::list_keys(keys::SESSIONS),
         ];
@@ -333,8 +341,8 @@ impl Store {
             .filter_map(|kv| keys::parse_last_segment(&kv.key))
             .collect();
         for kv in statuses {
-            if let Some(node) =
-                keys::parse_last_segment::<Name>(&kv.key).filter(|node| live_nodes.contains(node))
+            if let Some(node) = keys::parse_last_segment::<Name>(&kv.key)
+                && live_nodes.contains(&node)
             {
                 snapshot.statuses.insert(node, decode(kv)?.value);
             }
